@@ -52,10 +52,11 @@ class Checkpointer:
         self.restarts = 0
         """The number of processes restarted since the last checkpoint."""
         self._final_is_due = self.enabled
-        self._due: float | None = None
+        """Whether a final checkpoint is required and has not been started."""
+        self._due_at: float | None = None
         self._write_has_failed = False
         self._on_captured, self._on_refused = self._save, self._note_skipped
-        self._round: int | dict[int, int] | None = None
+        self._pause_round: int | dict[int, int] | None = None
         """The round before which workers pause, for all or by rank. None while they run."""
         self._pause_id = self._first_pause_id = 0
         """The IDs of the latest pause request and of the first one for this capture.
@@ -72,7 +73,7 @@ class Checkpointer:
     @property
     def busy(self) -> bool:
         """Whether the run is paused or pausing."""
-        return self._round is not None
+        return self._pause_round is not None
 
     def capture(
         self,
@@ -87,7 +88,7 @@ class Checkpointer:
         """
         self._on_captured, self._on_refused = on_captured, on_refused or self._note_skipped
         self._first_pause_id = self._pause_id + 1
-        self._pause(0)
+        self._pause(0)  # Each worker pauses before its next round, whichever that is.
 
     def advance(self) -> None:
         """Advance the capture in progress, if any."""
@@ -128,25 +129,25 @@ class Checkpointer:
     def clear_pause(self) -> int | None:
         """Reset the pause state without resuming the workers. Return the active pause's ID."""
         pause_id = self._active_pause_id
-        self._round = self._captured = self._active_pause_id = None
+        self._pause_round = self._captured = self._active_pause_id = None
         return pause_id
 
     def _pause(self, at_round: int | dict[int, int]) -> None:
-        self._round = at_round
+        self._pause_round = at_round
         self._active_pause_id = self._pause_id = self._pause_id + 1
         self._members.broadcast(control.Pause(pause_id=self._pause_id, at_round=at_round))
 
     def _handle_quiescence(self) -> None:
-        """Request the states, or move the pause to a later round."""
+        """Request the states, or pause at a later round if a worker waits for a paused peer."""
         statuses = self._members.statuses()
         if any(status.pausing != self._pause_id for status in statuses):
             return  # A report predates the pause request.
-        later = next_pause(statuses, self._state.experiment.method)
+        next_round = next_pause(statuses, self._state.experiment.method)
         attempts = self._pause_id - self._first_pause_id + 1
-        if later is None:
+        if next_round is None:
             self._request_states(abandon=False)
-        elif later != self._round and attempts < MAX_PAUSES:
-            self._pause(later)
+        elif next_round != self._pause_round and attempts < MAX_PAUSES:
+            self._pause(next_round)
         else:
             self._refuse("a worker is blocked in the middle of a round")
 
@@ -169,10 +170,10 @@ class Checkpointer:
         if self._every is None or self.busy or self._state.evaluations.busy:
             return
         now = self._state.seconds
-        if self._due is None or now >= self._due:
-            if self._due is not None:  # The first call only schedules the first checkpoint.
+        if self._due_at is None or now >= self._due_at:
+            if self._due_at is not None:  # The first call only schedules the first checkpoint.
                 self.capture(self._save)
-            self._due = now + self._every
+            self._due_at = now + self._every
 
     def save_final(self, timeout: float) -> None:
         """Write the final checkpoint within `timeout` seconds, so the run can be extended."""
@@ -184,11 +185,11 @@ class Checkpointer:
         if not self.enabled:
             return
         deadline = time.monotonic() + timeout
-        self._wait(deadline)  # A checkpoint in progress may hold an earlier state.
+        self._finish_capture(deadline)  # A checkpoint in progress may hold an earlier state.
         if self._final_is_due and not self.busy and self._state.restore is None:
             self._final_is_due = False
             self.capture(stop_and_save)
-            self._wait(deadline)
+            self._finish_capture(deadline)
 
     def save_blocked(self) -> None:
         """Save a run that ends below `min_workers`, even if checkpointing is off.
@@ -202,11 +203,12 @@ class Checkpointer:
             self._save({rank: nodes[rank] for rank in nodes if steps[rank] == max(steps.values())})
 
         if self._state.directory is not None:
-            self._final_is_due, self._round = False, 0
+            self._final_is_due = False
+            self._pause_round = 0  # Become `busy` without sending a pause.
             self._on_captured, self._on_refused = save_latest, self._note_skipped
             self._request_states(abandon=True)
             timeout = MIN_TIMEOUT + self._state.transfer_timeout(len(self._members.all))
-            self._wait(time.monotonic() + timeout)
+            self._finish_capture(time.monotonic() + timeout)
 
     def invalidate_final(self) -> None:
         """Require a new final checkpoint, because the run continues."""
@@ -246,7 +248,7 @@ class Checkpointer:
             every=self._every,
         )
 
-    def _wait(self, deadline: float) -> None:
+    def _finish_capture(self, deadline: float) -> None:
         while self.busy and time.monotonic() < deadline and not self._members.has_failed():
             self._members.poll(0.02)
             self.advance()
@@ -266,7 +268,7 @@ class Checkpointer:
             self._state.note(str(error))
         else:
             self.restarts = 0
-            if not self._final_is_due:
+            if not self._final_is_due:  # `save_final` or `save_blocked` began this checkpoint.
                 self.final = path
         if self.busy:
             self.proceed()

@@ -57,6 +57,7 @@ class Coordinator:
         self.state = state = RunState(setup, directory, progress, resume)
         if resume is not None:
             state.note(f"resumed from {resume.path} at {resume.seconds:.2f} s")
+            # If the machines start departed workers again, give those workers a state.
             if rendezvous is not None and rendezvous.complete and not min_workers:
                 state.resume = with_departed_workers(resume, setup)
                 for rank in sorted(set(state.resume.nodes) - set(resume.nodes)):
@@ -109,7 +110,7 @@ class Coordinator:
             with first_interrupt(state.interrupt):
                 self._begin()
                 self._train()
-                while not self._collect():
+                while not self._collect():  # A process failed at the end, so the run rolls back.
                     self._train()
         except RunError as failure:
             error, state.stop = str(failure), "error"
@@ -129,8 +130,8 @@ class Coordinator:
     def _begin(self) -> None:
         """Start the clock and the processes' roles, and evaluate the initial model."""
         state, setup, resume = self.state, self.state.setup, self.state.resume
-        elapsed = 0 if resume is None else round(1e9 * resume.seconds)
-        state.began = time.monotonic_ns() - elapsed
+        elapsed_ns = 0 if resume is None else round(1e9 * resume.seconds)
+        state.began = time.monotonic_ns() - elapsed_ns
         self.members.broadcast(state.start_message())
         if state.journals is not None:
             state.journals.delete_backup()
@@ -190,6 +191,7 @@ class Coordinator:
     def _collect(self) -> bool:
         """Collect all results. Return False if a failed process must be restarted first."""
         state, members = self.state, self.members
+        # Let the messages in flight arrive first, unless a failure makes that pointless.
         deadline = time.monotonic() + lifecycle.EXIT_TIMEOUT
         while time.monotonic() < deadline and not (
             members.is_quiescent()
@@ -268,6 +270,7 @@ class Coordinator:
         # The departed workers may have started every gradient in the budget.
         if experiment.quota is None:
             return members.tokens.spent
+        # With a quota per worker, the budget is spent if a lost worker had reached its quota.
         lost = [m for m in members.all if m.absence != "left" and not m.is_outdated]
         return any(member.status is not None and member.status.parked for member in lost)
 

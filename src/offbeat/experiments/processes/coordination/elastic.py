@@ -110,10 +110,10 @@ class ElasticRecovery(Recovery):
         """When training became blocked by having fewer than `min_workers`, or None."""
         # A worker that is absent because of the fault schedule waits for its scheduled join. Any
         # other absent worker is replaced at once.
-        now = 0.0 if state.resume is None else state.resume.seconds
+        start = 0.0 if state.resume is None else state.resume.seconds
         for member in members.all:
             faults = membership_faults(state.experiment.cluster.faults, member.host)
-            is_scheduled = member.absence == NOT_JOINED or any(f.at <= now for f in faults)
+            is_scheduled = member.absence == NOT_JOINED or any(f.at <= start for f in faults)
             member.awaits_join = member.absence is not None and is_scheduled
 
     def is_below_minimum(self) -> bool:
@@ -157,6 +157,7 @@ class ElasticRecovery(Recovery):
         for other in self._members.all:
             if other.absence is None and other.setups:  # It has been sent its peers' addresses.
                 self._members.send(other, evict)
+        # Reset the count of failures if the process had trained, or its removal was scheduled.
         key = member.host, member.agent
         has_trained = member.status is not None and member.status.computed > 0
         self._failures[key] = 0 if has_trained or member.awaits_join else self._failures[key] + 1

@@ -52,12 +52,12 @@ class Evaluations:
         """Samples, steps and bytes that are not included in the live processes' counters."""
         self._setup = setup
         self._progress = progress
-        self._interval = setup.experiment.evaluation_interval
+        self._interval_samples = setup.experiment.evaluation_interval
         self._batch_size = setup.batch_size
-        self._due = self._interval
-        """The sample count at which the next evaluation is due."""
+        self._due_at_samples = self._interval_samples
         self._request_id = 0
         self._answers: dict[int, tuple[list[Snapshot], Status]] = {}
+        """Each process's answer to the latest request, by host index."""
         self._pending: tuple[float, int] | None = None
         """The time and sample count of the pending snapshot request, or None."""
 
@@ -69,7 +69,7 @@ class Evaluations:
     def begin_if_due(self, gradients: int, seconds: float) -> control.TakeSnapshots | None:
         """Return the request to broadcast if an evaluation is due after this many gradients."""
         samples = gradients * self._batch_size
-        if samples < self._due or self.busy:
+        if samples < self._due_at_samples or self.busy:
             return None
         self._request_id += 1
         self._answers.clear()
@@ -86,7 +86,7 @@ class Evaluations:
             return
         seconds, samples = self._pending
         self._pending = None
-        self._due = samples + self._interval
+        self._due_at_samples = samples + self._interval_samples
         answers = [self._answers[member.host] for member in live]
         nodes = [node for snapshots, _ in answers for node in snapshots]
         with suppress(ModelLost):
@@ -130,11 +130,11 @@ class Evaluations:
 
     def counts(self, statuses: Sequence[Status]) -> tuple[int, int, int]:
         """Return the total samples, steps and bytes, including those of departed processes."""
-        samples, steps, sent = self._base_counts
+        samples, steps, bytes_sent = self._base_counts
         return (
             samples + sum(status.computed for status in statuses) * self._batch_size,
             steps + sum(status.steps for status in statuses),
-            sent + sum(status.bytes_sent for status in statuses),
+            bytes_sent + sum(status.bytes_sent for status in statuses),
         )
 
     def departed(self, status: Status | None) -> None:
@@ -156,5 +156,5 @@ class Evaluations:
         self.metrics[:] = self.metrics[:1] if checkpoint is None else checkpoint.metrics
         self._evaluated_model, self._restored_checkpoint = self._setup.initial, checkpoint
         samples = 0 if checkpoint is None else checkpoint.tickets * self._batch_size
-        self._due = (1 + samples // self._interval) * self._interval
+        self._due_at_samples = (1 + samples // self._interval_samples) * self._interval_samples
         self._pending = None

@@ -27,14 +27,14 @@ def remaining_faults(cluster: Cluster, resume: Checkpoint | None) -> list[Fault]
 
 def inject_due_faults(state: RunState, members: Members, recovery: Recovery) -> None:
     """Inject the faults that are due, and end the slowdowns that have expired."""
-    now, postponed = state.seconds, set[int]()
+    now, postponed_ranks = state.seconds, set[int]()
     for fault in [fault for fault in state.faults if fault.at <= now]:
         member = members.of_rank(fault.rank)
         # Postpone a fault until the previous one of the same rank has taken effect. A join needs
         # the old process to be gone, and any other fault needs the new one to have started.
-        is_early = member.absence is None if fault.kind == "join" else member.is_starting
-        if is_early or fault.rank in postponed:
-            postponed.add(fault.rank)
+        must_wait = member.absence is None if fault.kind == "join" else member.is_starting
+        if must_wait or fault.rank in postponed_ranks:
+            postponed_ranks.add(fault.rank)
             continue
         state.faults.remove(fault)
         if fault.kind in ("crash", "leave"):
@@ -42,7 +42,7 @@ def inject_due_faults(state: RunState, members: Members, recovery: Recovery) -> 
         if fault.kind == "join":
             recovery.join(member)
         elif member.absence is not None:
-            continue
+            continue  # The process is already gone.
         elif fault.kind == "crash":
             members.kill(member)
         elif fault.kind == "leave":

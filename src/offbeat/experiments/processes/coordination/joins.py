@@ -40,6 +40,7 @@ def add_workers(
         absent = tuple(peer for peer in state.departed if peer not in ranks)
         updated = replace(state, departed=absent, first_round=state.first_round | first_rounds)
         encoded[rank] = encode(updated)
+    # Start from each server's current version, or from `furthest` if there are no servers.
     versions = tuple(existing[rank].versions[0] for rank in servers) or furthest.versions
     for rank in ranks:
         newcomer = NodeState(
@@ -74,8 +75,8 @@ def states_with(
         CheckpointError, EncodingError: If a node's state cannot be read.
     """
     saved = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}
-    late = sorted(set(ranks) - saved.keys())
-    return add_workers(setup, saved, late) if late else saved
+    joining = sorted(set(ranks) - saved.keys())
+    return add_workers(setup, saved, joining) if joining else saved
 
 
 def with_departed_workers(checkpoint: Checkpoint, setup: ExperimentSetup) -> Checkpoint:

@@ -51,17 +51,18 @@ def start_processes(state: RunState, members: Members) -> None:
     _wait_for(members, lambda member: member.is_set_up, timeout, "connect")
 
 
-def _wait_for(members: Members, done: Callable[[Member], bool], timeout: float, what: str) -> None:
+def _wait_for(members: Members, done: Callable[[Member], bool], timeout: float, verb: str) -> None:
     deadline = time.monotonic() + timeout
-    with noticed(f"waiting for processes to {what}"):
+    with noticed(f"waiting for processes to {verb}"):
         while not all(map(done, members.live())):
             _poll_startup(members)
             if time.monotonic() > deadline:
                 late = ", ".join(member.name for member in members.live() if not done(member))
-                raise RunError(f"{late} did not {what} within {timeout:.0f} s")
+                raise RunError(f"{late} did not {verb} within {timeout:.0f} s")
 
 
 def _poll_startup(members: Members) -> None:
+    """Poll once. Raise RunError if a process has failed, rather than being absent as planned."""
     members.poll(0.1)
     for member in members.all:
         if member.absence not in (None, DEPARTED, NOT_JOINED) or member.error is not None:
@@ -119,17 +120,22 @@ def release_agents(state: RunState, members: Members, error: str | None, timeout
     if state.journals is None:
         return
     state.journals.delete_nodes(rank for m in members.all if m.is_outdated for rank in m.ranks)
-    # Work out which journals the agents should have sent, and add a note if any is missing.
+    _note_missing_journals(state, members)
+
+
+def _note_missing_journals(state: RunState, members: Members) -> None:
+    """Add a note if the agents have not sent every journal that `replay` needs."""
     remote_members = [
         m for m in [*members.replaced, *members.all] if m.agent is not None and not m.is_outdated
     ]
     if min_workers_of(state.experiment.method) is None:
         expected = {journal_name(rank): rank for member in remote_members for rank in member.ranks}
-    else:
+    else:  # Each replacement of a worker has its own journal.
         expected = {
             journal_name(m.host, m.incarnation): m.host for m in remote_members if m.is_set_up
         }
-    missing = sorted({rank for name, rank in expected.items() if name not in remote.received})
+    received = members.remote.received
+    missing = sorted({rank for name, rank in expected.items() if name not in received})
     if missing and state.began:
         nodes = ", ".join(f"node {rank}" for rank in missing)
         state.note(f"the journals of {nodes} were not received, so the run cannot be replayed")

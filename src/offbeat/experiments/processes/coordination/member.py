@@ -19,6 +19,7 @@ from ...training.experiment_setup import ExperimentSetup
 from ..worker import control
 from ..worker.delay_injection import DelayCounts
 
+# The values of `Member.absence` for a process that is not started when the run begins.
 DEPARTED = "departed before the checkpoint"
 NOT_JOINED = "has not joined yet"
 
@@ -65,11 +66,11 @@ class Member:
     is_joining: bool = False
     """Whether it is waiting to be admitted. Until then, its peers treat its nodes as absent."""
     absence: str | None = None
-    """The reason that it is not part of the run, or None."""
+    """The reason that it is not part of the run, such as "left" or its `exit_reason`, or None."""
     awaits_join: bool = False
     """Whether the fault schedule removed it. If so, it restarts only at its scheduled join."""
     is_outdated: bool = False
-    """Whether the others were restored, and restarted their journals, after it departed."""
+    """Whether it was absent at the last restore, which makes its journal useless for `replay`."""
 
     @property
     def name(self) -> str:
@@ -129,7 +130,7 @@ class Member:
 def initial_members(setup: ExperimentSetup, resume: Checkpoint | None) -> list[Member]:
     """Return the records of all processes by host index, including absent ones."""
     members = [
-        Member(host=host, ranks=[rank for rank, at in enumerate(setup.hosts) if at == host])
+        Member(host=host, ranks=[rank for rank, index in enumerate(setup.hosts) if index == host])
         for host in range(setup.host_count())
     ]
     for member in members:
@@ -147,7 +148,7 @@ def are_quiescent(live: Sequence[Member], absent: set[int]) -> bool:
 
     Each process must also have detected the departure of the `absent` ranks.
     """
-    sent: dict[tuple[int, int], int] = {}
+    sent: dict[tuple[int, int], int] = {}  # Message counts by sending and receiving rank.
     received: dict[tuple[int, int], int] = {}
     for status in (member.status for member in live):
         if status is None or not status.idle or not absent <= status.departed:

@@ -68,22 +68,22 @@ class Members:
         self.replaced: list[Member] = []
         """Earlier processes whose journals and traces remain part of the run."""
         self.is_settled: Callable[[list[Member]], bool] = lambda live: True
-        """An additional condition for quiescence."""
+        """An additional condition for quiescence, which `ElasticRecovery` sets."""
         self.tokens_lock = threading.Lock()
         """Held while budget tokens are granted or their count is rolled back."""
         self._last_poll = time.monotonic()
         self._secret = secrets.token_bytes(32) if rendezvous is None else rendezvous.secret
         self._tls = None if rendezvous is None else rendezvous.tls
-        self._journals = state.journals and state.journals.folder
+        self._journal_folder = state.journals and state.journals.folder
         listen = [f"{socket_names()}/coordinator", *([rendezvous.listen] if rendezvous else [])]
         self.channel = ControlChannel(COORDINATOR, listen, self._secret, state.note, self._tls)
         self.channel.immediate[control.RequestTokens] = self._grant_tokens
         self.spawner = Spawner(experiment)
         # This machine runs the first `slots` processes, and other machines run the rest.
-        on_time = [member for member in self.live() if not self._is_late(member)]
+        on_time = [member for member in self.live() if not self._joins_late(member)]
         remote = [] if rendezvous is None else on_time[rendezvous.slots :]
         self.remote = RemoteMachines(
-            experiment, remote, self._journals, self.channel.send, replaces=replaces
+            experiment, remote, self._journal_folder, self.channel.send, replaces=replaces
         )
         self._shared: MappedParameters | None = None
         """The parameters that all workers update without locks, for a method such as Hogwild!."""
@@ -134,7 +134,8 @@ class Members:
 
     def is_quiescent(self) -> bool:
         """Return whether all processes are idle and every message sent has been received."""
-        return are_quiescent(self.live(), set(self._absent())) and self.is_settled(self.live())
+        absent = set(self._absent_ranks())
+        return are_quiescent(self.live(), absent) and self.is_settled(self.live())
 
     def silent(self, timeout: float) -> list[Member]:
         """Return the connected, unfinished processes that have sent nothing for `timeout` s."""
@@ -166,6 +167,7 @@ class Members:
         for host, reason in self.spawner.ended().items():
             self.all[host].exit_reason = reason
         now = time.monotonic()
+        # The gap is the time since the last poll, beyond the wait that this one allows.
         gap, self._last_poll = now - self._last_poll - timeout, now
         for member in self.all:
             if gap > MAX_POLL_GAP:
@@ -192,18 +194,18 @@ class Members:
     def _grant_tokens(self, host: int, request: control.RequestTokens) -> None:
         """Grant budget tokens. Runs in the channel's thread, so evaluations do not delay it."""
         with self.tokens_lock:
-            taken = [self.tokens.take() for _ in range(request.count)]
-            numbers = tuple(number for number in taken if number is not None)
-            self.channel.send(host, control.GrantTokens(numbers=numbers, last=None in taken))
+            tokens = [self.tokens.take() for _ in range(request.count)]
+            numbers = tuple(number for number in tokens if number is not None)
+            self.channel.send(host, control.GrantTokens(numbers=numbers, last=None in tokens))
 
     def connect(self, member: Member, states: Mapping[int, bytes]) -> None:
         """Send a new process its peers' addresses, and its nodes' entries of `states`."""
         peers = [m for m in self.all if m is not member and not m.is_absent and m.addresses]
         message = control.Connect(
             addresses={peer.host: _address(peer, member) for peer in peers},
-            machines=self._machines(),
+            machines=self._machine_ids(),
             nodes=control.as_tensors({r: states[r] for r in member.ranks if r in states}),
-            absent=self._absent(),
+            absent=self._absent_ranks(),
             running=tuple(m.host for m in peers if member.is_starting and not m.is_starting),
             sequence=member.next_setup(),
             timeout=CONNECT_TIMEOUT + self._state.transfer_timeout(len(self.all)),
@@ -215,7 +217,7 @@ class Members:
         peers = [peer for peer in self.all if peer.absence is None and peer.setups]
         message = control.Rejoin(
             peers={peer.host: (peer.incarnation, _address(peer, member)) for peer in peers},
-            machines=self._machines(),
+            machines=self._machine_ids(),
             timeout=CONNECT_TIMEOUT,
             sequence=member.next_setup(),
         )
@@ -224,19 +226,19 @@ class Members:
     def restore(self, member: Member, states: Mapping[int, bytes]) -> None:
         """Send an already connected process its nodes' entries of `states`."""
         message = control.Restore(
-            machines=self._machines(),
+            machines=self._machine_ids(),
             nodes=control.as_tensors({r: states[r] for r in member.ranks if r in states}),
-            absent=self._absent(),
+            absent=self._absent_ranks(),
             sequence=member.next_setup(),
         )
         self.send(member, message)
 
-    def _machines(self) -> tuple[int, ...]:
+    def _machine_ids(self) -> tuple[int, ...]:
         """Return an arbitrary machine ID for each process."""
         agents = sorted({member.agent for member in self.all if member.agent is not None})
         return tuple(0 if m.agent is None else 1 + agents.index(m.agent) for m in self.all)
 
-    def _absent(self) -> tuple[int, ...]:
+    def _absent_ranks(self) -> tuple[int, ...]:
         return tuple(sorted(rank for m in self.all if m.is_absent for rank in m.ranks))
 
     # Starting and killing
@@ -260,6 +262,7 @@ class Members:
             self.remote.restart(member)
 
     def start_local(self, members: Iterable[Member]) -> None:
+        # The first address is a local socket. With several machines, a TCP address follows.
         coordinator, *others = self.channel.addresses
         self.spawner.start(
             Assignment(
@@ -268,7 +271,7 @@ class Members:
                 coordinator=coordinator,
                 secret=self._secret,
                 tls=self._tls,
-                journals=self._journals,
+                journals=self._journal_folder,
                 tokens=self.tokens if self.rendezvous is None else None,
                 replaces=self._replaces,
                 shared=self._shared,
@@ -282,17 +285,17 @@ class Members:
 
     def agents_for(self, member: Member) -> list[int | None]:
         """Return the agents that can replace `member`, its own agent first. None means local."""
-        if self.rendezvous is None or self._is_late(member):
+        if self.rendezvous is None or self._joins_late(member):
             return [None]
         agents: list[int | None] = [*self.remote.with_free_slot()]
         used_slots = sum(
-            m.agent is None and m.absence is None and not self._is_late(m) for m in self.all
+            m.agent is None and m.absence is None and not self._joins_late(m) for m in self.all
         )
         if used_slots < self.rendezvous.slots:
             agents.append(None)
         return sorted(agents, key=lambda agent: agent != member.agent)
 
-    def _is_late(self, member: Member) -> bool:
+    def _joins_late(self, member: Member) -> bool:
         """Return whether a worker joins late. It then runs on this machine and uses no slot."""
         return any(map(self._state.experiment.cluster.begins_absent, member.ranks))
 

@@ -69,14 +69,15 @@ class Recovery:
         """Remove a process from the run, and restart it if necessary."""
         state = self._state
         member.absence = reason
+        # Keep its counts in the totals, unless a restore has already reset those.
         if state.restore is None or not state.restore.begun:
             state.evaluations.departed(member.status)
         if member.error is not None or not state.began:
-            return
+            return  # The coordinator reports an error or a failed startup itself.
         kind = "server" if min(member.ranks) in state.setup.servers else "worker"
         state.note(f"{member.name} ({kind}) {reason} at {state.seconds:.2f} s")
-        ending = state.is_over or state.stop in ("interrupted", "error")
-        if not member.has_results and not ending and self._needs_restart(member):
+        is_ending = state.is_over or state.stop in ("interrupted", "error")
+        if not member.has_results and not is_ending and self._needs_restart(member):
             if state.stop in ("samples", "accuracy", "train_loss"):
                 state.stop = None  # The rollback undoes the progress that reached the limit.
             self._checkpointer.invalidate_final()
@@ -187,11 +188,11 @@ class Recovery:
             self._checkpointer.proceed()
             return
         states = add_workers(self._state.setup, nodes, [r for m in joining for r in m.ranks])
-        progress = self._checkpointer.metadata(nodes)
-        self._begin_restore(states, progress, is_rollback=False)
+        metadata = self._checkpointer.metadata(nodes)
+        self._begin_restore(states, metadata, is_rollback=False)
         for member in joining:
             member.is_joining = False
-            self._state.note(f"{member.name} (worker) joined at {progress.seconds:.2f} s")
+            self._state.note(f"{member.name} (worker) joined at {metadata.seconds:.2f} s")
 
     def _reject(self, member: Member, text: str) -> None:
         """Kill a new process that cannot join, and add a note."""
@@ -214,15 +215,15 @@ class Recovery:
         self._state.restore.resend()
 
     def _advance_restore(self, restore: PendingRestore) -> None:
-        """Wait for the new processes, send the states to all, and then start them."""
+        """Over several calls, wait for the new processes, send the states, and start training."""
         members = self._members
         timed_out = time.monotonic() > restore.deadline
-        late = [m for m in self._new_members() if timed_out and _is_pending(m, restore)]
+        overdue = [m for m in self._new_members() if timed_out and _is_still_starting(m, restore)]
         for member in self._new_members():
-            if member.failure is not None or member in late:
+            if member.failure is not None or member in overdue:
                 reason = member.failure or f"timed out after {restore.timeout:.0f} s"
                 self._handle_failed_start(member, reason)
-        if any(_is_pending(member, restore) for member in self._new_members()):
+        if any(_is_still_starting(member, restore) for member in self._new_members()):
             return
         if time.monotonic() > restore.deadline:
             raise RunError(f"the remaining processes did not resume within {restore.timeout:.0f} s")
@@ -261,6 +262,7 @@ class Recovery:
             raise RunError(f"{member.name} could not be restarted: {reason}")
 
     def _reset_progress(self, restore: PendingRestore) -> None:
+        """Restart the totals from the restored states. A rollback also drops later metrics."""
         state, checkpoint = self._state, restore.checkpoint
         if restore.is_rollback:
             state.note(f"all nodes rolled back to {checkpoint.seconds if checkpoint else 0:.2f} s")
@@ -282,6 +284,6 @@ class Recovery:
                 members.connect(member, restore.states)
 
 
-def _is_pending(member: Member, restore: PendingRestore) -> bool:
+def _is_still_starting(member: Member, restore: PendingRestore) -> bool:
     """Return whether a new process has yet to build its model or to acknowledge its states."""
     return not member.addresses or (restore.is_sent and not member.is_set_up)

@@ -83,14 +83,15 @@ class RemoteMachines:
         self.received: set[str] = set()
         """The names of the files that have been received completely."""
         self._failed_stems: set[str] = set()
-        """The file stems of the nodes for which a write failed."""
+        """The stems of files that could not be written. Files with those stems are skipped."""
         self._settings = settings(without_folders(to_config(experiment)))
-        self._journals = journals
+        self._journal_folder = journals
         self._send = send
         self._replaces = replaces
         self._takes_spares = min_workers_of(experiment.method) is not None
         """Whether to accept agents that are not needed yet, to replace lost workers later."""
         self._slots: dict[int, int] = {}
+        """The number of processes that each agent offered to run."""
 
     def is_waiting(self, rendezvous: RendezvousSettings, since: float) -> bool:
         """Return whether some processes still have no machine. The wait began at `since`.
@@ -115,9 +116,9 @@ class RemoteMachines:
         self.last_message = time.monotonic()
         if isinstance(message, control.Offer):
             self._handle_offer(agent, message)
-        elif isinstance(message, control.Journal) and self._journals is not None:
+        elif isinstance(message, control.Journal) and self._journal_folder is not None:
             # Drop any directories, so that an agent cannot write outside this folder.
-            self._write(self._journals / Path(message.name).name, message)
+            self._write(self._journal_folder / Path(message.name).name, message)
         elif isinstance(message, control.Exited):
             for member in self.agents.get(agent, []):
                 if (member.host, member.incarnation) == (message.host, message.incarnation):
@@ -126,20 +127,20 @@ class RemoteMachines:
             for member in self.agents.pop(agent, []):
                 member.exit_reason = member.exit_reason or "was on a machine that disconnected"
 
-    def _write(self, path: Path, part: control.Journal) -> None:
+    def _write(self, path: Path, chunk: control.Journal) -> None:
         """Write one chunk of a file. A write error is reported but does not stop the run."""
         if path.stem in self._failed_stems:
             return
         try:
-            with path.open("r+b" if part.start else "wb") as file:
-                file.seek(part.start)
-                file.write(part.content)
+            with path.open("r+b" if chunk.start else "wb") as file:
+                file.seek(chunk.start)
+                file.write(chunk.content)
         except OSError as error:
             self._failed_stems.add(path.stem)
             say(f"cannot write {path}: {error.strerror}")
         else:
-            if part.last:
-                self.received.add(part.name)
+            if chunk.last:
+                self.received.add(chunk.name)
 
     def _handle_offer(self, agent: int, offer: control.Offer) -> None:
         refusal = self._refusal(offer)
@@ -147,7 +148,7 @@ class RemoteMachines:
             self._last_refusal = refusal
             self._send(agent, control.Refused(text=refusal))
             return
-        if offer.hosts:
+        if offer.hosts:  # A launcher has chosen this machine's processes.
             members = [member for member in self.unassigned if member.host in offer.hosts]
         else:
             members = self.unassigned[: offer.slots]
@@ -186,7 +187,7 @@ class RemoteMachines:
     def _assign(self, agent: int, hosts: tuple[int, ...], incarnation: int = 0) -> None:
         message = control.Assigned(
             hosts=hosts,
-            journals=self._journals is not None,
+            journals=self._journal_folder is not None,
             replaces=self._replaces,
             incarnation=incarnation,
         )

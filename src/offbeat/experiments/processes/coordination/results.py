@@ -30,29 +30,29 @@ def build_run(
     for member in members:
         if member.trace is not None:
             trace.merge(member.trace)
-    # A resumed run that computed nothing ends at the time of its checkpoint.
+    # End at the last gradient or evaluation, since a resumed run may have computed no gradient.
     evaluated_at = evaluations.metrics[-1].seconds if evaluations.metrics else 0.0
-    gradient_ends = [
+    gradient_ends_ns = [
         int(trace.gradients["end_ns"].max(initial=0)),
         *(status.latest for status in statuses),
     ]
-    seconds = max(evaluated_at, max(gradient_ends) / 1e9)
+    seconds = max(evaluated_at, max(gradient_ends_ns) / 1e9)
     more_notes, survivors = list[str](), [node.rank for node in nodes]
     # If any process truncated its trace, end the merged trace at the earliest such time.
-    ends = [member.trace.until for member in members if member.trace is not None]
-    cuts = [end for end in ends if end is not None]
+    trace_ends = [member.trace.until for member in members if member.trace is not None]
+    cuts = [end for end in trace_ends if end is not None]
     if cuts:
         trace.cut(min(cuts))
         more_notes.append(f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size")
     try:
         vector = evaluations.measure(seconds, nodes, statuses)
-    except ModelLost as lost:
+    except ModelLost as lost:  # Fall back to the last model that was evaluated or restored.
         if error is None and state.began and stop != "interrupted":
             error, stop = "; ".join([f"the model is lost: {lost}", *notes]), "error"
         vector, survivors = evaluations.last_model(), []
         if evaluations.metrics:
-            since = evaluations.metrics[-1].seconds
-            more_notes += [f"returning the last available model, from {since:.2f} s"]
+            model_seconds = evaluations.metrics[-1].seconds
+            more_notes += [f"returning the last available model, from {model_seconds:.2f} s"]
     if error is None and stop == "seconds" and evaluations.has_lost_all:
         error = "; ".join(
             ["the time budget ran out after a rollback discarded all progress", *notes]

@@ -40,7 +40,7 @@ class PendingRestore:
     """Seconds for new processes to build their model and connect to the others."""
     deadline: float = math.inf
     begun: bool = False
-    """Whether the states have been sent, which resets the processes' counters."""
+    """Whether the states have been sent at least once, which resets the processes' counters."""
     is_sent: bool = False
     """Whether the states have been sent since the last change in membership."""
 

@@ -39,9 +39,10 @@ def may_share(setup: ExperimentSetup) -> bool:
         and initial.is_cpu
         and experiment.cluster.all_reduce not in BACKENDS
         and algorithm_for(experiment.cluster.all_reduce, on_one_machine=True) is SHARED
+        # The model is too large to send whole, and too large to copy cheaply.
         and not is_unchunked(workers, initial.nbytes)
         and initial.nbytes > COPIED
-        and steps_alike_in_parts(_optimizer(setup), experiment.threads)
+        and steps_alike_in_parts(_new_optimizer(setup), experiment.threads)
     )
 
 
@@ -57,7 +58,7 @@ def with_full_optimizer_states(
     optimizers = [state.optimizer for state in workers if state.optimizer is not None]
     if len(optimizers) < len(workers):
         return dict(states)  # No step has been taken yet.
-    groups = _optimizer(setup).param_groups
+    groups = _new_optimizer(setup).param_groups
     shapes = [parameter.shape for group in groups for parameter in group["params"]]
     merged = tuple(
         _merge_shards([optimizer.buffers[index] for optimizer in optimizers], shape)
@@ -66,7 +67,7 @@ def with_full_optimizer_states(
     return {state.rank: encode(_with_buffers(state, merged)) for state in workers}
 
 
-def _optimizer(setup: ExperimentSetup) -> torch.optim.Optimizer:
+def _new_optimizer(setup: ExperimentSetup) -> torch.optim.Optimizer:
     return setup.make_optimizer(trained_parameters(setup.module))
 
 
@@ -74,7 +75,7 @@ def _merge_shards(
     parts: Sequence[dict[str, Any] | None], shape: torch.Size
 ) -> dict[str, Any] | None:
     """Merge the workers' shards, given in order, into the optimizer state of one parameter."""
-    present = [part for part in parts if part is not None]
+    present = [part for part in parts if part is not None]  # Other workers hold no state for it.
     if len(present) < 2:
         return present[0] if present else None
     return {name: _merge_values([part[name] for part in present], shape) for name in present[0]}

@@ -91,11 +91,11 @@ class Agent:
         self.scratch = Path(tempfile.mkdtemp(prefix=f"offbeat-{os.getpid()}-"))
         self.spawner = Spawner(self.experiment)
         # Choose a random ID between those of the child processes and the coordinator's.
-        number = FIRST_AGENT + secrets.randbelow(COORDINATOR - FIRST_AGENT)
+        agent_id = FIRST_AGENT + secrets.randbelow(COORDINATOR - FIRST_AGENT)
         try:
             listen = [f"{socket_names()}/agent"]
             with ControlChannel(
-                number, listen, self.settings.secret, say, self.settings.tls
+                agent_id, listen, self.settings.secret, say, self.settings.tls
             ) as self.channel:
                 try:
                     return self._join()
@@ -104,7 +104,7 @@ class Agent:
                         self.spawner.end(
                             EXIT_TIMEOUT if self.result else 0.0, lambda: time.sleep(0.02)
                         )
-                    # Shorten the timeout: no bulk data now delays the coordinator's heartbeats.
+                    # Detect a lost coordinator sooner: no bulk data delays its heartbeats now.
                     self.channel.hurry(LEAVING_TIMEOUT if self.result is None else LIVENESS_TIMEOUT)
                     with noticed("sending journals to the coordinator"):
                         self._send_journals()
@@ -124,7 +124,7 @@ class Agent:
                 hosts=settings.hosts,
             )
         )
-        # A launcher interrupts all ranks together, so let the coordinator end the run.
+        # A launcher interrupts all ranks together, so ignore that: the coordinator ends the run.
         with first_interrupt(lambda: None) if settings.hosts else nullcontext():
             return self._serve()
 
@@ -143,21 +143,21 @@ class Agent:
 
     def _connect(self) -> None:
         """Connect to the coordinator, retrying until it is listening."""
-        where, lifeline = self.settings.coordinator, self.settings.lifeline
+        address, lifeline = self.settings.coordinator, self.settings.lifeline
         deadline = time.monotonic() + self.settings.timeout
-        with noticed(f"no response from the coordinator at {where}"):
+        with noticed(f"no response from the coordinator at {address}"):
             while True:
                 try:
                     timeout = max(0.1, deadline - time.monotonic())
-                    self.channel.connect(COORDINATOR, where, timeout)
+                    self.channel.connect(COORDINATOR, address, timeout)
                     return
                 except ConnectionError as error:
                     if lifeline is not None and _is_at_eof(lifeline):
-                        raise RunError(f"the run at {where} ended during startup") from None
+                        raise RunError(f"the run at {address} ended during startup") from None
                     if time.monotonic() > deadline or isinstance(error, HandshakeError):
                         # Drop the prefix with process IDs, which mean nothing to the user.
-                        reason = str(error).partition(f"{where}: ")[2] or error
-                        raise RunError(f"cannot join the run at {where}: {reason}") from None
+                        reason = str(error).partition(f"{address}: ")[2] or error
+                        raise RunError(f"cannot join the run at {address}: {reason}") from None
                     time.sleep(0.2)
 
     def _handle(self, message: Any) -> None:
@@ -171,8 +171,9 @@ class Agent:
             self._start(message)
 
     def _start(self, message: control.Assigned) -> None:
-        if not self.hosts and self.settings.lifeline is None and not self.settings.hosts:
-            # A user who started this agent by hand sees no other output until the run ends.
+        is_started_by_hand = self.settings.lifeline is None and not self.settings.hosts
+        if is_started_by_hand and not self.hosts:
+            # Confirm the first assignment, because there is no other output until the run ends.
             indices = ", ".join(map(str, message.hosts))
             role = f"with process {indices}" if indices else "as a spare for lost workers"
             say(f"joined the run at {self.settings.coordinator} {role}")
@@ -201,9 +202,9 @@ class Agent:
         for path in sorted(self.scratch.glob("node-*"), reverse=True):
             content = used_bytes(path) if path.suffix == ".journal" else path.read_bytes()
             for start in range(0, max(1, len(content)), CHUNK_BYTES):
-                part = content[start : start + CHUNK_BYTES]
+                chunk = content[start : start + CHUNK_BYTES]
                 last = start + CHUNK_BYTES >= len(content)
-                self._send(control.Journal(name=path.name, start=start, content=part, last=last))
+                self._send(control.Journal(name=path.name, start=start, content=chunk, last=last))
                 self.channel.flush()
         self.channel.close()
 

@@ -1,4 +1,4 @@
-"""The channel on which the coordinator and agents exchange control messages.
+"""The endpoint through which the coordinator or an agent sends and receives control messages.
 
 It wraps a `Transport`, whose thread puts incoming messages in a queue that `receive` reads. The
 messages are defined in `worker/control.py`. An *agent* starts processes on another machine.
@@ -18,7 +18,7 @@ from ....transport.transport import Transport
 from ....transport.wire.tls import TLS
 
 ALL_PEERS = range(1 << 32)
-"""Every process ID. Control traffic is light, so no peer needs a shared-memory queue."""
+"""Every process ID. Passed as `terse`, so that no peer gets a shared-memory queue."""
 LARGE_BYTES = 1 << 16
 """Larger messages are decoded in `receive`, to keep the transport thread responsive."""
 
@@ -53,7 +53,7 @@ class ControlChannel:
         """Handlers, by message type, that run in the channel's thread and bypass `receive`."""
         self.on_lost: Callable[[int], None] = lambda host: None
         """Called in the channel's thread when a connection ends."""
-        self._open = lambda: Transport(
+        self._create_transport = lambda: Transport(
             number,
             listen,
             secret,
@@ -61,7 +61,7 @@ class ControlChannel:
             self._on_lost,
             on_error=lambda error: note(_describe_error(error)),
             tls=tls,
-            terse=ALL_PEERS,
+            terse=ALL_PEERS,  # Control traffic is light.
         )
         self._transport: Transport | None = None
 
@@ -69,7 +69,7 @@ class ControlChannel:
         try:
             # Defer interrupts: one here would leak a thread that keeps the program from exiting.
             with DeferredSignals(lambda: None):
-                self._transport = self._open()
+                self._transport = self._create_transport()
                 self.addresses = self._transport.addresses
         except BaseException:
             if self._transport is not None:

@@ -19,7 +19,8 @@ class SharedExperiment:
     """A `multiprocessing.Process` argument that unpickles as the experiment in the child.
 
     The experiment is stored once in an anonymous in-memory file (memfd), and each child maps its
-    tensors copy-on-write. `multiprocessing` would send one descriptor per tensor, up to only 256.
+    tensors copy-on-write. `multiprocessing` would send one descriptor per tensor, and it can pass
+    only 256 to a child.
     """
 
     def __init__(self, experiment: Experiment) -> None:
@@ -39,9 +40,9 @@ class SharedExperiment:
         os.close(self._fd)
 
 
-def _load(duplicate: Any, default: torch.dtype) -> Experiment:
-    torch.set_default_dtype(default)  # Build models with the parent's default dtype.
-    fd = duplicate.detach()
+def _load(duplicate_fd: Any, default_dtype: torch.dtype) -> Experiment:
+    torch.set_default_dtype(default_dtype)  # Build models with the parent's default dtype.
+    fd = duplicate_fd.detach()
     try:
         return torch.load(f"/proc/self/fd/{fd}", mmap=True, weights_only=False)
     finally:

@@ -52,6 +52,7 @@ class _Child:
         self.reported = False
         """Whether its exit has been reported, or no longer needs to be."""
         self._handle: int | None = None
+        """The pidfd, or else a copy of the process's sentinel. None if it is gone or unstarted."""
         self._is_pidfd = True
 
     def start(self) -> None:
@@ -66,7 +67,7 @@ class _Child:
                 self._handle, self._is_pidfd = os.dup(self.process.sentinel), False
 
     @property
-    def end(self) -> int:
+    def exit_fd(self) -> int:
         """A descriptor that becomes readable when the process exits."""
         return self.process.sentinel if self._handle is None else self._handle
 
@@ -146,7 +147,7 @@ class Spawner:
                 predecessor.close()
             child = self._children[assignment.host] = _Child(process, parent_end)
             child.start()
-            self._exit_poller.register(child.end, select.POLLIN)
+            self._exit_poller.register(child.exit_fd, select.POLLIN)
             child_end.close()
 
     def __contains__(self, host: int) -> bool:
@@ -175,15 +176,15 @@ class Spawner:
         if child is not None and not child.reported:
             child.reported = True
             with contextlib.suppress(KeyError, ValueError):  # It may not have started.
-                self._exit_poller.unregister(child.end)
+                self._exit_poller.unregister(child.exit_fd)
 
     def end(self, timeout: float, poll: Callable[[], object]) -> None:
-        """Wait up to `timeout` seconds for all processes to exit, then kill the rest."""
+        """Call `poll` until all processes exit or `timeout` seconds pass, then kill the rest."""
         deadline = time.monotonic() + timeout
-        running = [each for each in self._children.values() if each.process.pid is not None]
-        while not all(each.has_ended() for each in running) and time.monotonic() < deadline:
+        started = [child for child in self._children.values() if child.process.pid is not None]
+        while not all(child.has_ended() for child in started) and time.monotonic() < deadline:
             poll()
-        for child in running:
+        for child in started:
             child.kill()
             child.has_ended(KILL_TIMEOUT)
             child.process.join(KILL_TIMEOUT)

@@ -23,11 +23,11 @@ from typing import Any
 from ....system.linux import memfd_create
 
 _CELLS = 512
-"""The number of 8-byte cells in the counter.
-
-Cell 0 holds the number of cells in use, and the count is the sum of the others. Cell 1 is shared,
-and each later cell has a single owner.
-"""
+"""The number of 8-byte cells in the counter. The count is the sum of all but the first."""
+_IN_USE = 0
+"""The index of the cell that holds the number of cells in use."""
+_SHARED = 1
+"""The index of the cell that any process may increment. Each later cell has a single owner."""
 
 
 class BudgetTokens:
@@ -43,8 +43,8 @@ class BudgetTokens:
         fd = memfd_create("offbeat-tickets")
         os.ftruncate(fd, _CELLS * 8)
         self._map(fd, allowed)
-        self._cells[0] = 2
-        self._own_cell = 1
+        self._cells[_IN_USE] = 2
+        self._own_cell = _SHARED
         self.set(taken)
 
     def _map(self, fd: int, allowed: float) -> None:
@@ -57,7 +57,7 @@ class BudgetTokens:
 
     def take(self) -> int | None:
         """Take a token. Return the number taken before it, or None if the budget is exhausted."""
-        if self._own_cell > 1 and self._allowed == math.inf:
+        if self._own_cell > _SHARED and self._allowed == math.inf:
             before = self.taken
             self._cells[self._own_cell] += 1
             return before
@@ -65,18 +65,19 @@ class BudgetTokens:
             before = self.taken
             if before >= self._allowed:
                 return None
-            self._cells[1] += 1
+            self._cells[_SHARED] += 1
             return before
 
     def set(self, taken: int) -> None:
         """Set the number of tokens taken. No process may call `take` concurrently."""
         with self._locked():
-            cells = self._cells[0]
-            self._cells[1:cells] = memoryview(array.array("q", [taken, *[0] * (cells - 2)]))
+            in_use = self._cells[_IN_USE]
+            counts = [taken, *[0] * (in_use - 2)]  # The shared cell, and then the private ones.
+            self._cells[_SHARED:in_use] = memoryview(array.array("q", counts))
 
     @property
     def taken(self) -> int:
-        return sum(self._cells[1 : self._cells[0]])
+        return sum(self._cells[_SHARED : self._cells[_IN_USE]])
 
     @property
     def spent(self) -> bool:
@@ -95,20 +96,20 @@ class BudgetTokens:
         finally:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
-    def _claim(self) -> None:
+    def _claim_cell(self) -> None:
         """Claim a private cell, or use the shared one if none is free."""
         with self._locked():
-            self._own_cell = 1
-            if self._cells[0] < _CELLS:
-                self._own_cell = self._cells[0]
-                self._cells[0] += 1
+            self._own_cell = _SHARED
+            if self._cells[_IN_USE] < _CELLS:
+                self._own_cell = self._cells[_IN_USE]
+                self._cells[_IN_USE] += 1
 
 
 def _attach(duplicate: Any, allowed: float) -> BudgetTokens:
     """Attach to the counter in a process that has received its file descriptor."""
     tokens = BudgetTokens.__new__(BudgetTokens)
     tokens._map(duplicate.detach(), allowed)
-    tokens._claim()
+    tokens._claim_cell()
     return tokens
 
 

@@ -3,6 +3,7 @@
 Its `Host` runs the method's coroutines and exchanges messages with the other processes. The main
 thread computes the gradients that those coroutines request. Commands from the coordinator (see
 `control`) arrive on the transport thread, which queues them during startup and later handles them.
+The *lifeline* is a pipe to the parent, which closes when the parent exits.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ CONNECT_TIMEOUT = 60.0
 """Seconds for this process to connect to the coordinator."""
 RETRY_TIMEOUT = 5.0
 """Seconds for a late process to connect to its peers before it checks for a new peer list."""
+_REPORT_INTERVAL = 0.25
+"""Seconds between status reports, which are also heartbeats."""
 
 
 class Child:
@@ -76,7 +79,7 @@ class Child:
         """Guards the handover of command handling from the main thread to the transport thread."""
         self._may_close = threading.Event()
         self._started = False
-        self._reported = 0.0
+        self._reported_at = 0.0
         """The time of the last status report, on the monotonic clock."""
         self._last_status: Status | None = None
         self._events = 0
@@ -108,10 +111,10 @@ class Child:
             on_tick=self._on_tick,
             journals=assignment.journals,
             all_reduce=self.experiment.cluster.all_reduce,
-            watch=_watch(assignment.chaos),
+            watch=_fault_watcher(assignment.chaos),
         )
         router = self.host.router
-        router.on_command, router.will_be_replaced = self._on_command, self._is_restarted
+        router.on_command, router.will_be_replaced = self._on_command, self._causes_restart
         # Exit if the coordinator disconnects before it has sent `Close`.
         router.on_coordinator_lost = lambda: self._may_close.is_set() or exit_immediately(1)
         set_current_device(experiment.device, self.host.transport)
@@ -130,7 +133,7 @@ class Child:
         host.connect({COORDINATOR: self.assignment.coordinator}, timeout=CONNECT_TIMEOUT)
         addresses = host.transport.addresses
         self.send(control.Ready(addresses=tuple(addresses), layout=self.setup.layout))
-        message = self._await(control.Connect, control.Rejoin)
+        message = self._await_command(control.Connect, control.Rejoin)
         if isinstance(message, control.Rejoin):
             message = self._rejoin(message)
         # The coordinator sends another `Connect` if a peer fails during startup.
@@ -168,7 +171,7 @@ class Child:
                 self.host.connect(message.addresses, timeout=timeout, there=message.running)
                 break
             except ConnectionError as error:
-                if not message.running:
+                if not message.running:  # Only a process that starts late tries again.
                     raise
                 # Usually a peer failed during this join, and a new `Connect` follows. Do not redial
                 # a peer that refused the connection, because its replacement may be dialing this
@@ -177,13 +180,13 @@ class Child:
                 try:
                     may_redial = isinstance(error, (PeerTimeoutError, DuplicatePeerError))
                     timeout = min(remaining, 0.1) if may_redial else remaining
-                    return self._await(control.Connect, timeout=timeout)
+                    return self._await_command(control.Connect, timeout=timeout)
                 except queue.Empty:
                     if time.monotonic() >= deadline:
                         raise error from None
         self._create_nodes(message)
         self.send(control.SetupDone(sequence=message.sequence))
-        return self._await(control.Start, control.Connect)
+        return self._await_command(control.Start, control.Connect)
 
     def _rejoin(self, message: control.Rejoin) -> control.Start:
         """Connect to the running workers and add a node that will get its state from one."""
@@ -193,7 +196,7 @@ class Child:
         self.elastic.connect(message.peers, message.timeout)
         self._add_node(self.setup.node(host.index, host, self.setup.initial), None, joining=True)
         self.send(control.SetupDone(sequence=message.sequence))
-        return self._await(control.Start)
+        return self._await_command(control.Start)
 
     def _add_node(self, node: Node, saved: bytes | None, *, joining: bool = False) -> None:
         if self.elastic is None:
@@ -236,22 +239,22 @@ class Child:
         host, delays, inject = self.host, self.delays, self.experiment.inject
         while (served := host.serve_request()) is not None:
             task, request = served
-            if (number := self.tokens.take()) is None:
+            if (token := self.tokens.take()) is None:
                 host.park(task)
                 continue
-            began, rank = host.elapsed, task.node.rank
+            began_ns, rank = host.elapsed, task.node.rank
             injected = delays.injected(rank) if inject else None
             try:
                 job = self.setup.job(rank, request)
                 evaluator.answer(job)
                 if self.elastic is None:  # With `min_workers`, the worker checks this itself.
-                    require_finite(job, rank, request.step, began / 1e9)
+                    require_finite(job, rank, request.step, began_ns / 1e9)
             except Exception as error:
                 host.fail(error)
                 return
             if inject or delays.slowdown != 1.0:
-                delays.pad(rank, host.elapsed - began, injected)
-            host.fulfil(task, request, self.setup.gradient_of(job), job.loss, began, number)
+                delays.pad(rank, host.elapsed - began_ns, injected)
+            host.fulfil(task, request, self.setup.gradient_of(job), job.loss, began_ns, token)
 
     def _report_failure(self, error: BaseException) -> None:
         self.delays.end()
@@ -276,7 +279,7 @@ class Child:
         if type(message) in self._handlers:
             self._handlers[type(message)](message)
 
-    def _await(self, *kinds: type[W], timeout: float | None = None) -> W:
+    def _await_command(self, *kinds: type[W], timeout: float | None = None) -> W:
         """Return the next command. Exit if it is not one of `kinds`: the run has ended.
 
         Raises:
@@ -323,7 +326,7 @@ class Child:
         is_same_machine = message.boot_id == control.boot_id()
         self.host.begin(message.began if is_same_machine else time.monotonic_ns() - message.elapsed)
 
-    def _is_restarted(self, ranks: Sequence[int]) -> bool:
+    def _causes_restart(self, ranks: Sequence[int]) -> bool:
         """Return whether the loss of these nodes causes a restart from the last checkpoint."""
         needed = not self.experiment.method.survives_loss
         return self.assignment.replaces and (needed or bool(set(ranks) & set(self.setup.servers)))
@@ -342,26 +345,26 @@ class Child:
             self.tokens.end()
 
     def _on_tick(self) -> None:
-        """Send a status report if one is due. Called every 20 ms."""
+        """Send a status report if one is due or the host has become idle. Called every 20 ms."""
         if not self._started or self.host.host_lock.finished:
             return
         now = time.monotonic()
-        due = now - self._reported > 0.25
+        due = now - self._reported_at > _REPORT_INTERVAL
         events = self.host.events
-        unchanged, self._events = events == self._events, events
+        no_new_events, self._events = events == self._events, events
         # Building a status is slow, so ignore the brief idle periods between messages.
-        if not due and not (unchanged and self.host.is_idle):
+        if not due and not (no_new_events and self.host.is_idle):
             return
         with self.host.lock:
             self.host.records.limit_trace()
         status = self.host.status()
         if due or (status.idle and status != self._last_status):
-            self._reported = now
+            self._reported_at = now
             self._last_status = status
             self.send(control.Report(status=status))
 
 
-def _watch(chaos: str | None) -> Watch | None:
+def _fault_watcher(chaos: str | None) -> Watch | None:
     if chaos is None:
         return None
     return FaultInjector.parse(chaos).watch
@@ -370,13 +373,13 @@ def _watch(chaos: str | None) -> Watch | None:
 def is_closed(pipe: Any, seconds: float | None = 0.0) -> bool:
     """Return whether the other end of a pipe closes within `seconds`, without reading from it."""
     poll = select.poll()
-    poll.register(pipe, 0)
+    poll.register(pipe, 0)  # With no events requested, only a hang-up or an error is reported.
     return bool(poll.poll(None if seconds is None else 1000 * seconds))
 
 
 def _end_with_parent(assignment: Assignment, lifeline: Any) -> None:
     """Wait for the parent to exit, then clean up in its place and exit."""
-    is_closed(lifeline, None)
+    is_closed(lifeline, None)  # With no timeout, this blocks until the pipe closes.
     _clean_up(assignment)
     exit_immediately(1)
 

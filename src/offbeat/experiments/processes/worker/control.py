@@ -269,7 +269,7 @@ class Capture:
 
     request_id: int
     abandon: bool = False
-    """Whether to stop training and skip the reductions that cannot commit."""
+    """Whether to stop training and skip the all-reduces that are blocked by `min_workers`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -321,7 +321,9 @@ class Assigned:
 
     hosts: tuple[int, ...]
     journals: bool
+    """Whether the processes record journals for `replay`."""
     replaces: bool
+    """Whether a failed process that the method requires is restarted."""
     incarnation: int
     """The number of earlier processes with these indices."""
 
@@ -351,7 +353,7 @@ class Exited:
 
 @dataclass(frozen=True, kw_only=True)
 class Journal:
-    """A chunk of a file in the agent's journal directory."""
+    """A chunk of a file in the agent's journal directory, beginning at byte `start`."""
 
     name: str
     start: int

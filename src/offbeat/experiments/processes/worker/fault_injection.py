@@ -112,9 +112,9 @@ class FaultInjector:
 
     def watch(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         """Wrap `coroutine` to count its awaits if it runs on the observed node."""
-        return Watched(coroutine, self._see) if node.rank == self.rank else coroutine
+        return Watched(coroutine, self._count_await) if node.rank == self.rank else coroutine
 
-    def _see(self, suspension: Any) -> None:
+    def _count_await(self, suspension: Any) -> None:
         if kind_of(suspension) is self.kind:
             self.seen += 1
             if self.seen == self.number:
@@ -126,16 +126,16 @@ class Watched(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], see: Callable[[Any], None]) -> None:
         self._coroutine = coroutine
-        self._see = see
+        self._on_await = see
 
     def send(self, value: Any) -> Any:
         suspension = self._coroutine.send(value)
-        self._see(suspension)
+        self._on_await(suspension)
         return suspension
 
     def throw(self, *error: Any) -> Any:
         suspension = self._coroutine.throw(*error)
-        self._see(suspension)
+        self._on_await(suspension)
         return suspension
 
     def close(self) -> None:
