@@ -27,14 +27,15 @@ def time_to_target(
     Args:
         times: the time of each evaluation, or any other quantity to report at the target.
         scores: the metric at each evaluation, negated if lower is better.
-        hold: the number of consecutive evaluations that must meet the target. The end of the run
-            also counts as holding it.
+        hold: the number of consecutive evaluations that must meet the target. Fewer suffice at
+            the end of the run.
         interpolate: whether to interpolate linearly from the preceding evaluation.
         stopped: the number of evaluations after which the run was told to stop. Steps in progress
             then finish, which can move the metric back across the target.
     """
     if hold < 1:
         raise ValueError(f"hold is {hold!r}; it must be at least 1")
+    # Treat the stop as the end of the run, so that later scores cannot undo a target met before it.
     end = len(scores) if stopped is None else stopped
     held = sustained(scores[:end], hold) + sustained(scores[end:], hold)
     k = next((k for k, score in enumerate(held) if score >= target), None)
@@ -42,5 +43,5 @@ def time_to_target(
         return None
     if k == 0 or not interpolate:
         return times[k]
-    before, previous = times[k - 1], scores[k - 1]
-    return before + (times[k] - before) * (target - previous) / (scores[k] - previous)
+    last_time, last_score = times[k - 1], scores[k - 1]
+    return last_time + (times[k] - last_time) * (target - last_score) / (scores[k] - last_score)

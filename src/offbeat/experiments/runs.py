@@ -55,7 +55,7 @@ class Run:
     Args:
         experiment: the experiment that was run. For a loaded run, the first access imports the code
             that it names; `description` has the settings without importing anything.
-        mode: "simulated", "processes" or "replay".
+        mode: "simulated", "processes", "replay", or "loop" for a script's job.
         metrics: one row per evaluation.
         trace: the timeline of events.
         vector: the final parameters, flattened to (d,).
@@ -110,6 +110,7 @@ class Run:
         experiment = held_experiment(self)
         if isinstance(experiment, SavedExperiment):
             return experiment.description
+        # The cache is a pair of an experiment and its description, since the field can be replaced.
         cached = vars(self).get("_described")
         if cached is None or cached[0] is not experiment:
             cached = vars(self)["_described"] = (experiment, describe(experiment))
@@ -157,7 +158,8 @@ class Run:
         """Return the first evaluation at which `metric` is at least as good as the given value.
 
         Args:
-            hold: the number of consecutive evaluations that must be as good. Comparisons use 3.
+            hold: the number of consecutive evaluations that must be as good, or fewer at the end of
+                the run. Comparisons use 3.
         """
         sign = 1 if higher_is_better(metric) else -1
         rows = [row for row in self.metrics if not math.isnan(row[metric])]
@@ -240,7 +242,7 @@ class Run:
                 _save_tensors(self.state_dict, path)
                 # safetensors makes the file private to its owner. Give it the other files' mode.
                 shutil.copymode(directory / "experiment.yaml", path)
-        summary = {
+        record = {
             **stamp("run"),
             "mode": self.mode,
             "seconds": self.seconds,
@@ -253,14 +255,15 @@ class Run:
             "layout": {"names": self.layout.names, "shapes": self.layout.shapes},
             "evaluations": len(self.metrics),
         }
+        # `load_run` detects truncation from "evaluations" (rows) and "bytes" (each file's size).
         if is_script:
-            # Record no lengths to verify, because a reader may see the files of the next save.
-            summary |= {"evaluations": 0, "bytes": None}
-            summary |= {"dtype": str(self.vector.dtype), "summary": self.summary}
+            # Disable those checks, because a reader may see the files of the next save.
+            record |= {"evaluations": 0, "bytes": None}
+            record |= {"dtype": str(self.vector.dtype), "summary": self.summary}
         else:
-            summary["bytes"] = {name: (directory / name).stat().st_size for name in FILES}
+            record["bytes"] = {name: (directory / name).stat().st_size for name in FILES}
         with atomic_write(directory / "run.json") as path:
-            path.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+            path.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
 
 
 def _number_text(value: float) -> str:
@@ -272,13 +275,13 @@ class MetricsFile:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "metrics.csv"
-        self._names: list[str] = []
+        self._columns: list[str] = []
 
     def update(self, rows: Sequence[Metrics]) -> None:
         """Write the latest of `rows`, or all of them on the first call."""
         # A full disk must not stop training. `Run.save` reports the error if it persists.
-        # After a failed write `_names` stays empty, so the next call rewrites the whole file.
-        names, self._names = self._names, []
+        # After a failed write `_columns` stays empty, so the next call rewrites the whole file.
+        names, self._columns = self._columns, []
         with suppress(OSError):
             if names and rows[-1].extra.keys() <= {*names}:
                 append_row(self.path, map(rows[-1].get, names))
@@ -286,7 +289,7 @@ class MetricsFile:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 self.path.with_name("run.json").unlink(missing_ok=True)
                 names = _write_metrics(self.path, rows)
-            self._names = names
+            self._columns = names
 
 
 def _write_metrics(path: Path, rows: Sequence[Metrics]) -> list[str]:
@@ -308,32 +311,35 @@ def load_run(directory: Path | str) -> Run:
     folder = Path(directory)
     require_finished(folder)
     with _reading(folder / "run.json") as path:
-        summary = json.loads(path.read_text(encoding="utf-8"))
-        take_format("run", summary, "it")
-        names, shapes = summary["layout"]["names"], summary["layout"]["shapes"]
+        record = json.loads(path.read_text(encoding="utf-8"))
+        take_format("run", record, "it")
+        names, shapes = record["layout"]["names"], record["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
-        sizes = summary["bytes"]
-        outcome = {name: summary[name] for name in ("mode", "seconds", "stop", "error", "notes")}
+        sizes = record["bytes"]
+        outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
     with _reading(folder / "experiment.yaml", sizes) as path:
-        description = describe_saved(read_settings(path), summary.get("description"))
+        description = describe_saved(read_settings(path), record.get("description"))
         experiment = SavedExperiment(path, description)
     with _reading(folder / "metrics.csv") as path:
-        if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in summary):
+        # A spreadsheet may have changed this file's size, so check it only if it looks truncated.
+        if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in record):
             _require_size(path, sizes[path.name])
         metrics = read_metrics(path)
-        if len(metrics) < (count := summary.get("evaluations", 0)):
+        if len(metrics) < (count := record.get("evaluations", 0)):
             raise ValueError(f"it has {len(metrics):,} rows, but had {count:,} when saved")
     if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
         raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
     with _reading(folder / "trace.npz", sizes) as path:
         trace = Trace.load(path)
     state: dict[str, Tensor] = {}
-    if description.is_script and ("dtype" in summary or not (folder / FILES[-1]).exists()):
+    model_path = folder / "model.safetensors"
+    if description.is_script and ("dtype" in record or not model_path.exists()):
+        # A script's job has no model. Its empty vector only records the dtype.
         with _reading(folder / "run.json"):
-            dtype = vars(torch)[str(summary.get("dtype", "float32")).removeprefix("torch.")]
+            dtype = vars(torch)[str(record.get("dtype", "float32")).removeprefix("torch.")]
             vector = torch.empty(0, dtype=dtype)
     else:
-        with _reading(folder / "model.safetensors", sizes) as path:
+        with _reading(model_path, sizes) as path:
             state = load_file(path)
             if description.is_script:  # Earlier versions stored the dtype as an empty tensor.
                 vector = state.pop("none")
@@ -346,8 +352,8 @@ def load_run(directory: Path | str) -> Run:
         vector=vector,
         layout=layout,
         buffers=state,
-        fused_conv=summary.get("fused_conv") is True,
-        summary=str(summary.get("summary") or ""),
+        fused_conv=record.get("fused_conv") is True,
+        summary=str(record.get("summary") or ""),
         **outcome,
     )
 
@@ -406,6 +412,7 @@ def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
 def read_metrics(path: Path) -> list[Metrics]:
     """Read a metrics.csv, which a spreadsheet may have saved again."""
     table = read_table(path, header=True)
+    # Map column indices to names. Keep the standard columns, and any others that hold metrics.
     standard = {table.find(name): name for name in COLUMNS}
     names = {
         k: standard.get(k, unescape(name))
@@ -431,16 +438,20 @@ def _is_comment_column(table: Table, column: int) -> bool:
 
 
 def _is_cut_short(path: Path, size: int, has_count: bool) -> bool:
-    """Return whether a metrics.csv was truncated, as opposed to rewritten by another program."""
+    """Return whether a metrics.csv was truncated, as opposed to rewritten by another program.
+
+    `size` is its saved size. If `has_count`, the caller detects the loss of whole rows itself.
+    """
     content = path.read_bytes()
-    if len(content.removesuffix(b"\r\n")) + 2 >= size or (has_count and content.endswith(b"\n")):
+    has_full_size = len(content.removesuffix(b"\r\n")) + 2 >= size  # The last CRLF is optional.
+    if has_full_size or (has_count and content.endswith(b"\n")):
         return False
     # The file is shorter than when it was saved. It was truncated if it still looks like our own
     # output, which has CRLF line endings and a first time of "0.0" where a spreadsheet writes "0".
     header, *rows = content.split(b"\r\n")
     if not rows:
         return b"\n" not in header and b"\r" not in header[:-1]
-    return rows[0][:4] == b"0.0,"[: len(rows[0])]
+    return rows[0][:4] == b"0.0,"[: len(rows[0])]  # The cut may be inside that first value.
 
 
 def _require_size(path: Path, size: int) -> None:
@@ -460,7 +471,7 @@ def _reading(path: Path, sizes: Mapping[str, int] | None = None) -> Generator[Pa
     """
     try:
         if sizes is None:
-            path.stat()
+            path.stat()  # Only check that it exists.
         else:
             _require_size(path, sizes[path.name])
         yield path

@@ -78,8 +78,8 @@ def announce_imports(path: Path, settings: Config) -> None:
     Raises:
         ValueError: if it sets a command's option, such as `rsh`, which no run saves.
     """
-    if others := [key for key in settings if key not in FIELDS]:
-        raise ValueError(f"{path} is not a valid experiment: unknown setting {others[0]}")
+    if unknown := [key for key in settings if key not in FIELDS]:
+        raise ValueError(f"{path} is not a valid experiment: unknown setting {unknown[0]}")
     if names := dict.fromkeys(_code_in(settings)):
         say(f"importing {', '.join(names)}, named by {path}")
 
@@ -95,6 +95,7 @@ def _code_in(value: Any, key: object = None) -> Iterator[str]:
         elif key == "class_path" or key in FIELDS:  # Such as `method: my_package.MyMethod`.
             if "." in value and not value.startswith(BUILTIN):
                 yield value
+        # Any other string may be unparsed YAML that selects a class, or a dotted name.
         elif "class_path" in value or _is_importable(value):
             yield value
 

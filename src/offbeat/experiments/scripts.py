@@ -103,7 +103,7 @@ def script_directory(folder: Path) -> Generator[Path | None]:
 
 def earlier_metrics(folder: Path | None, run: Run) -> list[Metrics]:
     """Return the metrics recorded in `folder` if they are from the same script and method."""
-    with suppress(ValueError):  # It may have been killed before its first save.
+    with suppress(ValueError):  # The earlier job may have been killed before its first save.
         if folder is not None:
             current, earlier = run.description, load_run(folder)
             saved = earlier.description

@@ -55,7 +55,7 @@ def _serialize(value: Any) -> Any:
         Unwritable: if a config file cannot represent the value.
     """
     if isinstance(value, Problem) and value.made_by is not None:
-        return value.made_by
+        return value.made_by  # The config entry of the function or object that supplied it.
     if isinstance(value, Experiment | Budget | Cluster):
         return _serialize_fields(value)
     if isinstance(value, functools.partial) or (
@@ -149,6 +149,7 @@ def _serialize_fields(value: Any) -> dict[str, Any]:
         field_value = getattr(value, field.name)
         if field.metadata.get("omit_default") and field_value == field.default:
             continue
+        # Omit a default that the experiment may adapt, and the version it saves as `data_version`.
         if isinstance(field_value, Default) or (
             isinstance(value, UserData) and field.name == "_version"
         ):

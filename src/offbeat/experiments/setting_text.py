@@ -44,9 +44,10 @@ def setup_text(
     """Name the problem, cluster, partition and budget of runs, each given with its mode.
 
     Args:
-        swept: settings that vary although `runs` does not show it. Their sentences are left out. If
-            there are any, the text also names the method, which a sweep's tables omit.
-        labels: the names that the reader sees. If they omit the only method, the text names it.
+        swept: the names of the settings that a sweep varies, such as "cluster.workers". A swept
+            cluster or partition is left out. The method is added, since a sweep's tables omit it.
+        labels: the labels of the runs in the table or plot. If all runs use one method and a label
+            does not name it, the method is added.
     """
     methods = {run.method for run, _ in runs}
     labels_omit_method = len(methods) == 1 and any(min(methods) not in name for name in labels)
@@ -60,20 +61,21 @@ def setup_text(
             if swept or labels_omit_method
         ],
         "problem": [problem_name(run) for run, _ in runs],
-        "cluster": [_cluster(run, mode == "simulated") for run, mode in runs],
-        "partition": [_partition(run) for run, _ in runs],
-        "budget": [_budget(run, swept) for run, _ in runs],
+        "cluster": [_cluster_text(run, mode == "simulated") for run, mode in runs],
+        "partition": [_partition_text(run) for run, _ in runs],
+        "budget": [_budget_text(run, swept) for run, _ in runs],
     }
+    # Leave out what is swept, unless it is only a setting of the problem, method or budget.
     for name in swept:
         if not name.startswith(("problem.", "method.", "budget.")):
             parts.pop("cluster" if name == "workers" else name.partition(".")[0], None)
-    known = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
-    return " ".join(f"{name.capitalize()}: {text}." for name, text in known.items() if text)
+    prose = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
+    return " ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text)
 
 
 def rates_text(runs: Sequence[Description]) -> str:
     """Describe the learning rate of each optimizer, and mark those that are untuned defaults."""
-    phrases: dict[str, None] = {}
+    phrases: dict[str, None] = {}  # An ordered set.
     for description in runs:
         name, rate = config_name(description.config["optimizer"]), description.learning_rate
         default = default_of(settings(description.config), "optimizer.lr")
@@ -86,7 +88,7 @@ def rates_text(runs: Sequence[Description]) -> str:
     return f"Learning rate: {', '.join(phrases)}."
 
 
-def _cluster(run: Description, simulated: bool) -> str:
+def _cluster_text(run: Description, simulated: bool) -> str:
     """Describe a cluster. Real runs ignore its links, and its compute times unless injected."""
     cluster = run.config["cluster"]
     noun = "worker" if run.workers == 1 else "workers"
@@ -97,7 +99,7 @@ def _cluster(run: Description, simulated: bool) -> str:
         parts[0] += f" ({len(factors)} of them {span} times slower)"
     if simulated:
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float):
-            parts.append(f"{bandwidth / 125e6:.3g} Gbit/s links")
+            parts.append(f"{bandwidth / 125e6:.3g} Gbit/s links")  # From bytes per second.
         extras = {
             "computes": "unequal compute times",
             "access": "unequal links",
@@ -110,16 +112,16 @@ def _cluster(run: Description, simulated: bool) -> str:
     return ", ".join(parts)
 
 
-def _partition(description: Description) -> str:
+def _partition_text(description: Description) -> str:
     partition = description.config.get("partition")
     return config_label(partition) if partition else ""
 
 
-def _budget(description: Description, swept: Collection[str]) -> str:
+def _budget_text(description: Description, swept: Collection[str]) -> str:
     budget = description.config.get("budget") or {}
     limits = [
-        f"the swept {metric}" if f"budget.{name}" in swept else form.format(budget[name])
-        for name, (metric, form) in _LIMITS.items()
+        f"the swept {noun}" if f"budget.{name}" in swept else template.format(budget[name])
+        for name, (noun, template) in _LIMITS.items()
         if budget.get(name)
     ]
     text = re.sub(r"^1 epochs", "1 epoch", " or ".join(limits))

@@ -1,8 +1,9 @@
 """Run a simulation with periodic checkpoints, and resume from one.
 
 A checkpoint does not pause the simulation. A `Recorder` observes it until every node has started a
-new round, and the state is then saved between two events. *Optional* checkpoints are those that a
-sweep or comparison takes on its own for each of its runs (the *cells* of a *grid*).
+new round, and *logs* what each node receives from then on, so that the round can be replayed. The
+state is then saved between two events. *Optional* checkpoints are those that a sweep or comparison
+takes on its own for each of its runs (the *cells* of a *grid*).
 """
 
 from __future__ import annotations
@@ -69,8 +70,9 @@ class Checkpointing:
         self.resumed: Checkpoint | None = None
         self.notes: list[str] = []
         """The messages that were printed while resuming."""
-        self._say_once: Callable[[str], None] = _say_once if is_optional else cache(say)
+        self._say_once: Callable[[str], None] = _say_once_per_process if is_optional else cache(say)
         self.inputs: dict[str, int] = {}
+        """Checksums of the experiment's files, code and data, which must not change on resume."""
 
     @classmethod
     def resuming(
@@ -110,6 +112,7 @@ class Checkpointing:
             else:
                 self._restore(simulation, history, self.resumed)
                 can_save = True
+            # If this loop ends early, `Simulation.run` finishes the run without checkpoints.
             while can_save and self._train(simulation, signals):
                 began = time.monotonic()
                 if problem := self._checkpoint(simulation, history, signals):
@@ -133,7 +136,7 @@ class Checkpointing:
     def _take_trial_checkpoint(
         self, simulation: Simulation, history: History, signals: Deferral
     ) -> bool:
-        """Take a first checkpoint at once, so that an unsuitable method is reported early."""
+        """Take a first checkpoint now, to report problems early. Return whether to take more."""
         problem = foreign_loop(simulation)
         if changed := simulation.setup.behavior.changed:
             problem = f"the model's forward pass changes its attribute {changed[0]}"
@@ -150,8 +153,11 @@ class Checkpointing:
     def _checkpoint(
         self, simulation: Simulation, history: History, signals: Deferral, *, is_trial: bool = False
     ) -> str | None:
-        """Save a checkpoint unless the run ends first. Return the reason if it cannot be saved."""
-        clock, overdue = simulation.clock, time.monotonic() + max(self.every, SIGNAL_TIMEOUT)
+        """Save a checkpoint unless the run ends first. Return the reason if it cannot be saved.
+
+        A trial also checks the types in the nodes' states. An optional trial writes nothing.
+        """
+        clock, warn_at = simulation.clock, time.monotonic() + max(self.every, SIGNAL_TIMEOUT)
         with closing(Recorder(simulation)) as recorder:
             # Keep simulating until every node has a log and no event of this instant is left.
             while not (recorder.is_complete and clock.is_between_instants):
@@ -159,8 +165,8 @@ class Checkpointing:
                     return recorder.error
                 if signals.waited > SIGNAL_TIMEOUT or not simulation.step() or simulation.stop:
                     return None
-                if time.monotonic() > overdue and recorder.missing:
-                    overdue = math.inf
+                if time.monotonic() > warn_at and recorder.missing:
+                    warn_at = math.inf
                     self._say_once(
                         f"the checkpoint is delayed: node {recorder.missing[0]} has not yet "
                         "started a round with all of its background work finished"
@@ -250,7 +256,7 @@ class Checkpointing:
         say(text)
 
 
-_say_once = cache(say)
+_say_once_per_process = cache(say)
 """Prints each message once per process, since every cell of a grid would repeat it."""
 
 
@@ -260,14 +266,14 @@ def with_checkpoints(
     """Call `simulate(drive)` with optional checkpoints. Start over if resuming from one fails."""
     if directory is None:
         return simulate(None)
-    new = Checkpointing(directory, INTERVAL, is_optional=True)
+    from_scratch = Checkpointing(directory, INTERVAL, is_optional=True)
     if checkpoints(directory):
         try:
             return simulate(Checkpointing.resuming(directory, INTERVAL, is_optional=True).drive)
         except CheckpointError as error:
             say(f"a cell restarts from the beginning, because {error}")
-            new.remove()
-    return simulate(new.drive)
+            from_scratch.remove()
+    return simulate(from_scratch.drive)
 
 
 def _versions(simulation: Simulation) -> dict[str, str]:

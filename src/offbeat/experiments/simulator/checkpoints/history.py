@@ -22,7 +22,7 @@ from ...metrics import Metrics
 from ...training.checkpoint import Extent
 from ..simulation import Series
 
-_LENGTH = 8
+_PREFIX_BYTES = 8
 """The size in bytes of the length prefix of each record."""
 
 
@@ -41,7 +41,7 @@ class History:
         record = encode(
             {name: _tail(series, self._saved[name]) for name, series in self._series.items()}
         )
-        record = len(record).to_bytes(_LENGTH, "little") + record
+        record = len(record).to_bytes(_PREFIX_BYTES, "little") + record
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with self._path.open("ab") as file:
             file.truncate(self._extent.bytes)
@@ -49,27 +49,28 @@ class History:
             file.flush()
             os.fsync(file.fileno())
         size, checksum = self._extent
-        self._advance(Extent(size + len(record), zlib.crc32(record, checksum)))
+        self._mark_saved(Extent(size + len(record), zlib.crc32(record, checksum)))
         return self._extent
 
     def load(self, extent: Extent) -> None:
-        """Replace the contents of every series with the first `extent.bytes` of the file."""
+        """Fill the series of a newly restored simulation from the file's first `extent.bytes`."""
         for series in self._series.values():
             if isinstance(series, Rows):
                 series.clear()
         with self._path.open("rb") as file:
             while file.tell() < extent.bytes:
-                record = decode(file.read(int.from_bytes(file.read(_LENGTH), "little")))
+                record = decode(file.read(int.from_bytes(file.read(_PREFIX_BYTES), "little")))
                 for name, series in self._series.items():
                     _extend(series, record[name])
-        self._advance(extent)
+        self._mark_saved(extent)
 
-    def _advance(self, extent: Extent) -> None:
+    def _mark_saved(self, extent: Extent) -> None:
         self._extent = extent
         self._saved = {name: len(series) for name, series in self._series.items()}
 
 
 def _tail(series: Series, start: int) -> Any:
+    """Return the entries from `start` on: dicts for the list of metrics, and otherwise bytes."""
     if isinstance(series, list):
         return [row.as_dict() for row in series[start:]]
     return (series[start:] if isinstance(series, array) else series.since(start)).tobytes()
