@@ -62,7 +62,7 @@ class JobSettings:
         tensors = trained.tensors()
         return cls(
             layout=trained.layout,
-            tensors={name: _kind(tensor) for name, tensor in tensors.items()},
+            tensors={name: _dtype_and_shape(tensor) for name, tensor in tensors.items()},
             # Drop memory addresses, which differ between processes.
             method=re.sub(r" at 0x[0-9a-f]+", "", label(method)),
             optimizer=" + ".join(type(member).__name__ for member in members(optimizer)),
@@ -73,30 +73,30 @@ class JobSettings:
             else [{} for _ in optimizer.param_groups],
         )
 
-    def require_equal(self, first: JobSettings, rank: int) -> None:
+    def require_equal(self, rank_0: JobSettings, rank: int) -> None:
         """Raise RunError, naming the difference, unless this configuration matches rank 0's."""
         here = f"rank {rank}"
-        require_same_layout(first.layout, self.layout, "rank 0", here)
-        for name in first.tensors | self.tensors:
-            theirs, ours = first.tensors.get(name), self.tensors.get(name)
+        require_same_layout(rank_0.layout, self.layout, "rank 0", here)
+        for name in rank_0.tensors | self.tensors:
+            theirs, ours = rank_0.tensors.get(name), self.tensors.get(name)
             if theirs != ours:
                 raise RunError(
                     f"the models differ: {name} is {theirs or 'missing'} on rank 0 and "
                     f"{ours or 'missing'} on {here}"
                 )
         for what in ("method", "optimizer", "seed", "all_reduce"):
-            theirs, ours = getattr(first, what), getattr(self, what)
+            theirs, ours = getattr(rank_0, what), getattr(self, what)
             if theirs != ours:
                 raise RunError(
                     f"{what} differs between ranks: {theirs} on rank 0 and {ours} on {here}"
                 )
-        groups = len(first.hyperparameters), len(self.hyperparameters)
-        if groups[0] != groups[1]:
+        their_groups, our_groups = len(rank_0.hyperparameters), len(self.hyperparameters)
+        if their_groups != our_groups:
             raise RunError(
-                f"the optimizers differ: {groups[0]} parameter groups on rank 0 and {groups[1]} on "
-                f"{here}"
+                f"the optimizers differ: {their_groups} parameter groups on rank 0 and "
+                f"{our_groups} on {here}"
             )
-        for theirs, ours in zip(first.hyperparameters, self.hyperparameters, strict=True):
+        for theirs, ours in zip(rank_0.hyperparameters, self.hyperparameters, strict=True):
             for name in theirs:
                 if theirs[name] != ours.get(name):
                     raise RunError(
@@ -114,7 +114,7 @@ def _hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
     ]
 
 
-def _kind(tensor: Tensor) -> str:
+def _dtype_and_shape(tensor: Tensor) -> str:
     return f"{str(tensor.dtype).removeprefix('torch.')} of shape {tuple(tensor.shape)}"
 
 
@@ -144,16 +144,18 @@ def connected(
         RunError: If the configurations differ, or a rank does not connect in time.
     """
     access = options.access
+    # `job.share` returns rank 0's value on every rank, and `job.exchange` the values of all ranks.
     secret = access.job_secret(job.share("secret", secrets.token_bytes(32)))
     rank_0_settings = decode(job.share("terms", encode(settings)), types=(JobSettings, Layout))
     try:
         settings.require_equal(rank_0_settings, job.rank)
     except RunError as error:
-        job.refuse("machine", str(error))
+        job.refuse("machine", str(error))  # Make the other ranks' next exchange fail too.
         raise
     machines = job.exchange("machine", machine())
-    is_spread = len(set(machines.values())) > 1
-    if access.secret is not None and is_spread and job.rank == 0 and torchrun.has_shared_store():
+    spans_machines = len(set(machines.values())) > 1
+    has_secret = access.secret is not None
+    if has_secret and spans_machines and job.rank == 0 and torchrun.has_shared_store():
         say(
             "the secret and TLS do not cover the connections of torchrun or torch.distributed, "
             "including the store at MASTER_PORT; keep those on a private network"
@@ -166,7 +168,7 @@ def connected(
     try:
         published = job.exchange("addresses", access.published(host.transport.addresses))
         _connect(rank_host, reachable(job.rank, machines, published), options.timeout)
-        if is_spread:
+        if spans_machines:  # Agree on the number of parallel connections, which sets bucket sizes.
             counts = job.exchange("streams", str(host.transport.most_streams))
             host.streams = max(map(int, counts.values()))
     except BaseException:
@@ -179,24 +181,24 @@ def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> 
     """Connect to all ranks. Name the unreachable ones in a notice if that takes long."""
     rank, transport = rank_host.host.index, rank_host.host.transport
 
-    def missing() -> dict[int, str]:
+    def unconnected() -> dict[int, str]:
         return {other: at for other, at in addresses.items() if not transport.is_connected(other)}
 
     def notice() -> str:
-        ranks = ", ".join(f"rank {other} at {address}" for other, address in missing().items())
+        ranks = ", ".join(f"rank {other} at {address}" for other, address in unconnected().items())
         return f"rank {rank} has no connection to {ranks}"
 
     try:
         with noticed(notice):
             rank_host.host.connect(addresses, timeout)
     except ConnectionError as error:
-        is_remote = any(address.startswith("tcp:") for address in missing().values())
+        is_remote = any(address.startswith("tcp:") for address in unconnected().values())
         may_be_blocked = is_remote and not isinstance(error, HandshakeError)
         raise Unreachable(f"{error}; {UNREACHABLE}" if may_be_blocked else str(error)) from None
 
 
 def broadcast_model(channel: Channel, trained: TrainedParameters) -> None:
-    """Broadcast rank 0's parameters and buffers, except those that an enclosing block trains."""
-    trained_here, named = set(trained.parameters), sorted(trained.tensors().items())
-    tensors = [local(t) for _, t in named if t in trained_here or not is_distributed(t)]
+    """Broadcast rank 0's parameters and buffers, except those that another `distribute` trains."""
+    trained_here, by_name = set(trained.parameters), sorted(trained.tensors().items())
+    tensors = [local(t) for _, t in by_name if t in trained_here or not is_distributed(t)]
     broadcast(channel, 0, tensors, "rank 0's parameters")

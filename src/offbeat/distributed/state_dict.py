@@ -1,13 +1,18 @@
 """The state dict format of `DistributedOptimizer`.
 
-A state dict has a header, and `state` and `param_groups` as in `torch.optim`. It also has either
-`nodes`, this rank's part of an exact snapshot, or `parameters` and `outer`. All values are numbers,
-strings, containers or tensors, so it loads with `weights_only=True`.
+`Checkpoints` uses the functions here to build and validate two forms. In an *exact* snapshot, each
+rank saves its own *part*, and resuming needs the parts of all ranks. From a *portable* state dict,
+any number of ranks can resume. Both have the keys of `header`, and `state` and `param_groups` as in
+`torch.optim`. They add:
 
-In an *exact* snapshot, each rank saves its own *part*, and resuming needs the parts of all ranks.
-The other form is *portable*: any number of ranks can resume from one rank's state dict. `outer` is
-the state of the method's outer optimizer. `Checkpoints` uses the functions here to build and
-validate both forms.
+    exact     nodes         the encoded state of each of this rank's nodes, as uint8 tensors
+              save          the snapshot's ID, which is equal in all parts
+              scaled_steps  the number of steps at which the ranks voted on a GradScaler overflow
+              changed       the hyperparameters of each group that changed after the last step
+    portable  parameters    the trained parameters, by name
+              outer         the state of the method's outer optimizer
+
+All values are numbers, strings, containers or tensors, so they load with `weights_only=True`.
 """
 
 from __future__ import annotations
@@ -26,9 +31,9 @@ from .protocol.channel import Channel
 from .protocol.snapshot_vote import Part
 
 FORMAT = 3
-_HEADER = {"method", "rank", "world_size", "optimizer", "steps", "param_groups"}
-_EXACT = {"nodes", "save", "scaled_steps", "changed"}
-_PORTABLE = {"state", "parameters", "outer"}
+_HEADER_KEYS = {"method", "rank", "world_size", "optimizer", "steps", "param_groups"}
+_EXACT_KEYS = {"nodes", "save", "scaled_steps", "changed"}
+_PORTABLE_KEYS = {"state", "parameters", "outer"}
 _NO_PART = -1
 LOAD_LATEST = (
     "load the latest checkpoint on every rank, from a shared disk or a copy on each machine"
@@ -100,7 +105,7 @@ def require_loadable(saved: Any, channel: Channel, optimizer: Optimizer, shard: 
             f"the state dict has {len(saved['param_groups'])} parameter groups, but the optimizer "
             f"has {len(groups)}"
         )
-    if _has_own_part(saved, channel):
+    if _has_part_of_this_rank(saved, channel):
         return
     for position, (group, stored) in enumerate(zip(groups, saved["param_groups"], strict=True)):
         # The groups of a state dict from `exact=True` list no parameters, and always pass.
@@ -115,7 +120,8 @@ def require_loadable(saved: Any, channel: Channel, optimizer: Optimizer, shard: 
 def _require_header(saved: Mapping[str, Any], expected: Mapping[str, Any]) -> None:
     if (version := saved.get("offbeat")) != FORMAT:
         raise ValueError(f"unsupported state dict format version {version}; expected {FORMAT}")
-    if missing := (_HEADER | (_EXACT if _EXACT & saved.keys() else _PORTABLE)) - saved.keys():
+    form_keys = _EXACT_KEYS if _EXACT_KEYS & saved.keys() else _PORTABLE_KEYS
+    if missing := (_HEADER_KEYS | form_keys) - saved.keys():
         raise ValueError(f"the state dict is corrupt: missing {', '.join(sorted(missing))}")
     for what, advice in (
         ("method", "to change the method, load it into the optimizer before distribute()"),
@@ -129,7 +135,7 @@ def _require_header(saved: Mapping[str, Any], expected: Mapping[str, Any]) -> No
             )
 
 
-def _has_own_part(saved: Mapping[str, Any], channel: Channel) -> bool:
+def _has_part_of_this_rank(saved: Mapping[str, Any], channel: Channel) -> bool:
     return "nodes" in saved and (saved["rank"], saved["world_size"]) == (channel.rank, channel.size)
 
 
@@ -139,7 +145,7 @@ def own_part(saved: Mapping[str, Any], channel: Channel) -> dict[int, bytes] | N
     Raises:
         ValueError: If it has only some of them.
     """
-    if not _has_own_part(saved, channel):
+    if not _has_part_of_this_rank(saved, channel):
         if "nodes" in saved and saved["rank"] not in saved["nodes"]:
             raise ValueError(f"the state dict is corrupt: missing node {saved['rank']}")
         return None
@@ -152,12 +158,13 @@ def own_part(saved: Mapping[str, Any], channel: Channel) -> dict[int, bytes] | N
 
 
 def saved_steps(saved: Mapping[str, Any]) -> int:
+    """Return the loop's step count. It is saved separately only if the worker's differs."""
     return saved.get("completed_steps", saved.get("steps", 0))
 
 
 def steps_by_rank(origins: Origins) -> str:
     counts = sorted({steps for _, steps in origins.values()}, reverse=True)
-    groups = {n: [rank for rank in origins if origins[rank][1] == n] for n in counts}
+    groups = {n: [rank for rank, (_, steps) in origins.items() if steps == n] for n in counts}
     return " and ".join(f"step {n} on {named('rank', ranks)}" for n, ranks in groups.items())
 
 
@@ -177,26 +184,27 @@ def all_have_parts(channel: Channel, saved: Mapping[str, Any], *, has_part: bool
         ValueError: On all ranks, if the parts are from different snapshots.
         RunError: If a rank has failed, exited its loop or timed out.
     """
-    origin = (saved["rank"], int(saved_steps(saved))) if "offbeat" in saved else (-1, 0)
-    own = Loading(saved["save"] if has_part else _NO_PART, *origin)
-    others = channel.exchange(own, "load_state_dict()")
-    loadings = {channel.rank: own, **others}
+    saver, steps = (saved["rank"], int(saved_steps(saved))) if "offbeat" in saved else (-1, 0)
+    here = Loading(saved["save"] if has_part else _NO_PART, saver, steps)
+    others = channel.exchange(here, "load_state_dict()")
+    loadings = {channel.rank: here, **others}
     if any(message.save == _NO_PART for message in loadings.values()):
         origins = {rank: (m.saver, m.steps) for rank, m in loadings.items() if m.saver >= 0}
         if channel.rank == 0 and (text := different_saves(origins)):
             say(text)  # Not an error: the loop may also take its position from rank 0.
         return False
     for rank, other in others.items():
-        if other.save != own.save:
+        if other.save != here.save:
             raise ValueError(
                 f"the state dicts are from different checkpoints: rank {channel.rank} saved after "
-                f"{own.steps} steps and rank {rank} after {other.steps}; load the same checkpoint "
+                f"{here.steps} steps and rank {rank} after {other.steps}; load the same checkpoint "
                 "on all ranks, or rank 0's state dict on every rank"
             )
     return True
 
 
 def is_loader(stateful: Stateful) -> bool:
+    """Return whether an object passed to `register_state` is a data loader."""
     return isinstance(stateful, Iterable) and not isinstance(stateful, torch.nn.Module)
 
 
@@ -213,4 +221,4 @@ def as_tensor(data: bytes) -> Tensor:
 
 
 def as_bytes(data: Tensor) -> bytes:
-    return data.cpu().numpy().tobytes()  # `torch.load` may have put it anywhere.
+    return data.cpu().numpy().tobytes()  # `torch.load` may have put it on any device.

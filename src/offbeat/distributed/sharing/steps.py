@@ -30,8 +30,11 @@ class StepLoop(SharedLoop[int]):
         super().__init__()
         self._steps, self.job = steps, job
         self._schedulers: list[LRScheduler] = []
+        """The schedulers whose steps the current iteration has postponed."""
         self._learning_rates: list[float] = []
+        """The learning rate of each optimizer step in the current iteration."""
         self._position = 0
+        """The index of the current step number in the range."""
 
     def __len__(self) -> int:
         return len(self._steps)
@@ -45,14 +48,16 @@ class StepLoop(SharedLoop[int]):
         return [1 + claim // self.store.workers for claim in range(end - count, end)]
 
     def _items(self) -> Iterator[int]:
+        """Yield step numbers, and check after each one that all iterations step alike."""
         self.join(self.job)
         self.job.could_share |= len(self._steps) > 1
+        # The first worker to get here publishes its range, which the others must match.
         published = self.store.compare_set(f"{self.number}/range", "", str(self._steps))
         if published != str(self._steps):
             raise self.refusal(
                 f"ranks share {published} and {self._steps} at {self.location}; pass the same range"
             )
-        position, usual_schedulers, rates_to_repeat, optimizer_steps = 0, None, [], []
+        position, first_schedulers, rates_to_repeat, steps_per_iteration = 0, None, [], []
         reserve, iterations = Reserve(self.store, self._claim), 0
         while position < len(self._steps):
             self._schedulers, self._learning_rates, self._position = [], [], position
@@ -64,16 +69,16 @@ class StepLoop(SharedLoop[int]):
                 if before != now:
                     raise self.job.schedules[0].disagreement(f"{before:g} and {now:g}")
             # Check only the first iterations, since a later one may skip a step that overflowed.
-            if len(optimizer_steps) < OBSERVED_STEPS:
-                optimizer_steps.append(len(self._learning_rates))
-            if len(set(optimizer_steps)) > 1:
+            if len(steps_per_iteration) < OBSERVED_STEPS:
+                steps_per_iteration.append(len(self._learning_rates))
+            if len(set(steps_per_iteration)) > 1:
                 raise self.refusal(
                     f"the shared loop of {self.location} steps an optimizer in only some "
                     "iterations, but ranks skip and repeat step numbers; accumulate gradients in "
                     "an inner loop"
                 )
-            usual_schedulers = self._schedulers if usual_schedulers is None else usual_schedulers
-            if self._schedulers != usual_schedulers:
+            first_schedulers = self._schedulers if first_schedulers is None else first_schedulers
+            if self._schedulers != first_schedulers:
                 raise self.refusal(
                     f"the shared loop of {self.location} steps a scheduler in only some "
                     "iterations, but ranks skip and repeat step numbers; step it in every "
@@ -81,18 +86,19 @@ class StepLoop(SharedLoop[int]):
                 )
             next_position = min(*reserve.take(1), len(self._steps))
             with self.stepping_schedulers():
-                for scheduler in usual_schedulers * (next_position - position):
+                for scheduler in first_schedulers * (next_position - position):
                     scheduler.step()
             rates_to_repeat = self._learning_rates if next_position == position else []
             position = next_position
         self.count_steps(iterations, len(self._steps), has_ended=True)
 
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[None]:
+        """Publish this step. If the job is far ahead of it, use the job's hyperparameters."""
         self._learning_rates.append(float(optimizer.param_groups[0].get("lr") or 0))
-        schedule, own = self.job_schedule(optimizer), current_settings(optimizer)
-        step = self.number, self._position
-        schedule.refresh(lambda: schedule.advance(*step, own))
-        return applying(optimizer, schedule.overriding(*step, self.job.loops), own)
+        schedule, settings = self.job_schedule(optimizer), current_settings(optimizer)
+        loop, position = self.number, self._position
+        schedule.refresh(lambda: schedule.advance(loop, position, settings))
+        return applying(optimizer, schedule.overriding(loop, position, self.job.loops), settings)
 
     def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
         """Postpone a plain `scheduler.step()`. One with arguments, such as a metric, runs now."""

@@ -23,9 +23,9 @@ from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...util.errors import RunError
 
 T = TypeVar("T")
-NEAR, NEGLIGIBLE = 0.001, 0.01
-"""Requests block if a round trip is below this many seconds, or this fraction of a step."""
-LEAD = 8
+NEAR, NEGLIGIBLE_FRACTION = 0.001, 0.01
+"""Requests do not run ahead if a round trip is below `NEAR` seconds, or this fraction of a step."""
+ROUND_TRIPS_PER_REQUEST = 8
 """The number of round trips that a request may take, including its time in the queue."""
 _MISSING = "?"
 
@@ -42,11 +42,11 @@ class JobStore:
 
     def __init__(self, ranks: Rendezvous, workers: int) -> None:
         self.workers, self.worker_size = workers, ranks.size // workers
-        self.worker, place = divmod(ranks.rank, self.worker_size)
-        self.is_first_rank = place == 0
+        self.worker, rank_in_worker = divmod(ranks.rank, self.worker_size)
+        self.is_first_rank = rank_in_worker == 0
         self._store: Any = PrefixStore("share", ranks.store)  # Its stubs lack `append`.
         self._rank = ranks.rank
-        self._operations, self._round_trip = itertools.count(), self._probe()
+        self._operation_numbers, self._round_trip = itertools.count(), self._probe()
         self._thread, self._pending = ThreadPoolExecutor(1, "offbeat-sharing"), deque[Future[Any]]()
         self._step_starts = deque[float](maxlen=6)
         """The start times of the latest steps."""
@@ -85,14 +85,15 @@ class JobStore:
         if self._round_trip < NEAR or self.worker_size > 1:
             return 0
         ratio = self._round_trip / self._step_seconds
-        return math.ceil(LEAD * ratio) if ratio >= NEGLIGIBLE else 0
+        return math.ceil(ROUND_TRIPS_PER_REQUEST * ratio) if ratio >= NEGLIGIBLE_FRACTION else 0
 
     def is_outdated(self, read_at: float) -> bool:
         """Return whether a reply is much older than one step, because this rank has paused."""
-        return time.monotonic() - read_at > 2 * (LEAD * self._round_trip + self._step_seconds)
+        age = time.monotonic() - read_at
+        return age > 2 * (ROUND_TRIPS_PER_REQUEST * self._round_trip + self._step_seconds)
 
     def submit(self, task: Callable[[], T]) -> Future[T]:
-        """Run a task after all earlier ones, and raise their errors."""
+        """Run a task after all earlier ones, in the background if `ahead`. Raise their errors."""
         if self.ahead:
             while self._pending and self._pending[0].done():
                 self._pending.popleft().result()
@@ -123,17 +124,17 @@ class JobStore:
         return int(self._perform(lambda: str(self._store.add(key, amount))))
 
     def compare_set(self, key: str, expected: str, desired: str) -> str:
-        """Set a key if it holds `expected`, or is missing and that is empty. Returns its value."""
+        """Set a key if it holds `expected`, where "" matches a missing key. Return its value."""
         return self._perform(lambda: self._store.compare_set(key, expected, desired).decode())
 
     def get(self, key: str) -> str:
         """Return a key's value, or an empty string if it is missing."""
-        # The store's `get` would block on a missing key, whereas this returns `_MISSING`.
+        # The store's `get` blocks on a missing key, whereas its `compare_set` returns `expected`.
         value = self.compare_set(key, _MISSING, _MISSING)
         return "" if value == _MISSING else value
 
     def note(self, loop: int, event: str) -> None:
-        """Add to the events of a loop, which `events` returns in one request."""
+        """Append an event, such as "left 2", to a loop's log. `events` reads the whole log."""
         with contextlib.suppress(RuntimeError):  # After an error, the store may be gone.
             if self.is_first_rank:
                 self._store.append(f"{loop}/events", f"{event}\n")
@@ -150,17 +151,17 @@ class JobStore:
                 for key in keys:
                     self._store.delete_key(key)
             else:
-                self._delete_in_turns(keys)
+                self._delete_one_by_one(keys)
 
-    def _delete_in_turns(self, keys: list[str]) -> None:
+    def _delete_one_by_one(self, keys: list[str]) -> None:
         """Delete one key per task, so that the next loop's requests do not wait for all of them."""
         self._store.delete_key(keys.pop())
         if keys:
-            self.tidy(lambda: self._delete_in_turns(keys))
+            self.tidy(lambda: self._delete_one_by_one(keys))
 
     def _perform(self, operation: Callable[[], str]) -> str:
         """Run an operation on the worker's first rank, and return the result on all its ranks."""
-        number, store = next(self._operations), self._store
+        number, store = next(self._operation_numbers), self._store
         try:
             if not self.is_first_rank:
                 result = store.get(key := f"result/{self._rank}/{number}").decode()

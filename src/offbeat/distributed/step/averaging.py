@@ -33,7 +33,7 @@ class BackwardAverager(ABC):
     """Averages `.grad` on request or in each backward pass.
 
     Args:
-        applies: Whether the method and the job allow it. If not, all methods do nothing.
+        applies: Whether the method and the job allow early averaging. If not, this does nothing.
         communicating: Returns the context in which to communicate.
     """
 
@@ -53,8 +53,8 @@ class BackwardAverager(ABC):
         """The sum of the last parameter's local gradient, which shows where a NaN came from."""
         self._automatic = self._paused = self._wrapper_paused = False
         self._hooks: list[RemovableHandle] = []
-        self._versions: dict[Tensor, int] | None = None
-        """The version of each gradient after backward, while watching for edits."""
+        self._gradient_versions: dict[Tensor, int] | None = None
+        """Each `.grad._version` after backward, which reveals later edits. None unless advising."""
         self.shared_buffers = SharedBuffers()
         """Returns the buffers that DDP would broadcast from rank 0."""
         self._has_begun = False
@@ -65,11 +65,11 @@ class BackwardAverager(ABC):
         """Replace `.grad` with the mean of all ranks, unless it is the mean already."""
         if not self._applies or self.is_averaged:
             return
-        self._versions = None
+        self._gradient_versions = None
         self._register_hooks()
         tensors = self._trained.gradients()
         self.sample = tensors[-1].sum()
-        self._begin()
+        self._begin_communicating()
         with self._communicating():
             missing = self.reduce(tensors, has_data=True)
         self._trained.set_gradients(tensors, missing)
@@ -85,7 +85,7 @@ class BackwardAverager(ABC):
 
     def average_after_backward(self) -> None:
         """From now on, average at the end of each backward pass."""
-        self._automatic, self._versions = True, None
+        self._automatic, self._gradient_versions = True, None
         self._register_hooks()
 
     def follow_wrapper(self, syncs: bool) -> None:
@@ -106,9 +106,10 @@ class BackwardAverager(ABC):
         return averaged
 
     def discard(self) -> bool:
-        """Reset the flag as `.grad` is cleared, and return whether only `step()` communicates."""
-        is_local, self.is_averaged = not (self.is_averaged or self._automatic), False
-        return is_local or not self._applies
+        """Record that the loop clears `.grad`. Return whether averaging was left to `step()`."""
+        is_left_to_step = not (self.is_averaged or self._automatic)
+        self.is_averaged = False
+        return is_left_to_step or not self._applies
 
     def remove_hooks(self) -> None:
         while self._hooks:
@@ -125,16 +126,16 @@ class BackwardAverager(ABC):
 
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
         self.is_averaged = False
-        if self._versions is not None and parameter.grad is not None:
-            self._versions[parameter] = parameter.grad._version
+        if self._gradient_versions is not None and parameter.grad is not None:
+            self._gradient_versions[parameter] = parameter.grad._version
         if self._automatic and not (self._paused or self._wrapper_paused):
             after_backward(self._after_backward)
             if self._reducer is not None and self._reducer.overlaps:
-                self._overlap(self._reducer, index, parameter)
+                self._report_ready(self._reducer, index, parameter)
 
-    def _overlap(self, reducer: Reducer, index: int, parameter: Tensor) -> None:
+    def _report_ready(self, reducer: Reducer, index: int, parameter: Tensor) -> None:
         """Tell the reducer that a gradient is ready, or defer that if other hooks may change it."""
-        self._begin()
+        self._begin_communicating()
         if self._deferred is not None:
             reducer.mark_ready(self._deferred)
         has_other_hooks = len(ACCUMULATION_HOOKS.of(parameter) or ()) > 1
@@ -142,14 +143,18 @@ class BackwardAverager(ABC):
         if not has_other_hooks:
             reducer.mark_ready(index)
 
-    def _begin(self) -> None:
+    def _begin_communicating(self) -> None:
         """Begin communicating, so that another rank's `state_dict()` cannot snapshot this rank."""
         if self._reducer is not None and not self._has_begun:
             with self._communicating():
                 self._has_begun = True
 
     def _after_backward(self) -> None:
-        """Average, unless this pass is nested in another, as in reentrant checkpointing."""
+        """Average now, or after the outer backward pass if this one is nested in it.
+
+        Reentrant checkpointing nests passes. A callback can only be queued on the running pass, so
+        a hook on the outer pass's next autograd node queues this method again.
+        """
         outer_node: Any = current_autograd_node()
         edges = () if outer_node is None else outer_node.next_functions
         next_node = next((node for node, _ in edges if node is not None), None)
@@ -168,7 +173,7 @@ class BackwardAverager(ABC):
 
 
 class GradientAverager(BackwardAverager):
-    """Performs the all-reduce of `AllReduceSGD` early."""
+    """Averages across workers before `step()`, in place of the all-reduce in `AllReduceSGD`."""
 
     def __init__(
         self,
@@ -187,14 +192,15 @@ class GradientAverager(BackwardAverager):
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
         self._has_begun, self._deferred = False, None
-        # Announce here rather than with the first bucket. A rank without data serves one nested
-        # block at a time, and must do so in the order in which this rank waits for the blocks.
+        # Tell ranks without data to take part; see `UnevenInputs`. Do so here and not at the first
+        # bucket, because they must serve nested `distribute` blocks in the order of our waits.
         self._counts.announce(reductions=1)
         with without_autocast(self._trained.device):
             buffers = BufferBroadcast(
                 self._channel, self._backends, self.shared_buffers, has_data=has_data
             )
-            total, unused = self._backends and self._backends.total, list[int]()
+            total = None if self._backends is None else self._backends.total
+            unused: list[int] = []
             if self._reducer is not None:
                 unused = self._reducer.finish(tensors, has_data=has_data, total=total)
             else:
@@ -211,15 +217,15 @@ class GradientAverager(BackwardAverager):
         wait_for_mean(channel, start_mean(channel, values))
 
     def advise(self, *, may_overlap: bool) -> None:
-        """Tell the user in the first step if `sync_gradients=True` would be right or faster."""
+        """Watch the first step, so that `consume` can recommend `sync_gradients=True`."""
         self._may_overlap = may_overlap and self._reducer is not None and self._reducer.overlaps
         if self._applies and self._channel.rank == 0:
-            self._versions = {}
+            self._gradient_versions = {}
             self._register_hooks()
 
     def consume(self) -> bool:
-        if self._versions is not None:
-            versions, self._versions = self._versions, None
+        if self._gradient_versions is not None:
+            versions, self._gradient_versions = self._gradient_versions, None
             self.remove_hooks()
             if any(p.grad is not None and p.grad._version != v for p, v in versions.items()):
                 say(

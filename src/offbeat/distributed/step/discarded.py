@@ -20,11 +20,11 @@ from ...util.torch_private import SPARSE_VALUES
 from ..model.dtensors import local
 from ..model.trained_parameters import TrainedParameters
 
-READ_EVERY = 16
+STEPS_PER_DEVICE_READ = 16
 """Steps between two reads of the check from an accelerator, each of which waits for the device."""
 
 
-def _values(tensor: Tensor) -> Tensor:
+def _real_values(tensor: Tensor) -> Tensor:
     if type(tensor) is not Tensor:
         tensor = local(tensor)
     if tensor.is_sparse:
@@ -33,7 +33,7 @@ def _values(tensor: Tensor) -> Tensor:
 
 
 def all_finite(tensors: Sequence[Tensor]) -> bool:
-    return are_surely_finite(tensors) or all(map(are_finite, map(_values, tensors)))
+    return are_surely_finite(tensors) or all(map(are_finite, map(_real_values, tensors)))
 
 
 class GradientCheck:
@@ -44,31 +44,35 @@ class GradientCheck:
         self._unread: list[tuple[int, Tensor, Tensor | None]] = []
         """The step, gradient norm and local sample of each check that is still on the device."""
 
-    def require_finite(self, step: int, own: Tensor | None) -> None:
-        """Raise if `.grad` is non-finite. If it is averaged, `own` samples the local gradient."""
+    def require_finite(self, step: int, local_sample: Tensor | None) -> None:
+        """Raise if `.grad` is non-finite. On an accelerator, `read` does so a few steps later.
+
+        If `.grad` is already the mean, `local_sample` shows whether this rank's own was finite.
+        """
         gradients = [gradient for p in self._parameters if (gradient := p.grad) is not None]
         if not gradients:
             return
         if gradients[0].is_cpu:
             if not all_finite(gradients):
-                raise self._error(step, own)
-        elif values := [values for values in map(_values, gradients) if values.numel()]:
+                raise self._error(step, local_sample)
+        elif values := [tensor for tensor in map(_real_values, gradients) if tensor.numel()]:
             with torch.no_grad():
-                self._unread.append((step, torch.nn.utils.get_total_norm(values, math.inf), own))
-            if len(self._unread) == READ_EVERY:
+                norm = torch.nn.utils.get_total_norm(values, math.inf)
+                self._unread.append((step, norm, local_sample))
+            if len(self._unread) == STEPS_PER_DEVICE_READ:
                 self.read()
 
     def read(self) -> None:
         """Complete the checks that are pending on an accelerator."""
         unread, self._unread = self._unread, []
         norms: list[float] = torch.stack([norm for _, norm, _ in unread]).tolist() if unread else []
-        for (step, _, own), norm in zip(unread, norms, strict=True):
+        for (step, _, local_sample), norm in zip(unread, norms, strict=True):
             if not math.isfinite(norm):
-                raise self._error(step, own)
+                raise self._error(step, local_sample)
 
-    def _error(self, step: int, own: Tensor | None) -> Diverged:
+    def _error(self, step: int, local_sample: Tensor | None) -> Diverged:
         what = f"rank {self._rank} has a non-finite gradient"
-        if own is not None and all_finite([own]):
+        if local_sample is not None and all_finite([local_sample]):
             what = f"the mean gradient that rank {self._rank} received is not finite"
         return Diverged(
             f"{what} in step {step}; check the data and the learning rate, skip such steps with "
@@ -81,7 +85,7 @@ class DiscardedSteps:
 
     def __init__(self, trained: TrainedParameters) -> None:
         self._parameters = trained.parameters
-        self._passes, self._passes_per_step = 0, 1
+        self._backward_passes, self._passes_per_step = 0, 1
         self._taken_by_zero_grad = False
         self._hook: RemovableHandle | None = None
 
@@ -95,21 +99,22 @@ class DiscardedSteps:
 
     def begin_step(self) -> bool:
         """Record a call of `step()`, and return whether `zero_grad()` has taken it already."""
-        is_taken = self._taken_by_zero_grad and not self._passes
-        self._passes_per_step = self._passes or self._passes_per_step
-        self._passes, self._taken_by_zero_grad = 0, False
+        is_taken = self._taken_by_zero_grad and not self._backward_passes
+        # Expect the next step to accumulate as many backward passes as this one.
+        self._passes_per_step = self._backward_passes or self._passes_per_step
+        self._backward_passes, self._taken_by_zero_grad = 0, False
         return is_taken
 
     def is_due(self) -> bool:
-        """Return whether clearing the gradients now discards a whole, non-finite step."""
-        if self._passes < self._passes_per_step:
+        """Return whether `zero_grad()` now discards a whole, non-finite step, and must take it."""
+        if self._backward_passes < self._passes_per_step:
             return False
         gradients = [p.grad for p in self._parameters if p.grad is not None]
         if not gradients:
             return False
-        finite = [_values(gradient).isfinite().all() for gradient in gradients]
-        self._passes, self._taken_by_zero_grad = 0, not torch.stack(finite).all()
+        finite = [_real_values(gradient).isfinite().all() for gradient in gradients]
+        self._backward_passes, self._taken_by_zero_grad = 0, not torch.stack(finite).all()
         return self._taken_by_zero_grad
 
     def _count(self, parameter: Tensor) -> None:
-        self._passes += 1
+        self._backward_passes += 1

@@ -32,7 +32,11 @@ from .nodes import LoopNode, NodeFactory
 
 
 class GradientLog:
-    """Writes a rank's initial parameters, raw gradients and hyperparameter changes."""
+    """Writes what a rank's loop supplies, beside its journal.
+
+    `start.pt` has the initial parameters, `*.gradients` one raw vector per step, and `*.settings`
+    one JSON line per change of hyperparameters.
+    """
 
     def __init__(self, folder: Path, rank: int, incarnation: int = 0) -> None:
         self._folder = folder
@@ -96,35 +100,37 @@ def replay_loop(
     factory = NodeFactory(trained, optimizer, method, workers, seed, is_recorded=True)
 
     @functools.cache
-    def gradients(journal: Path) -> Tensor:
+    def read_gradients(journal: Path) -> Tensor:
         path = journal.with_suffix(".gradients")
         size = path.stat().st_size // start.nbytes * len(start)
         return torch.from_file(str(path), size=size, dtype=start.dtype).view(-1, len(start))
 
     def recorded_gradient(node: Node, request: GradientRequest) -> tuple[Tensor, float]:
-        def of(rank: int) -> Tensor:
-            return gradients(executor.paths[rank])[request.step]
+        def gradient_of(rank: int) -> Tensor:
+            return read_gradients(executor.paths[rank])[request.step]
 
         if compresses_gradients(method):
-            first, *others = (missing_parameters(of(rank), node.layout) for rank in range(workers))
-            cast(InnerOptimizer, node.optimizer).skipped = set(first).intersection(*others)
-        return of(node.rank).to(node.parameters.device), float("nan")
+            # As in the job, skip the parameters for which no worker has a gradient.
+            first, *rest = (missing_parameters(gradient_of(r), node.layout) for r in range(workers))
+            cast(InnerOptimizer, node.optimizer).skipped = set(first).intersection(*rest)
+        return gradient_of(node.rank).to(node.parameters.device), float("nan")
 
     @functools.cache
-    def changes(journal: Path) -> list[str]:
+    def read_changes(journal: Path) -> list[str]:
         return journal.with_suffix(".settings").read_text().splitlines()
 
     def recorded_settings(node: Node, change: int) -> list[dict[str, Any]]:
         # In recordings without attached hyperparameters, server i uses those of worker i.
         rank = node.rank - workers if node.is_server else node.rank
-        if isinstance(line := json.loads(changes(executor.paths[rank])[change]), list):
+        line = json.loads(read_changes(executor.paths[rank])[change])
+        if isinstance(line, list):  # The changes of each group, with nothing attached.
             return line
         cast(LoopNode, node).settings = line["attached"].encode()
         return line["changed"]
 
     # A single rank trains without a quorum.
-    kind = executor_type(method) if workers > 1 else ReplayExecutor
-    executor = kind(method, folder, recorded_gradient, recorded_settings, all_reduce)
+    executor_class = executor_type(method) if workers > 1 else ReplayExecutor
+    executor = executor_class(method, folder, recorded_gradient, recorded_settings, all_reduce)
     executor.add_all(
         range(workers + method.server_count),
         lambda rank: factory.node(rank, executor, start.to(trained.device, copy=True)),

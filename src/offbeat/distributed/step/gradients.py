@@ -77,13 +77,13 @@ class UserGradients:
                 flag.fill_(1.0)
         return anywhere
 
-    def _overflow_anywhere(self, step: int, found: bool) -> bool:
+    def _overflow_anywhere(self, step: int, overflow: bool) -> bool:
         """Return whether the scaled gradients of any rank have overflowed at this step.
 
         This is a collective of the ranks that are still training.
         """
-        self._channel.send_to_others(Overflow(step, found))
-        anywhere = found
+        self._channel.send_to_others(Overflow(step, overflow))
+        anywhere = overflow
         for rank in self._channel.others:
             what = f"rank {rank}'s gradient overflow flag"
             with contextlib.suppress(RankGone, RankLeft):  # The method handles a missing rank.
@@ -98,12 +98,10 @@ class UserGradients:
         return anywhere
 
     def take(self, step: int, *, has_data: bool, is_averaged: bool) -> PiecewiseVector | Tensor:
-        """Return the gradient of shape (d,) for request `step`. It may alias `.grad`."""
-        trained, node = (
-            self._trained,
-            cast(LoopNode, self._host.scheduler.nodes[self._channel.rank]),
-        )
-        scale: Tensor | None = vars(self._stepped).get("grad_scale")
+        """Unscale, clip and log the gradient (d,) for request `step`. It may alias `.grad`."""
+        trained = self._trained
+        node = cast(LoopNode, self._host.scheduler.nodes[self._channel.rank])
+        scale: Tensor | None = vars(self._stepped).get("grad_scale")  # Set by `GradScaler.step`.
         if scale is not None:
             factor = scale.double().reciprocal().float()  # Rounded as GradScaler does.
             for parameter in trained.parameters:
@@ -112,8 +110,8 @@ class UserGradients:
         gradient = ModuleGradients(trained, lambda: self._host.buffer(node.parameters))
         if not has_data:
             gradient.tensors = trained.no_gradients()
-        # The mean usually reveals the parameters that no rank used, but not after compression or on
-        # a torch.distributed backend. There, agree on them now so that the optimizer skips them.
+        # The optimizer must skip parameters that no rank used. Their marker, -0.0, survives in the
+        # mean, except after compression or on a torch.distributed backend. There, ask all ranks.
         if self._unused is not None:
             skipped = self._unused.on_all_ranks(missing_tensors(gradient.tensors))
             cast(InnerOptimizer, node.optimizer).skipped = skipped
@@ -123,8 +121,9 @@ class UserGradients:
             unused_here = trained.missing(has_data=has_data)
             node.own.skipped = node.backends.unused_everywhere(unused_here, len(trained.parameters))
         if self._clip_norm is None and self._log is None:
-            is_small = node.make_own is None and trained.nbytes <= COPIED
-            return trained.layout.flatten(gradient.tensors) if is_small else gradient
+            # The user's own optimizer reads `.grad` in place, and a large model is costly to copy.
+            flattens = node.make_own is None and trained.nbytes <= COPIED
+            return trained.layout.flatten(gradient.tensors) if flattens else gradient
         vector = gradient.dense()
         if self._clip_norm is not None and has_data:
             norm = self._norm(vector)

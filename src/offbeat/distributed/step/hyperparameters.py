@@ -36,10 +36,11 @@ class Hyperparameters:
         """The current hyperparameters of each of the user's parameter groups."""
         self._optimizer, self._log, self._host = optimizer, log, rank_host.host
         self._detector = ChangeDetector(optimizer)
-        self._changes = 0
+        self._change_count = 0
         self._has_servers = bool(self._host.scheduler.method.server_count)
         self._sent_keys = set(SCHEDULED)
-        """The keys sent to servers. Others may be server counters, so they are added on change."""
+        """The keys sent to servers. Another key is added only once the script changes it, because
+        it may be a counter that the server's optimizer maintains itself."""
 
     @property
     def _worker(self) -> LoopNode:
@@ -51,14 +52,14 @@ class Hyperparameters:
             settings = settings_of(self._optimizer)
             if settings != self.current:
                 self._change_to(settings)
-        if self._has_servers and not self._worker.settings:
+        if self._has_servers and not self._worker.settings:  # Nothing has been sent to them yet.
             self._change_to(self.current)
 
     def encoded(self) -> Tensor:
         return as_tensor(encode(self.current))
 
     def adopt(self, encoded: Tensor) -> None:
-        """Use the hyperparameters of a rank that still trains, until the next `update`."""
+        """Use the hyperparameters that another rank `encoded`, until the next `update`."""
         settings = decode(as_bytes(encoded))
         self._detector = ChangeDetector(self._optimizer)
         if settings != self.current:
@@ -71,7 +72,7 @@ class Hyperparameters:
             self._retune(changed)
             if self._log is not None:
                 self._log.retuned(changed, self._worker.settings)
-        self._changes += 1
+        self._change_count += 1
 
     def _retune(self, changed: Sequence[Mapping[str, Any]]) -> None:
         """Apply changes to the worker's optimizer and to the settings that it sends to servers."""
@@ -80,12 +81,12 @@ class Hyperparameters:
             self._sent_keys.update(*changed)
             worker.settings = to_json(self.current, self._sent_keys).encode()
         if self._log is not None:
-            self._host.retune(changed, self._changes)  # This also journals the change.
+            self._host.retune(changed, self._change_count)  # This also journals the change.
         elif worker._optimizer is not None:  # An optimizer created later gets the current values.
             worker._optimizer.retune(changed)
 
     def restore(self, changed: list[Mapping[str, Any]]) -> None:
-        """Reread the user's hyperparameters, and apply `changed` to the inner optimizers."""
+        """After a load, reread the hyperparameters and apply `changed` to the inner optimizers."""
         self.current = settings_of(self._optimizer)
         with self._host.lock:
             self._retune(changed)

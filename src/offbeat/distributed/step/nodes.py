@@ -61,7 +61,7 @@ class LoopNode(Node):
     """Whether outer optimizers keep their state in host memory."""
     backends: TorchCollectives | None = None
     make_own: Callable[[Tensor], OwnOptimizer] | None = None
-    """Set on a worker whose steps the user's own optimizer takes."""
+    """Wraps the user's optimizer for a vector. None if a copy of it takes this node's steps."""
     settings: bytes = b""
     """The hyperparameters that a worker attaches, or that a server has last read, as JSON."""
 
@@ -90,12 +90,13 @@ class LoopNode(Node):
         self._optimizer, self._outer, self.saved_outer, self.states = None, {}, {}, {}
 
     def peers(self, topology: Topology) -> Neighbors:
-        found = super().peers(topology)
+        neighbors = super().peers(topology)
         if self.backends is not None:
-            self.backends.begin_round(found)
-        return found
+            self.backends.begin_round(neighbors)
+        return neighbors
 
     def send(self, to: int, message: Any) -> None:
+        # Only `@message` classes, which have a `__codec__`, can carry an attachment.
         if self.settings and to in self.servers and hasattr(message, "__codec__"):
             message = copy.copy(message)
             vars(message)[ATTACHMENT] = self.settings
@@ -103,11 +104,12 @@ class LoopNode(Node):
             self.runtime.send(self, to, message)
 
     async def apply_mean(self, gradient: Gradient) -> None:
+        """Step on the mean gradient, averaging it first unless the backward pass already has."""
         mean = gradient.dense
         if self.is_averaged:
             pass
         elif self.in_buckets and self.overwrites_gradient and self.elastic is None:
-            await self._reduce(mean, self.workers, self._next_tag(self.workers, None))
+            await self._average_in_buckets(mean, self.workers, self._next_tag(self.workers, None))
         elif self.backends is not None:
             mean = await self.all_reduce(gradient)
         else:
@@ -115,22 +117,23 @@ class LoopNode(Node):
         return self._step(mean, (gradient.version,))
 
     def _mean(self, values: Dense, group: Group, tag: tuple[int, int]) -> Awaitable[Tensor]:
+        """Average a copy of `values` on the torch.distributed backend or in buckets, if in use."""
         if not self.in_buckets and self.backends is None:
             return super()._mean(values, group, tag)
 
-        async def reduced(copy: Tensor) -> Tensor:
+        async def average(vector: Tensor) -> Tensor:
             if self.backends is not None:
-                return await Meet(copy, group, tag)
-            await self._reduce(copy, group, tag)
-            return copy
+                return await Meet(vector, group, tag)  # `Meet` requests the backend's all-reduce.
+            await self._average_in_buckets(vector, group, tag)
+            return vector
 
         if values.nbytes >= LARGE:
             release_freed_memory()
         if isinstance(values, Tensor):
-            return reduced(values.detach().clone(memory_format=torch.contiguous_format))
-        return reduced(self.layout.flatten(values.tensors))
+            return average(values.detach().clone(memory_format=torch.contiguous_format))
+        return average(self.layout.flatten(values.tensors))
 
-    async def _reduce(self, values: Dense, group: Group, tag: tuple[int, int]) -> None:
+    async def _average_in_buckets(self, values: Dense, group: Group, tag: tuple[int, int]) -> None:
         """Average `values` over the group in place, bucket by bucket."""
 
         def bucket_mean(x: Tensor) -> Awaitable[Tensor]:
@@ -142,7 +145,7 @@ class LoopNode(Node):
         host = self.runtime
         streams = host.streams if isinstance(host, Host) and self.backends is None else 1
         if isinstance(host, Host) and self.elastic is not None:
-            # Membership can change, so agree on the stream count, which sets the bucket size.
+            # Members can change, so agree on the number of connections, which sets the bucket size.
             local_streams = self.parameters.new_full((len(group),), host.transport.most_streams)
             streams = round(float((await bucket_mean(local_streams))[0]))
         await reduce_in_buckets(self, values, len(group), bucket_mean, streams)
@@ -170,12 +173,13 @@ class LoopServer(LoopNode):
         return self._follow_sender(await request)
 
     def poll(self, message_type: type[M], source: int | None = None) -> tuple[int, M] | None:
-        found = super().poll(message_type, source)
-        return found and self._follow_sender(found)
+        received = super().poll(message_type, source)
+        return received and self._follow_sender(received)
 
     def _follow_sender(self, received: tuple[int, M]) -> tuple[int, M]:
         """Adopt the hyperparameters that are attached to a message, and return the message."""
-        settings: bytes = vars(received[1]).pop(ATTACHMENT, self.settings)
+        _, message = received
+        settings: bytes = vars(message).pop(ATTACHMENT, self.settings)
         if settings != self.settings:
             self.settings = settings
             if self._optimizer is not None:  # A server that only averages has no optimizer.
@@ -188,7 +192,7 @@ class NodeFactory:
 
     Args:
         is_recorded: Whether the job is recorded or replayed.
-        guard: If given, workers step the user's own optimizer, which it watches.
+        guard: Watches the user's optimizer. If given, workers step that optimizer, not a copy.
     """
 
     def __init__(
@@ -205,7 +209,7 @@ class NodeFactory:
         offloads_outer: bool = False,
     ) -> None:
         self._offloads_outer = offloads_outer
-        self._trained, self._named = trained, dict(trained.named)
+        self._trained, self._by_name = trained, dict(trained.named)
         self._optimizer, self._method, self._seed = optimizer, method, seed
         self._is_recorded, self._guard, self._backends = is_recorded, guard, backends
         self._workers = range(workers)
@@ -228,14 +232,14 @@ class NodeFactory:
             parameters=start,
             layout=layout,
             runtime=runtime,
-            optimizer_factory=self._optimizer_on,
+            optimizer_factory=self._copy_optimizer_for,
             schedule=Constant(),
             batch_size=1,
             seed=self._seed,
             shards=self._shards,
             replicated=self._method.replicated,
             survives_loss=self._method.survives_loss,
-            dtypes=[self._named[name].dtype for name in layout.names],
+            dtypes=[self._by_name[name].dtype for name in layout.names],
             # A journal's messages must not depend on the bucket size.
             in_buckets=is_large(self._trained) and not self._is_recorded,
             backends=self._backends,
@@ -251,8 +255,8 @@ class NodeFactory:
         assert self._guard is not None
         return OwnOptimizer(x, self._trained, self._optimizer, self._guard)
 
-    def _optimizer_on(self, named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
+    def _copy_optimizer_for(self, named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
         """Return a copy of the user's optimizer that updates these parameters of the same names."""
-        counterparts: dict[Tensor, nn.Parameter] = {self._named[name]: p for name, p in named}
+        counterparts: dict[Tensor, nn.Parameter] = {self._by_name[name]: p for name, p in named}
         require_copyable(self._optimizer, "a server or torch.distributed.checkpoint")
         return rebind(self._optimizer, counterparts, settings_of(self._optimizer))

@@ -35,12 +35,13 @@ from ..model.trained_parameters import (
 )
 from ..model.write_guard import WriteGuard
 
-_POSITION, _COUNTED = "original", "counted"
-"""Keys of a saved group: its index in the user's optimizer, and the values that steps change."""
+_GROUP_INDEX, _COUNTERS = "original", "counted"
+"""Extra entries of a saved parameter group: its index in the user's optimizer, and the names of
+its *counters*, which are the settings that the optimizer's own `step` changes."""
 
 
 class ModuleGradients(PiecewiseVector):
-    """The module's `.grad`, converted only if a method reads it."""
+    """The module's `.grad` as a vector, whose `tensors` are collected only if they are read."""
 
     def __init__(self, trained: TrainedParameters, new: Callable[[], Tensor]) -> None:
         self.layout, self.new, self._trained = trained.layout, new, trained
@@ -94,13 +95,13 @@ class OwnOptimizer(ExternalOptimizer):
         self.hidden_modes: list[dict[str, bool]] | None = None
         """The worker's own `modes`, saved while the module holds the consensus model."""
         self._counter_keys = set[str]()
-        """The keys of parameter groups whose values the optimizer's own step changes."""
-        self._adopted: dict[tuple[int, str], Any] = {}
-        """Another rank's hyperparameters, for steps that this rank takes without data."""
+        """The counters that steps have changed so far; see `_COUNTERS`."""
+        self._overrides: dict[tuple[int, str], Any] = {}
+        """Another rank's hyperparameters by (group index, key), for steps without data here."""
         self._restored: OptimizerState | None = None
         """A state from `restore` that `commit` has yet to load into the optimizer."""
         self._scale = 1.0
-        # Shortcuts gain nothing for a large model, and were measured to fragment the heap more.
+        # The shortcuts in `_step_inner` gain nothing for a large model, and fragment the heap more.
         self._is_small = self._vector.nbytes < LARGE
         self._is_simple_sgd = is_simple_sgd(optimizer)
 
@@ -133,22 +134,22 @@ class OwnOptimizer(ExternalOptimizer):
     def _tensors_of(self, gradient: Dense) -> Sequence[Tensor]:
         """Return one tensor per parameter, copied if the optimizer may write to it."""
         if gradient.nbytes <= COPIED:
-            buffer, views = self._small_gradient  # Copying costs less than creating views.
+            buffer, views = self._small_gradient_scratch  # Copying costs less than creating views.
             buffer.copy_(joined(gradient))
             return views
         tensors = self._layout.views(gradient) if isinstance(gradient, Tensor) else gradient.tensors
         return tensors if self.only_reads else [tensor.clone() for tensor in tensors]
 
     @functools.cached_property
-    def _small_gradient(self) -> tuple[Tensor, list[Tensor]]:
+    def _small_gradient_scratch(self) -> tuple[Tensor, list[Tensor]]:
         buffer = torch.empty_like(self._vector)
         return buffer, self._layout.views(buffer)
 
     def _step_inner(self, scale: float) -> None:
         """Step on `.grad`, by a shortcut with the same result if nothing observes the step."""
         inner, binding = self.inner, self._trained.binding
-        is_plain = scale == 1.0 and not (self._adopted or binding.copied or _is_intercepted(inner))
-        if self._is_small and is_plain:
+        is_plain = scale == 1.0 and not (self._overrides or binding.copied)
+        if self._is_small and is_plain and not _is_intercepted(inner):
             binding.alias(self._vector)
             if (self._is_simple_sgd and self._step_in_c()) or functional_step(inner):
                 return
@@ -166,11 +167,11 @@ class OwnOptimizer(ExternalOptimizer):
 
     @contextlib.contextmanager
     def _overriding_settings(self, scale: float) -> Generator[None]:
-        """Override hyperparameters temporarily, and record which values the step changes."""
+        """Override hyperparameters temporarily, and record which counters the step changes."""
         groups = self.inner.param_groups
-        temporary = dict(self._adopted)
+        temporary = dict(self._overrides)
         if scale != 1.0:
-            temporary |= {(i, "lr"): self._rate(i) * scale for i in range(len(groups))}
+            temporary |= {(i, "lr"): self._lr_of(i) * scale for i in range(len(groups))}
         originals = {(i, key): groups[i].get(key) for i, key in temporary}
         for (i, key), value in temporary.items():
             groups[i][key] = value
@@ -179,9 +180,8 @@ class OwnOptimizer(ExternalOptimizer):
             yield
         finally:
             for old, group in zip(before, groups, strict=False):
-                if len(old) != len(group) or any(
-                    map(operator.is_not, old.values(), group.values())
-                ):
+                is_replaced = map(operator.is_not, old.values(), group.values())
+                if len(old) != len(group) or any(is_replaced):
                     self._counter_keys.update(
                         key for key in group if group[key] is not old.get(key)
                     )
@@ -189,10 +189,11 @@ class OwnOptimizer(ExternalOptimizer):
                 if groups[i][key] is value:
                     groups[i][key] = originals[i, key]
                 else:  # The step has set this value itself, so stop overriding it.
-                    self._adopted.pop((i, key), None)
+                    self._overrides.pop((i, key), None)
 
     @property
     def only_reads(self) -> bool:
+        """Whether a step leaves the gradient that it is given unchanged."""
         if self._vector.nbytes <= COPIED:
             return True  # The optimizer gets a copy of the gradient.
         stepped = (self.inner, *members(self.inner))
@@ -206,21 +207,21 @@ class OwnOptimizer(ExternalOptimizer):
             current = plain(group) if changed else {}
             for key, value in changed.items():
                 if current.get(key) == value:
-                    self._adopted.pop((index, key), None)
+                    self._overrides.pop((index, key), None)
                 else:
-                    self._adopted[index, key] = value
+                    self._overrides[index, key] = value
 
-    def _rate(self, index: int) -> Any:
-        return self._adopted.get((index, "lr"), self.inner.param_groups[index]["lr"])
+    def _lr_of(self, index: int) -> Any:
+        return self._overrides.get((index, "lr"), self.inner.param_groups[index]["lr"])
 
     @property
     def lr(self) -> float:
-        return self._scale * max(float(self._rate(index)) for index, _ in self._trained_groups())
+        return self._scale * max(float(self._lr_of(index)) for index, _ in self._trained_groups())
 
     @property
     def rates(self) -> float | Tensor:
         rate_of = {
-            p: float(self._rate(i)) * self._scale for i, g in self._trained_groups() for p in g
+            p: float(self._lr_of(i)) * self._scale for i, g in self._trained_groups() for p in g
         }
         if len(set(rate_of.values())) == 1:
             return self.lr
@@ -241,7 +242,7 @@ class OwnOptimizer(ExternalOptimizer):
             return
         for group, flags in zip(self.inner.param_groups, before, strict=False):
             group.update(flags)
-        for switch in ("eval", "train"):
+        for switch in ("eval", "train"):  # Try each until the flags match.
             if modes(self.inner) != wanted:
                 getattr(self.inner, switch)()
 
@@ -268,15 +269,16 @@ class OwnOptimizer(ExternalOptimizer):
         return {names[parameter]: state for parameter, state in pairs if state is not None}
 
     def counted(self) -> dict[int, dict[str, Any]]:
+        """Return the counters of each group, by the group's index in the user's optimizer."""
         groups = self._groups_to_save() if self._restored is None else self._restored.groups
-        return {g[_POSITION]: {k: g[k] for k in g.get(_COUNTED, ()) if k in g} for g in groups}
+        return {g[_GROUP_INDEX]: {k: g[k] for k in g.get(_COUNTERS, ()) if k in g} for g in groups}
 
     def _groups_to_save(self) -> list[dict[str, Any]]:
         flags, groups = self.hidden_modes or modes(self.inner), self.inner.param_groups
         return [
             hyperparameters(groups[index])
             | flags[index]
-            | {_POSITION: index, _COUNTED: sorted(self._counter_keys - {"params"})}
+            | {_GROUP_INDEX: index, _COUNTERS: sorted(self._counter_keys - {"params"})}
             for index, _ in self._trained_groups()
         ]
 
@@ -314,9 +316,11 @@ class OwnOptimizer(ExternalOptimizer):
         state = self._restored
         if state is None or self._trained.mesh is not None:
             return None
-        # Up to 0.2.0, the state came from an optimizer copy with only the trained parameters.
+        # Up to 0.2.0, the state came from an optimizer copy with only the trained parameters. Such
+        # a state lacks `_COUNTERS`, and fits only if all parameters are trained.
         size = sum(len(group["params"]) for group in self.inner.param_groups)
-        return state.own if _COUNTED in state.groups[0] or size == len(state.buffers) else None
+        fits = _COUNTERS in state.groups[0] or size == len(state.buffers)
+        return state.own if fits else None
 
     def commit(self, *, with_settings: bool = False) -> None:
         """Load the restored state, if there is one, into the user's optimizer.
@@ -339,11 +343,12 @@ class OwnOptimizer(ExternalOptimizer):
                 self.inner.load_state_dict(custom)
             for group, previous in zip(self.inner.param_groups, settings, strict=True):
                 group.update(previous)
-        for saved in state.groups:
-            self._counter_keys.update(counted := saved.get(_COUNTED, ()))
-            self.inner.param_groups[saved[_POSITION]].update(
+        for saved in state.groups:  # Counters and boolean flags are always loaded.
+            counters = saved.get(_COUNTERS, ())
+            self._counter_keys.update(counters)
+            self.inner.param_groups[saved[_GROUP_INDEX]].update(
                 (key, value)
                 for key, value in saved.items()
-                if key not in (_POSITION, _COUNTED, *IMPLEMENTATION_FLAGS)
-                and (key in counted or type(value) is bool or (with_settings and key != "lr"))
+                if key not in (_GROUP_INDEX, _COUNTERS, *IMPLEMENTATION_FLAGS)
+                and (key in counters or type(value) is bool or (with_settings and key != "lr"))
             )

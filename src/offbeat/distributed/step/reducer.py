@@ -28,17 +28,17 @@ from ..protocol.backends import Backends
 from ..protocol.channel import Channel
 from ..protocol.torch_collectives import TorchCollectives
 
-_KEY = -2
+_TAG_KEY = -2
 """Distinguishes these all-reduces from the method's."""
 Total = Callable[[list[int]], list[int]]
-"""Sums numbers over all ranks, on the host."""
+"""Sums numbers over all ranks, on the CPU."""
 
 
 def start_mean(channel: Channel, values: Dense, after: Task | None = None) -> Task:
     """Start averaging `values` in place. All ranks must make these calls in the same order."""
     host = channel.host
     node = host.scheduler.nodes[channel.rank]
-    tag = node._next_tag(node.workers, _KEY)
+    tag = node._next_tag(node.workers, _TAG_KEY)
 
     async def run() -> None:
         try:
@@ -91,10 +91,12 @@ class _Reduction:
     awaited: list[set[int]]
     """The parameters of each bucket whose gradients are not ready."""
     ready: list[int] = field(default_factory=list[int])
+    """The buckets in the order in which their gradients became ready."""
     tasks: list[Task] = field(default_factory=list[Task])
     waits: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
+    """For each all-reduce that was started, a function that waits for its end."""
     started: dict[int, tuple[int, Tensor]] = field(default_factory=dict[int, tuple[int, Tensor]])
-    """The position in `waits` and the values of each bucket's latest all-reduce."""
+    """The index in `waits` and the values of each bucket's latest all-reduce."""
     copied: list[tuple[int, Tensor | None, int]] = field(
         default_factory=list[tuple[int, Tensor | None, int]]
     )
@@ -109,7 +111,7 @@ class Reducer:
     ) -> None:
         self._trained, self._channel, self._backends = trained, channel, backends
         uses_backend = channel is not None and channel.host.reductions.uses_backend
-        # A backend behind the transport runs one collective at a time.
+        # If the channel's all-reduce calls torch.distributed, only one can run at a time.
         self._in_flight = 1 if uses_backend else IN_FLIGHT
         self._sizes = [span.stop - span.start for span in trained.layout.spans]
         self._buckets = assign_buckets(
@@ -126,7 +128,7 @@ class Reducer:
     def if_useful(
         cls, trained: TrainedParameters, channel: Channel, backends: TorchCollectives | None
     ) -> Reducer | None:
-        """Return a reducer if there is a backend or a transfer to overlap. All ranks agree."""
+        """Return a reducer if there is a backend or a transfer to overlap, on all ranks or none."""
         host, reducer = channel.host, cls(trained, channel, backends)
         uses_shared_memory = len(set(host.machines)) == 1 and not host.reductions.uses_backend
         is_useful = backends is not None or (reducer.overlaps and not uses_shared_memory)
@@ -134,7 +136,7 @@ class Reducer:
 
     def mark_ready(self, index: int) -> None:
         """Record that a parameter has its gradient, and start the buckets that are due."""
-        reduction, bucket = self._reduction(), self._bucket_of.get(index)
+        reduction, bucket = self._current_reduction(), self._bucket_of.get(index)
         if bucket is None or index not in reduction.awaited[bucket]:
             return
         reduction.awaited[bucket].remove(index)
@@ -154,12 +156,12 @@ class Reducer:
 
         Args:
             has_data: Whether the tensors hold `.grad`, so that copies of it can be used.
-            total: Required with a backend. It is called once.
+            total: Sums numbers over all ranks. It is required with a backend, and called once.
 
         Returns:
             With a backend, the indices of the parameters for which no rank has a gradient.
         """
-        reduction, self._current = self._reduction(), None
+        reduction, self._current = self._current_reduction(), None
 
         def start(buckets: Sequence[int]) -> None:
             for bucket in buckets:
@@ -167,26 +169,27 @@ class Reducer:
                 self._start(reduction, bucket, concatenate(parts, sum(map(torch.numel, parts))))
 
         start(self._order[len(reduction.started) :])
-        stale, positions, user_counts = self._agree(reduction, total, has_data=has_data)
+        stale, positions, ranks_with_gradient = self._sum_votes(reduction, total, has_data=has_data)
         start([bucket for bucket in self._order if stale[bucket]])
         waits = dict(enumerate(reduction.waits))
         reduction.waits.clear()  # The wait functions keep the buckets in memory.
         for bucket in self._order:
-            position, mean = reduction.started.pop(bucket)
-            waits.pop(position)()
+            wait_index, mean = reduction.started.pop(bucket)
+            waits.pop(wait_index)()
             for index, view in self._views(bucket, mean):
                 tensors[index].copy_(view)
         for wait in waits.values():  # The remaining all-reduces are of stale copies.
             wait()
         # Next time, start the buckets in the order in which they became ready on average.
         self._order.sort(key=positions.__getitem__)
-        return [index for index, count in enumerate(user_counts) if not count]
+        return [index for index, count in enumerate(ranks_with_gradient) if not count]
 
-    def _reduction(self) -> _Reduction:
+    def _current_reduction(self) -> _Reduction:
         """Return the current reduction, resuming one that an exception in backward interrupted."""
         channel = self._channel
+        # Loading a checkpoint replaces the node, and makes an interrupted reduction obsolete.
         node = None if channel is None else channel.host.scheduler.nodes[channel.rank]
-        if self._current is None or self._current.node is not node:  # A checkpoint was loaded.
+        if self._current is None or self._current.node is not node:
             self._current = _Reduction(node, [set(indices) for indices in self._buckets])
         return self._current
 
@@ -202,10 +205,14 @@ class Reducer:
         tasks.append(start_mean(self._channel, values, after))
         reduction.waits.append(functools.partial(wait_for_mean, self._channel, tasks[-1]))
 
-    def _agree(
+    def _sum_votes(
         self, reduction: _Reduction, total: Total | None, *, has_data: bool
     ) -> Sequence[Sequence[float]]:
-        """Sum over ranks the stale flags, bucket positions and, with a backend, usage flags."""
+        """Return three lists, each summed over all ranks.
+
+        They say whether each bucket changed after it was copied, at which position it became ready
+        and, only with a backend, whether each parameter has a gradient.
+        """
         count = len(self._buckets)
         stale, positions = [0] * count, [count] * count
         for index, copied, version in reduction.copied:

@@ -48,28 +48,26 @@ class Stepper:
         counts: OperationCounts,
     ) -> None:
         self._rank_host, self._host, self._channel = rank_host, rank_host.host, rank_host.channel
-        self._trained, self._gradients, self._guard, self._counts = (
-            trained,
-            gradients,
-            guard,
-            counts,
-        )
+        self._trained, self._gradients = trained, gradients
+        self._guard, self._counts = guard, counts
         method = self._host.scheduler.method
+        # An AD-PSGD worker gives up on a neighbor that stays silent for `SILENCE` seconds.
         self._skips_silent = bool(method.background) and isinstance(method, methods.ADPSGD)
         self.notice = min(SILENCE if self._skips_silent else NOTICE, self._channel.timeout)
         """Seconds that a step waits before it checks whether to report the wait or time out."""
         self._is_synchronous = method.synchronous
         self._depends_on_timing = not method.synchronous or bool(method.absorbs)
-        self._is_periodic = is_one_of(method, PLAIN_LOCAL_STEPS)
+        self._takes_local_steps = is_one_of(method, PLAIN_LOCAL_STEPS)
         self._reads_loss = trained.device.type == "cpu" or not is_built_in(method)
         self._exclusive: contextlib.AbstractContextManager[None] = _NO_CONTEXT
         """While this is entered, no other thread runs the method; see `use_this_thread`."""
-        self._versions: list[int] | None = None
+        self._initial_versions: list[int] | None = None
         """The parameters' version counters, from the start until the first step."""
         self.pending: tuple[Task, GradientRequest] | None = None
 
     @property
     def own(self) -> OwnOptimizer | None:
+        """The adapter of the user's optimizer, or None if a copy of it takes the steps."""
         return self.node.own
 
     def use_this_thread(self) -> None:
@@ -77,7 +75,7 @@ class Stepper:
         self._exclusive = self._host.exclusive
 
     def release_roles(self) -> None:
-        """Let the method continue with a step that an exception has interrupted."""
+        """Let other threads run the method again, after an exception in a step stopped them."""
         self._exclusive.__exit__(None, None, None)
 
     def start(self, elapsed: int = 0) -> None:
@@ -89,45 +87,46 @@ class Stepper:
             with self._exclusive:
                 self._rank_host.begin(time.monotonic_ns() - elapsed)
                 self.pending = self._next_request(time.monotonic())
-                self._communicate(waits=False)
+                self._advance_backend(waits=False)
             if (own := self.own) is not None:
                 own.commit()
             self.load()
-        self._versions = [parameter._version for parameter in self._trained.parameters]
+        self._initial_versions = [parameter._version for parameter in self._trained.parameters]
 
     def was_overwritten(self) -> bool:
         """Return whether all parameters were written to before the first step, as by a load."""
-        if self._versions is None:
+        if self._initial_versions is None:
             return False
-        pairs = zip(self._trained.parameters, self._versions, strict=True)
+        pairs = zip(self._trained.parameters, self._initial_versions, strict=True)
         return all(parameter._version != version for parameter, version in pairs)
 
     def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
         """Take a step with the gradients in `.grad`, or with none."""
-        if self._versions is not None:
+        if self._initial_versions is not None:
             self._report_late_load()
         device = self._trained.device
         if (lock := self._rank_host.stream_lock) is not None:
             lock.training_waits = not self._may_run_ahead()
         with without_autocast(device) if torch.is_autocast_enabled(device.type) else _NO_CONTEXT:
-            self._fulfil(loss, is_averaged=is_averaged, has_data=has_data)
+            self._answer_request(loss, is_averaged=is_averaged, has_data=has_data)
             self._load()
         if lock is not None and not lock.training_waits:
             lock.end_step()
 
     def _may_run_ahead(self) -> bool:
-        """Return whether the step only queues kernels, and no other thread runs the method."""
+        """Return whether the step only queues kernels, and so need not wait for the accelerator."""
+        # This also requires that no other thread runs the method meanwhile.
         method, backends = self._host.scheduler.method, self._rank_host.backends
         if self.own is None or self._host.elastic is not None:
             return False
         if applies_mean_gradient(method):
             return backends is not None or self._channel.size == 1
-        return self._is_periodic and not method.agreed(self.node.round)
+        return self._takes_local_steps and not method.agreed(self.node.round)
 
     def step_without_data(self) -> None:
         """Take a step in which no parameter has a gradient. Call `load` before the next forward."""
         with without_autocast(self._trained.device):
-            self._fulfil(None, is_averaged=False, has_data=False)
+            self._answer_request(None, is_averaged=False, has_data=False)
 
     def take_writes(self) -> None:
         """Apply the loop's parameter writes to the worker. Call `load` before the next forward.
@@ -136,15 +135,15 @@ class Stepper:
             ValueError: If the job cannot honor a write.
         """
         assert self.pending is not None
-        request, binding = self.pending[1], self._trained.binding
+        (_, request), binding = self.pending, self._trained.binding
         with without_autocast(self._trained.device), torch.inference_mode(False):
-            is_other_point = binding.is_in_use and request.snapshot is not self.node.parameters
-            # If the module holds a point other than the worker's parameters, keep the writes in
-            # that point too, so that `load` restores what the loop last saw.
+            is_separate = binding.is_in_use and request.snapshot is not self.node.parameters
+            # If the snapshot is not the worker's own vector, keep the writes in the snapshot too,
+            # so that `load` restores what the loop last saw.
             snapshot = (
-                binding.flatten() if is_other_point and self.own is not None else request.snapshot
+                binding.flatten() if is_separate and self.own is not None else request.snapshot
             )
-            self._absorb()
+            self._absorb_writes()
         request.snapshot = snapshot
 
     def load(self) -> None:
@@ -154,19 +153,22 @@ class Stepper:
 
     def _load(self) -> None:
         assert self.pending is not None
-        point, binding, node = self.pending[1].snapshot, self._trained.binding, self.node
-        # If `point` is not `node.parameters`, writes are detected by comparing the module with it.
-        in_place = point is node.parameters or (
-            not self._has_own_optimizer and point.nbytes > COPIED
+        _, request = self.pending
+        snapshot, binding, node = request.snapshot, self._trained.binding, self.node
+        # Copy any snapshot but `node.parameters`, because the loop's writes are found by comparing
+        # the module with it. If an optimizer copy steps, writes are errors, so copy only if cheap.
+        in_place = snapshot is node.parameters or (
+            not self._has_own_optimizer and snapshot.nbytes > COPIED
         )
         if self._depends_on_timing and self._trained.mesh is not None:
-            binding.hold(point, in_place=False)
-            binding.align_replicas()  # Each shard may receive messages in a different order.
-            point, in_place = binding.flatten(), False
-        binding.hold(point, in_place=in_place)
+            # Shards receive messages in different orders, so make replicated parameters equal.
+            binding.hold(snapshot, in_place=False)
+            binding.align_replicas()
+            snapshot, in_place = binding.flatten(), False
+        binding.hold(snapshot, in_place=in_place)
         self._guard.record_checksums()
 
-    def _absorb(self) -> None:
+    def _absorb_writes(self) -> None:
         """Add the loop's writes to the worker, or reject them if an optimizer copy steps."""
         binding, node = self._trained.binding, self.node
         if self._has_own_optimizer:
@@ -179,50 +181,50 @@ class Stepper:
     def _report_late_load(self) -> None:
         """Warn if weights were loaded after the method had already used the initial model."""
         method = self._host.scheduler.method
-        has_used_start = method.outer_steps or method.server_count or self._host.records.sent
+        has_used_model = method.outer_steps or method.server_count or self._host.records.sent
         is_expected = self._guard.expects_write or self.own is None
-        if has_used_start and not is_expected and self.was_overwritten():
+        if has_used_model and not is_expected and self.was_overwritten():
             say(
                 f"rank {self._channel.rank} overwrote all parameters before its first step, which "
                 f"{type(method).__name__} treats as an update of the model that it started from; "
                 "load weights before distribute()"
             )
-        self._versions = None
+        self._initial_versions = None
 
-    def _fulfil(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
+    def _answer_request(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
         """Answer the pending request, and run the method until it makes the next one."""
         assert self.pending is not None
         task, request = self.pending
         self._guard.require_nothing_trained_locally()
-        self._absorb()
+        self._absorb_writes()
         self._guard.expects_write = False
         self.node.is_averaged = is_averaged
         if self._is_synchronous and not is_averaged:
             self._counts.announce(steps=1)
         gradient = self._gradients.take(request.step, has_data=has_data, is_averaged=is_averaged)
         self.pending = None
-        pieces = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
+        gradient_ref = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
         has_loss = loss is not None and self._reads_loss
         loss_value = float(torch.as_tensor(loss).detach()) if has_loss else float("nan")
         host, exclusive, began = self._host, self._exclusive, time.monotonic()
         try:
             with exclusive:
                 # A signal handler that raises could leave a message half sent.
-                with DeferredSignals(host.transport.wake) as arrived:
+                with DeferredSignals(host.transport.wake) as deferred_signals:
                     host.fulfil(task, request, gradient, loss_value)
                     del gradient
-                    next_request = self._rank_host.request_unless(arrived, self.notice)
+                    next_request = self._rank_host.request_unless(deferred_signals, self.notice)
                 self.pending = next_request or self._next_request(began)
-                self._communicate(waits=False)
+                self._advance_backend(waits=False)
         except BaseException:
             exclusive.__enter__()  # The script may now save the model, so no thread may change it.
             raise
-        # The pieces alias `.grad`, which the loop will overwrite, so copy them if the method still
-        # needs them. The lock keeps the transport thread from running a role that reads them.
-        if pieces is not None:
+        # The gradient aliases `.grad`, which the loop will overwrite, so copy it if the method
+        # still refers to it. The lock keeps the transport thread from running a role that reads it.
+        if gradient_ref is not None:
             with host.lock:
-                if (still_wanted := pieces()) is not None:
-                    still_wanted.keep()
+                if (retained := gradient_ref()) is not None:
+                    retained.keep()
 
     def _next_request(self, began: float) -> tuple[Task, GradientRequest]:
         """Wait for the worker's next gradient request, with notices and a timeout from `began`."""
@@ -230,9 +232,9 @@ class Stepper:
         wait = Wait(f"rank {channel.rank}", channel.timeout, began)
         seconds = began + self.notice - time.monotonic()
         while True:
-            self._communicate(waits=True)
-            if (asked := self._rank_host.await_request(seconds)) is not None:
-                return asked
+            self._advance_backend(waits=True)
+            if (next_pending := self._rank_host.await_request(seconds)) is not None:
+                return next_pending
             channel.require_alive()
             seconds = wait.check(self._awaited_ranks, channel.last_transfer_at, self._details)
             if self._skips_silent and time.monotonic() - began >= SILENCE:
@@ -253,7 +255,7 @@ class Stepper:
         ranks = sorted({host.placement[node] for node in sources if node is not None} - {rank})
         return " and ".join(f"rank {other}" for other in ranks) or "the other ranks"
 
-    def _communicate(self, *, waits: bool) -> None:
-        """Issue the worker's torch.distributed operations, and wait until it needs a gradient."""
+    def _advance_backend(self, *, waits: bool) -> None:
+        """Issue queued torch.distributed operations. If `waits`, complete them up to a request."""
         if (backends := self._rank_host.backends) is not None:
             backends.advance(until=lambda: not waits or self._host.requests)

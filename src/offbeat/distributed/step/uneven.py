@@ -25,12 +25,12 @@ from .own_optimizer import OwnOptimizer
 from .stepping import Stepper
 
 _THREAD_OF: dict[UnevenInputs, threading.Thread] = {}
-"""The instance and the thread of each open block with a synchronous method, outermost first."""
+"""The thread of each open `with distribute()` block with a synchronous method, outermost first."""
 
 
 @dataclass(kw_only=True, eq=False)
 class UnevenInputs:
-    """The equivalent of `DistributedDataParallel.join` for one block."""
+    """The equivalent of `DistributedDataParallel.join` for one `with distribute()` block."""
 
     channel: Channel
     counts: OperationCounts
@@ -60,14 +60,13 @@ class UnevenInputs:
         blocks = [block for block, thread in list(_THREAD_OF.items()) if thread is _THREAD_OF[self]]
 
         def blocks_behind() -> list[UnevenInputs] | None:
+            """Return the blocks that must catch up, [] if the join is over, or None to wait."""
             is_complete = all(block.counts.is_complete() for block in blocks)
             lagging = [block for block in blocks if block.counts.ahead() is not None]
             return lagging if lagging or is_complete else None
 
-        what, poll = (
-            "the other ranks to finish their steps (all ranks must make this call)",
-            POLL_INTERVAL if len(blocks) > 1 else None,
-        )
+        what = "the other ranks to finish their steps (all ranks must make this call)"
+        poll = POLL_INTERVAL if len(blocks) > 1 else None  # Other blocks' messages do not wake us.
         with contextlib.ExitStack() as stack:
             # Skip the blocks that are inside consensus().
             training = [block for block in blocks if block.trained.binding.is_in_use]
@@ -78,13 +77,13 @@ class UnevenInputs:
                 block.counts.begin()
             while lagging := self.channel.wait(blocks_behind, what, poll, timeout):
                 for block in lagging:
-                    block._follow()
+                    block._follow_one_operation()
             for block in blocks:
                 block._finish()
             for block in training:
                 block.stepper.load()
 
-    def _follow(self) -> None:
+    def _follow_one_operation(self) -> None:
         """Take part in one operation of the ranks that still train."""
         progress = self.counts.ahead()
         assert progress is not None
@@ -98,15 +97,15 @@ class UnevenInputs:
         """End the join. If ranks hold identical replicas, copy that of the last rank with data."""
         self.last, missed_steps = self.counts.end()
         self.gradients.scaled_steps = 0
-        is_replica = applies_mean_gradient(self.channel.host.scheduler.method)
-        if self.last is not None and is_replica and self.stepper.own is not None:
+        has_equal_replicas = applies_mean_gradient(self.channel.host.scheduler.method)
+        if self.last is not None and has_equal_replicas and self.stepper.own is not None:
             # Broadcast, because only ranks with data saw the loop's writes to the parameters.
             broadcast(self.channel, self.last, [self.stepper.node.parameters], "a replica")
             if missed_steps:
                 self._copy_progress(self.last, self.stepper.own)
 
     def _copy_progress(self, source: int, optimizer: OwnOptimizer) -> None:
-        """Copy the counters and optimizer state of `source`: ranks without data missed steps."""
+        """Give all ranks the counters and optimizer state of `source`, which missed no step."""
         channel, node, what = self.channel, self.stepper.node, f"rank {source}'s optimizer state"
         counters = torch.tensor([node.round, node.requests, node.samples, node.versions[0]])
         broadcast(channel, source, [counters], what)

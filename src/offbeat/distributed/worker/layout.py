@@ -1,8 +1,10 @@
-"""Divide the ranks of a job into workers.
+"""Divide the ranks of a job into workers, and check that this division is usable.
 
 A worker is usually one rank. With `ranks_per_worker`, its ranks hold replicas of the model and only
 the first runs the method (`split`). If the model is sharded over a mesh, each rank runs the method
-with the ranks that hold the same shard in the other workers (`shard_group`).
+with the ranks that hold the same shard in the other workers (`shard_group`). With `min_workers`,
+workers start separately, so the ranks of each one meet on their own (`worker_rendezvous`). A
+`Rendezvous` is a group of ranks with a key-value store, through which they find each other.
 """
 
 from __future__ import annotations
@@ -34,21 +36,24 @@ def with_worker_size(options: Options, mesh: DeviceMesh | None, launched: int | 
         mesh: The mesh over which the model is sharded, if it is.
         launched: The number of ranks that this worker's own launcher has started, if it has one.
     """
-    size, ranks = launched_rank_and_size()[1], options.ranks_per_worker or launched
-    if launched is not None and ranks != launched:
+    _, size = launched_rank_and_size()
+    worker_size = options.ranks_per_worker or launched
+    if launched is not None and worker_size != launched:
         raise ValueError(
-            f"ranks_per_worker is {ranks}, but with OFFBEAT_WORKER a worker consists of all "
+            f"ranks_per_worker is {worker_size}, but with OFFBEAT_WORKER a worker consists of all "
             f"{launched} ranks of its launcher; pass {launched}"
         )
-    if ranks is not None and size > 1 and size % ranks:
-        raise ValueError(f"ranks_per_worker is {ranks}; it must divide the world size, {size}")
-    if ranks is not None and size > 1 and mesh is not None and mesh.size() != ranks:
+    if worker_size is not None and size > 1 and size % worker_size:
         raise ValueError(
-            f"a worker has {ranks} ranks, but the model is sharded over {mesh.size()}; pass "
-            f"fully_shard a mesh of {ranks} consecutive ranks"
+            f"ranks_per_worker is {worker_size}; it must divide the world size, {size}"
+        )
+    if worker_size is not None and size > 1 and mesh is not None and mesh.size() != worker_size:
+        raise ValueError(
+            f"a worker has {worker_size} ranks, but the model is sharded over {mesh.size()}; pass "
+            f"fully_shard a mesh of {worker_size} consecutive ranks"
         )
     is_replicated = mesh is None and options.mesh is None and size > 1
-    return dataclasses.replace(options, ranks_per_worker=ranks if is_replicated else None)
+    return dataclasses.replace(options, ranks_per_worker=worker_size if is_replicated else None)
 
 
 def report_single_worker(method: Method, *, is_sharded: bool) -> None:
@@ -62,37 +67,40 @@ def report_single_worker(method: Method, *, is_sharded: bool) -> None:
         )
 
 
-def split(job: Rendezvous, ranks: int) -> tuple[Rendezvous, Rendezvous]:
+def split(job: Rendezvous, worker_size: int) -> tuple[Rendezvous, Rendezvous]:
     """Return the rendezvous of this worker's ranks, and that of all workers' first ranks."""
-    if len(values := set(job.exchange("ranks_per_worker", str(ranks)).values())) > 1:
+    values = set(job.exchange("ranks_per_worker", str(worker_size)).values())
+    if len(values) > 1:
         raise ValueError(f"ranks_per_worker differs between ranks: {' and '.join(sorted(values))}")
-    worker, rank = divmod(job.rank, ranks)
+    worker, rank = divmod(job.rank, worker_size)
+    workers = job.size // worker_size
     return (
-        Rendezvous(rank=rank, size=ranks, store=PrefixStore(f"worker-{worker}", job.store)),
-        Rendezvous(rank=worker, size=job.size // ranks, store=PrefixStore("leaders", job.store)),
+        Rendezvous(rank=rank, size=worker_size, store=PrefixStore(f"worker-{worker}", job.store)),
+        Rendezvous(rank=worker, size=workers, store=PrefixStore("leaders", job.store)),
     )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class _Restartable(Rendezvous):
+class _KeepsStore(Rendezvous):
     connection: Store
-    """Keeps a store implemented in Python alive, which a `PrefixStore` does not."""
+    """The store that `store` wraps. A wrapper does not keep a store written in Python alive."""
 
 
 def worker_rendezvous(
-    connect: Callable[[str], Store], ranks: int, timeout: float
+    connect: Callable[[str], Store], worker_size: int, timeout: float
 ) -> tuple[int, Rendezvous]:
     """Return this worker's index and the rendezvous of its ranks, in a store that outlives them."""
-    worker, rank = divmod(launched_rank_and_size()[0], ranks)
+    job_rank, _ = launched_rank_and_size()
+    worker, rank = divmod(job_rank, worker_size)
     with awaited(rank, f"the other ranks of worker {worker}"):
         connection = connect(f"offbeat/worker/{worker}")
-        store = store_for_attempt(connection, rank, ranks, timeout)
-    return worker, _Restartable(rank=rank, size=ranks, store=store, connection=connection)
+        store = store_for_attempt(connection, rank, worker_size, timeout)
+    return worker, _KeepsStore(rank=rank, size=worker_size, store=store, connection=connection)
 
 
 def consecutive_ranks(mesh: DeviceMesh) -> int:
-    """Return the size of a worker's mesh. Raises ValueError unless it fits the launcher's ranks."""
-    ranks, (rank, size) = _ranks(mesh), launched_rank_and_size()
+    """Return the mesh's size. Raise ValueError unless it is one of equal, consecutive groups."""
+    ranks, (rank, size) = _mesh_ranks(mesh), launched_rank_and_size()
     first = mesh.get_rank() - rank % len(ranks)
     if size % len(ranks) or ranks != list(range(first, first + len(ranks))):
         raise ValueError(
@@ -127,12 +135,12 @@ def shard_group(
         across: The one-dimensional mesh of those ranks. Inferred from `within` if None.
         within: The mesh over which this worker's model is distributed.
     """
-    worker = [job.rank] if within is None else _ranks(within)
+    worker_ranks = [job.rank] if within is None else _mesh_ranks(within)
     if across is None:
-        workers = _distinct(job, "worker mesh", worker)
+        workers = _gather_distinct(job, "worker mesh", worker_ranks)
         if len({len(ranks) for ranks in workers}) > 1:
             raise ValueError(f"all workers must have equally many ranks, got {workers}")
-        peers = [ranks[worker.index(job.rank)] for ranks in workers]
+        peers = [ranks[worker_ranks.index(job.rank)] for ranks in workers]
     else:
         from torch.distributed.device_mesh import DeviceMesh
 
@@ -141,21 +149,22 @@ def shard_group(
                 f"mesh is {across!r}; pass the one-dimensional DeviceMesh across workers, such as "
                 'mesh["worker"]'
             )
-        peers = _ranks(across)
-        if set(peers) & set(worker) != {job.rank}:
+        peers = _mesh_ranks(across)
+        if set(peers) & set(worker_ranks) != {job.rank}:
             raise ValueError(
                 f"mesh has ranks {peers}, but must have exactly one of this worker's ranks "
-                f"{worker}; pass the mesh dimension that the model is not sharded over"
+                f"{worker_ranks}; pass the mesh dimension that the model is not sharded over"
             )
-    shard = _distinct(job, "shard group", peers).index(tuple(peers))
+    shard = _gather_distinct(job, "shard group", peers).index(tuple(peers))
     store = PrefixStore(f"shard-{shard}", job.store)
     return Rendezvous(rank=peers.index(job.rank), size=len(peers), store=store), shard
 
 
-def _ranks(mesh: DeviceMesh) -> list[int]:
+def _mesh_ranks(mesh: DeviceMesh) -> list[int]:
     return mesh.mesh.flatten().tolist()
 
 
-def _distinct(job: Rendezvous, key: str, own: list[int]) -> list[tuple[int, ...]]:
+def _gather_distinct(job: Rendezvous, key: str, ranks: list[int]) -> list[tuple[int, ...]]:
     """Gather every rank's list of ranks, and return the distinct lists in sorted order."""
-    return sorted({tuple(json.loads(text)) for text in job.exchange(key, json.dumps(own)).values()})
+    texts = job.exchange(key, json.dumps(ranks)).values()
+    return sorted({tuple(json.loads(text)) for text in texts})

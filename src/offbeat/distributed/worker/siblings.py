@@ -25,7 +25,7 @@ from ..protocol.transfer import overwrite
 from ..state_dict import as_bytes, as_tensor
 from ..step.reducer import assign_buckets
 
-BUCKET = 16 << 20
+BUCKET_BYTES = 16 << 20
 """The size in bytes at which a bucket of broadcast tensors is full."""
 
 
@@ -53,8 +53,9 @@ class Siblings(Backends):
         )
         self._timeout = timeout
         self.width = 1
-        """The length to which `sum_in_call` pads. Gloo needs equal sizes even if calls differ."""
-        self._backend("host", self._everyone)
+        """The length to which `sum_in_call` pads its numbers. Gloo needs equal sizes on all ranks,
+        even if they make different calls by mistake."""
+        self._backend("host", self._everyone)  # Connect the backend for CPU tensors now.
 
     def barrier(self, call: str, flag: bool = False, timeout: float | None = None) -> bool:
         """Wait until all ranks make the same call, and return whether any has set `flag`."""
@@ -88,17 +89,19 @@ class Siblings(Backends):
 
     def share(self, value: Any) -> Any:
         """Return the leader's value, which `encode` must support, however long that takes."""
-        data, what = as_tensor(encode(value)) if self.rank == 0 else None, "its worker's first rank"
+        data = as_tensor(encode(value)) if self.rank == 0 else None
+        what = "its worker's first rank"
         (size,) = self.total([0 if data is None else len(data)], what, math.inf)
         buffer = torch.empty(size, dtype=torch.uint8) if data is None else data
-        self._start("host", self._everyone, what, lambda backend: backend.broadcast([buffer]))()
+        wait = self._start("host", self._everyone, what, lambda group: group.broadcast([buffer]))
+        wait()
         return value if self.rank == 0 else decode(as_bytes(buffer), (), self._device)
 
     def share_tensors(self, tensors: Sequence[Tensor]) -> None:
         """Overwrite dense tensors with the leader's, which have the same shapes."""
-        # Buckets fill from the end, so this order puts the widest dtypes first and aligns each.
+        # Buckets fill from the list's end, so wide dtypes come first and all offsets are aligned.
         tensors = sorted(tensors, key=lambda tensor: tensor.itemsize)
-        for bucket in assign_buckets([tensor.nbytes for tensor in tensors], BUCKET):
+        for bucket in assign_buckets([tensor.nbytes for tensor in tensors], BUCKET_BYTES):
             parts = [tensors[index].detach() for index in bucket]
             if self.rank == 0:
                 self.broadcast(torch.cat([byte_view(part) for part in parts]))
@@ -110,12 +113,12 @@ class Siblings(Backends):
 
     def share_buffers(self, buffers: Sequence[Tensor]) -> None:
         """Like `share_tensors`, but skip buffers whose `signature` or device differs."""
-        own = {index: b for index, b in enumerate(buffers) if b.device == self._device}
-        described = [(index, signature(b), b.numel(), str(b.dtype)) for index, b in own.items()]
+        eligible = {index: b for index, b in enumerate(buffers) if b.device == self._device}
+        descriptions = [(i, signature(b), b.numel(), str(b.dtype)) for i, b in eligible.items()]
         values: list[Tensor] = []
-        for index, leader_signature, size, dtype in self.share(described):
-            if index in own and signature(own[index]) == leader_signature:
-                values.append(own[index])
+        for index, leader_signature, size, dtype in self.share(descriptions):
+            if index in eligible and signature(eligible[index]) == leader_signature:
+                values.append(eligible[index])
             else:  # Receive the leader's buffer into a temporary tensor, and drop it.
                 torch_dtype = getattr(torch, dtype.removeprefix("torch."))
                 values.append(torch.empty(size, dtype=torch_dtype, device=self._device))
