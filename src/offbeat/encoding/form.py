@@ -10,14 +10,14 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-TREE = "offbeat"
+METADATA_KEY = "offbeat"
 """Key of the metadata that holds the JSON text."""
-NATIVE = (
+NATIVE_DTYPES = (
     *(torch.float64, torch.float32, torch.float16, torch.bfloat16),
     *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
 )
 """Dtypes that safetensors stores directly."""
-AS_BYTES = {
+RAW_BYTE_DTYPES = {
     name: cast(torch.dtype, getattr(torch, name))
     for name in (
         *("complex32", "complex64", "complex128", "uint16", "uint32", "uint64"),
@@ -26,7 +26,7 @@ AS_BYTES = {
     if hasattr(torch, name)
 }
 """Dtypes that some or all versions of safetensors lack. They are stored as raw bytes."""
-ARRAY_TYPE = re.compile(r"[<>|][biufcSUmM]\d+(\[\w+\])?")
+ARRAY_DTYPE_PATTERN = re.compile(r"[<>|][biufcSUmM]\d+(\[\w+\])?")
 """Matches the `numpy.dtype.str` of supported arrays. Object arrays are excluded."""
 _BUILT_IN = (int, float, str, bytes, tuple, list, dict, set, frozenset, deque, BaseException)
 """Base classes from which a dataclass could inherit contents other than its fields."""

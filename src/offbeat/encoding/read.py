@@ -22,9 +22,9 @@ from torch import Tensor
 
 from ..util.moved import current_path
 from .form import (
-    ARRAY_TYPE,
-    AS_BYTES,
-    TREE,
+    ARRAY_DTYPE_PATTERN,
+    METADATA_KEY,
+    RAW_BYTE_DTYPES,
     EncodingError,
     is_named_tuple,
     is_plain_dataclass,
@@ -55,7 +55,7 @@ def decode(
 
 
 def decode_apart(data: bytes, device: str | torch.device | None) -> tuple[Any, list[Tensor]]:
-    """Invert `encode_apart`. The value is complete once the returned tensors are filled."""
+    """Return the value, and the empty tensors in it into which to copy those of `encode_apart`."""
     apart: dict[int, tuple[Tensor, list[int]]] = {}
     value = _decode(data, (), device, apart)
     return value, [tensor.permute(order) for _, (tensor, order) in sorted(apart.items())]
@@ -69,7 +69,7 @@ def _decode(
 ) -> Any:
     try:
         tensors = load(data)
-        text = _metadata(data)[TREE]
+        text = _metadata(data)[METADATA_KEY]
         return _Decoder(tensors, types, device, apart).value(json.loads(text))
     except EncodingError:
         raise
@@ -91,8 +91,8 @@ def _decode(
 
 
 def check_types(data: bytes | memoryview, types: Iterable[type] = ()) -> None:
-    """Raise EncodingError if `decode` would not find a class of valid `data`. Loads no tensors."""
-    _TypeChecker({}, types, None).value(json.loads(_metadata(data)[TREE]))
+    """Raise EncodingError if `data` names a missing or changed class. Loads no tensors."""
+    _TypeChecker({}, types, None).value(json.loads(_metadata(data)[METADATA_KEY]))
 
 
 def _is_available(device: torch.device) -> bool:
@@ -106,7 +106,7 @@ def _metadata(data: bytes | memoryview) -> Mapping[str, str]:
     return json.loads(bytes(data[8 : 8 + length]))["__metadata__"]
 
 
-_IMPORTED_ON_USE = ("offbeat.methods.", "offbeat.collectives.", "offbeat.compression.")
+_LAZY_PACKAGE_PREFIXES = ("offbeat.methods.", "offbeat.collectives.", "offbeat.compression.")
 
 
 class _Decoder:
@@ -114,7 +114,7 @@ class _Decoder:
 
     The first key of each JSON object is a tag that selects a function in `_readers`. The tag's
     value is the function's first argument, and the other keys are its keyword arguments. `apart`
-    collects the tensors that `decode_apart` returns, each with its dimension order.
+    collects the tensors that `decode_apart` returns, each with its order of dimensions in memory.
     """
 
     def __init__(
@@ -135,7 +135,7 @@ class _Decoder:
             "set": lambda items: set(self._items(items)),
             "frozenset": lambda items: frozenset(self._items(items)),
             "deque": lambda items, maxlen: deque(self._items(items), maxlen),
-            "dict": lambda held: {key: self.value(v) for key, v in _expect(dict, held).items()},
+            "dict": lambda pairs: {key: self.value(v) for key, v in _expect(dict, pairs).items()},
             "items": lambda items: {
                 self.value(key): self.value(v) for key, v in _expect(list, items)
             },
@@ -185,13 +185,14 @@ class _Decoder:
         if tensor is None:
             tensor = self._tensors[name]
             if dtype is not None and shape is not None:
-                tensor = self._stored_tensor(name, torch.uint8).view(AS_BYTES[dtype]).reshape(shape)
+                raw = self._stored_tensor(name, torch.uint8)
+                tensor = raw.view(RAW_BYTE_DTYPES[dtype]).reshape(shape)
             # Copy to get PyTorch's usual alignment, which affects how matrix products round.
             if order is not None:
                 tensor = torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype).copy_(tensor)
             elif tensor.is_floating_point():
                 tensor = tensor.clone()
-            tensor = self._decoded[name, device] = tensor.to(self._target(device))
+            tensor = self._decoded[name, device] = tensor.to(self._target_device(device))
         return tensor
 
     def _allocate(
@@ -201,12 +202,12 @@ class _Decoder:
         if self._apart is None:
             raise EncodingError("invalid encoded data: a tensor is stored elsewhere")
         if index not in self._apart:
-            kind, target = _expect(torch.dtype, vars(torch)[dtype]), self._target(device)
+            kind, target = _expect(torch.dtype, vars(torch)[dtype]), self._target_device(device)
             tensor = torch.empty_permuted(shape, order, dtype=kind, device=target)
             self._apart[index] = tensor, order
         return self._apart[index][0]
 
-    def _target(self, saved: str) -> torch.device | str:
+    def _target_device(self, saved: str) -> torch.device | str:
         """Return the device on which to load a tensor that was saved from device `saved`."""
         if (kind := torch.device(saved).type) == "cpu":
             return "cpu"
@@ -214,7 +215,7 @@ class _Decoder:
         return target if _is_available(target) else "cpu"
 
     def _array(self, name: str, dtype: str, shape: list[int]) -> Any:
-        if ARRAY_TYPE.fullmatch(dtype) is None:
+        if ARRAY_DTYPE_PATTERN.fullmatch(dtype) is None:
             raise EncodingError(f"invalid encoded data: unsupported array dtype {dtype!r}")
         raw = self._tensors[name].reshape(-1).view(torch.uint8).numpy().tobytes()
         array = np.frombuffer(raw, np.dtype(dtype)) if raw else np.empty(0, np.dtype(dtype))
@@ -258,7 +259,7 @@ class _Decoder:
             module, _, qualname = _expect(str, name).partition(":")
             module = current_path(module)
             # Methods, and the packages that define their messages, are imported only when used.
-            if module.startswith(_IMPORTED_ON_USE):
+            if module.startswith(_LAZY_PACKAGE_PREFIXES):
                 with contextlib.suppress(ImportError):
                     importlib.import_module(module)
             cls = sys.modules.get(module)

@@ -26,10 +26,10 @@ from torch import Tensor
 
 from ..util.files import Content
 from .form import (
-    ARRAY_TYPE,
-    AS_BYTES,
-    NATIVE,
-    TREE,
+    ARRAY_DTYPE_PATTERN,
+    METADATA_KEY,
+    NATIVE_DTYPES,
+    RAW_BYTE_DTYPES,
     EncodingError,
     is_named_tuple,
     is_plain_dataclass,
@@ -38,7 +38,7 @@ from .form import (
 
 SPOOLED = 16 << 20
 """The size in bytes from which `encode_spooled` uses a file."""
-_EXACT = 1 << 53
+_INT_LIMIT = 1 << 53
 """Integers below this are exact in every JSON reader."""
 
 
@@ -56,7 +56,7 @@ def encode(value: Any, replace: Callable[[Any], Any] = lambda value: value) -> b
     Raises:
         EncodingError: if a part of the value is unsupported. The message gives its path.
     """
-    return save(*_split(value, _Encoder(replace)))
+    return save(*_file_contents(value, _Encoder(replace)))
 
 
 def encode_apart(
@@ -68,15 +68,15 @@ def encode_apart(
     that `decode_apart` returns.
     """
     encoder = _Encoder(replace, inline)
-    return save(*_split(value, encoder)), encoder.apart
+    return save(*_file_contents(value, encoder)), encoder.apart
 
 
 def encode_spooled(value: Any, replace: Callable[[Any], Any] = lambda value: value) -> Content:
     """Like `encode`, but a large result is mapped from a temporary file instead of held in memory.
 
-    A result can itself be encoded, as bytes.
+    A value may contain such a result, which is then encoded as `bytes`.
     """
-    tensors, metadata = _split(value, _Encoder(replace))
+    tensors, metadata = _file_contents(value, _Encoder(replace))
     # Windows cannot delete a mapped file.
     if sum(tensor.nbytes for tensor in tensors.values()) >= SPOOLED and os.name == "posix":
         with suppress(OSError, SafetensorError), tempfile.TemporaryDirectory() as folder:
@@ -86,14 +86,14 @@ def encode_spooled(value: Any, replace: Callable[[Any], Any] = lambda value: val
     return save(tensors, metadata)
 
 
-def _split(value: Any, encoder: _Encoder) -> tuple[dict[str, Tensor], dict[str, str]]:
+def _file_contents(value: Any, encoder: _Encoder) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return the tensors and metadata that make up the safetensors file of `value`."""
     try:
         tree = encoder.tree(value, "")
         text = json.dumps(tree, allow_nan=False, separators=(",", ":"))
     except RecursionError:
         raise EncodingError("the value contains itself, or is nested too deeply") from None
-    return encoder.tensors, {TREE: text}
+    return encoder.tensors, {METADATA_KEY: text}
 
 
 class _Encoder:
@@ -119,7 +119,7 @@ class _Encoder:
         if value is None or kind is bool or kind is str:
             return value
         if kind is int:
-            return value if abs(value) < _EXACT else {"int": f"{value:x}"}
+            return value if abs(value) < _INT_LIMIT else {"int": f"{value:x}"}
         if kind is float:
             return value if math.isfinite(value) else {"float": struct.pack(">d", value).hex()}
         if kind is list:
@@ -151,16 +151,16 @@ class _Encoder:
     def _items(self, values: Iterable[Any], at: str) -> list[Any]:
         # Skip building paths for plain integers: a random generator's state has 625 of them.
         return [
-            item if type(item) is int and abs(item) < _EXACT else self.tree(item, _below(at, i))
+            item if type(item) is int and abs(item) < _INT_LIMIT else self.tree(item, _join(at, i))
             for i, item in enumerate(values)
         ]
 
     def _mapping(self, value: dict[Any, Any], at: str) -> Any:
         if all(type(key) is str for key in value):
-            return {"dict": {key: self.tree(item, _below(at, key)) for key, item in value.items()}}
+            return {"dict": {key: self.tree(item, _join(at, key)) for key, item in value.items()}}
         items: list[Any] = []
         for i, (key, item) in enumerate(value.items()):
-            name = _below(at, key if type(key) is str or type(key) is int else i)
+            name = _join(at, key if type(key) is str or type(key) is int else i)
             items.append([self.tree(key, f"{name}.key"), self.tree(item, name)])
         return {"items": items}
 
@@ -186,6 +186,7 @@ class _Encoder:
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         except AttributeError as error:
             raise EncodingError(f"{where}{error}") from None
+        # Also store the instance's attributes that are not fields.
         for name, attribute in getattr(value, "__dict__", {}).items():
             class_attribute = getattr(kind, name, None)
             # A cached property can be recomputed from the fields.
@@ -197,7 +198,7 @@ class _Encoder:
         return {"dataclass": type_name(kind), "fields": self._fields(fields, at)}
 
     def _fields(self, fields: dict[str, Any], at: str) -> dict[str, Any]:
-        return {name: self.tree(held, _below(at, name)) for name, held in fields.items()}
+        return {name: self.tree(item, _join(at, name)) for name, item in fields.items()}
 
     def _tensor(self, value: Tensor, at: str) -> Any:
         """Store a tensor on its first occurrence, and return the JSON object that refers to it."""
@@ -210,24 +211,25 @@ class _Encoder:
             raise EncodingError(f"{at or 'the value'}: the tensor requires grad; detach it")
         device = {} if value.device.type == "cpu" else {"device": str(value.device)}
         name = self._names.get(id(value))
+        # Scalars and empty tensors are always stored inline.
         if name is None and value.dim() and value.numel() and value.nbytes > self._inline_budget:
-            return self._apart(value) | device
-        is_native = value.dtype in NATIVE
+            return self._set_apart(value) | device
+        is_native = value.dtype in NATIVE_DTYPES
         raw_form = {} if is_native else {"dtype": _dtype_name(value), "shape": list(value.shape)}
         if name is None:
             stored = value.detach().resolve_conj().resolve_neg().cpu().contiguous()
             if not is_native:
-                if _dtype_name(value) not in AS_BYTES:
+                if _dtype_name(value) not in RAW_BYTE_DTYPES:
                     raise EncodingError(f"{at or 'the value'}: {value.dtype} cannot be encoded")
                 stored = stored.reshape(-1).view(torch.uint8)
             name = self._names[id(value)] = self._add(stored, at)
             self._keep_alive.append(value)
             self._inline_budget -= value.nbytes
-        return {"tensor": name} | raw_form | device | _order(value)
+        return {"tensor": name} | raw_form | device | _order_entry(value)
 
-    def _apart(self, value: Tensor) -> dict[str, Any]:
+    def _set_apart(self, value: Tensor) -> dict[str, Any]:
         """Add a tensor to `apart`, and return what the decoder needs to allocate its place."""
-        order = _order(value).get("order", [*range(value.dim())])
+        order = _order_entry(value).get("order", [*range(value.dim())])
         if id(value) not in self._apart_indices:
             self._apart_indices[id(value)] = len(self.apart)
             self.apart.append(value.resolve_conj().resolve_neg().permute(order).contiguous())
@@ -239,14 +241,14 @@ class _Encoder:
         array = np.array(value, order="C", copy=True)
         tag = "array" if isinstance(value, np.ndarray) else "scalar"
         kind = array.dtype.str
-        if ARRAY_TYPE.fullmatch(kind) is None:
+        if ARRAY_DTYPE_PATTERN.fullmatch(kind) is None:
             raise EncodingError(f"{at or 'the value'}: an array of {array.dtype} cannot be encoded")
         form = {"dtype": kind, "shape": list(array.shape)}
         try:
             stored = torch.from_numpy(array)
         except (TypeError, ValueError):  # Strings, dates or a non-native byte order.
             stored = None
-        if stored is None or stored.dtype not in NATIVE:
+        if stored is None or stored.dtype not in NATIVE_DTYPES:
             stored = _byte_tensor(array.tobytes())
         return {tag: self._add(stored, at)} | form
 
@@ -269,8 +271,8 @@ def _dtype_name(x: Tensor) -> str:
     return str(x.dtype).removeprefix("torch.")
 
 
-def _order(x: Tensor) -> dict[str, list[int]]:
-    """Record a permuted layout, which affects how matrix products round."""
+def _order_entry(x: Tensor) -> dict[str, list[int]]:
+    """Return {"order": dims} for a permuted layout, which affects how products round, or {}."""
     order = sorted(range(x.ndim), key=x.stride, reverse=True)
     return {"order": order} if not x.is_contiguous() and x.permute(order).is_contiguous() else {}
 
@@ -279,7 +281,7 @@ def _byte_tensor(data: bytes) -> Tensor:
     return torch.tensor(np.frombuffer(data, np.uint8))
 
 
-def _below(at: str, part: Any) -> str:
+def _join(at: str, part: Any) -> str:
     """Append `part` to the path `at`, replacing characters that are not portable."""
     clean = re.sub(r"[^\w.-]", "_", str(part), flags=re.ASCII)
     return f"{at}.{clean}" if at else clean

@@ -46,7 +46,7 @@ DEFAULTS: Config = {
     "problem": {"class_path": "offbeat.problems.Digits"},
     "optimizer": {"class_path": "torch.optim.SGD", "init_args": {"lr": 0.1}},
 }
-_LIMITS = ("samples", "epochs", "seconds")
+_BUDGET_LIMITS = ("samples", "epochs", "seconds")
 
 
 def experiment_parser(
@@ -110,20 +110,20 @@ def resolve(
     complete: bool = True,
 ) -> Namespace:
     """Merge and validate arguments that `read_arguments` returned. See `parse` for the rules."""
-    options: list[Assignment] = []
-    own_options: list[Assignment] = []
+    options: list[Assignment] = []  # Fields of `Experiment`, such as ("optimizer.lr", "0.1").
+    other_options: list[Assignment] = []  # The command's own options, such as `--out`.
     for name, value in arguments.options:
         name = "cluster.workers" if name == "workers" else name
         if name.partition(".")[0] in FIELDS:
             options.append((name, expanded(name, value)))
         elif name == "methods":
-            own_options.append((name, [import_path(v) if is_reference(v) else v for v in value]))
+            other_options.append((name, [import_path(v) if is_reference(v) else v for v in value]))
         else:
-            own_options.append((name, value))
+            other_options.append((name, value))
     config, options = _merge_files(defaults, arguments.files, options)
     config = {key: value for key, value in config.items() if key not in ignored}
     settings: Config = applied(options, Experiment, old=validated(config, Experiment, ""))
-    prints_config = "print_config" in dict(own_options)
+    prints_config = "print_config" in dict(other_options)
     if prints_config:
         for action in actions_of(parser):
             action.required = False
@@ -135,13 +135,13 @@ def resolve(
     require_complete(settings)
     optimizer: Config = settings.get("optimizer", DEFAULTS["optimizer"])
     if not inspect.isfunction(pkgutil.resolve_name(optimizer["class_path"])):
-        return parse_values(parser, own_options, settings, complete=complete)
+        return parse_values(parser, other_options, settings, complete=complete)
     if prints_config:
         raise ValueError("--print_config needs an optimizer class; use the run's experiment.yaml")
     # jsonargparse cannot bind the settings of a function that returns an optimizer, so parse with
     # the default optimizer and then put the function back.
     settings["optimizer"] = DEFAULTS["optimizer"]
-    parsed = parse_values(parser, own_options, settings, complete=complete)
+    parsed = parse_values(parser, other_options, settings, complete=complete)
     parsed.optimizer = Namespace(**optimizer | {"init_args": Namespace(**optimizer["init_args"])})
     return parsed
 
@@ -149,7 +149,11 @@ def resolve(
 def _merge_files(
     defaults: Mapping[str, Any], files: Sequence[Config], options: Sequence[Assignment]
 ) -> tuple[Config, list[Assignment]]:
-    """Return the settings that the options start from, and the options that remain to apply."""
+    """Merge `files` over `defaults`, and return the result and the options left to apply to it.
+
+    The options also affect the result: they can name a cluster, resize its preset, replace a class
+    or set the budget.
+    """
     config: Config = dict(defaults)
     workers = None  # The last `workers:` of a file, unless a later cluster has its own number.
     for settings in map(imported_in, files):
@@ -159,7 +163,7 @@ def _merge_files(
             settings["method"] = with_class_names(settings["method"])
         workers = settings.pop("workers", workers)
         config = merged(config, settings)
-    # A preset or file name for `--cluster` merges like one more file. `--budget FILE` is read too.
+    # A preset or file name for `--cluster` merges like one more file. `--budget FILE` is expanded.
     rest: list[Assignment] = []
     for name, value in options:
         is_name = isinstance(value, str | int | float) and not str(value).lstrip().startswith("{")
@@ -169,21 +173,27 @@ def _merge_files(
             config = merged(config, {name: section})
         else:
             rest.append((name, _read_budget(str(value)) if name == "budget" and is_name else value))
-    rest = rest if workers is None else [("cluster.workers", workers), *rest]
-    last = dict(rest)
-    config["cluster"] = _with_preset(config.get("cluster", {}), last.get("cluster.workers"))
-    _drop_replaced(config["cluster"], "compute", last.get("cluster.compute"), {})
+    if workers is not None:
+        rest.insert(0, ("cluster.workers", workers))  # First, so that an option overrides it.
+    last_values = dict(rest)
+    config["cluster"] = _with_preset(config.get("cluster", {}), last_values.get("cluster.workers"))
+    _drop_replaced(config["cluster"], "compute", last_values.get("cluster.compute"), {})
     for key in CLASSES:
-        _drop_replaced(config, key, last.get(key), defaults)
+        _drop_replaced(config, key, last_values.get(key), defaults)
     # The problem of an old saved run keeps splitting its data as it did then.
     old_problems = (imported_in(file["problem"]) for file in files if has_data_version_1(file))
     if class_name(config.get("problem")) in map(class_name, old_problems):
         config.setdefault("data_version", 1)
-    limits = _require_mapping("budget", config.setdefault("budget", {}))
-    sets_budget = not last.keys().isdisjoint(["budget", *(f"budget.{name}" for name in _LIMITS)])
-    if not sets_budget and all(limits.get(name) is None for name in _LIMITS):
-        config["budget"] = limits | {"samples": DEFAULT_SAMPLES}
+    _add_default_budget(config, last_values)
     return config, rest
+
+
+def _add_default_budget(config: Config, options: Mapping[str, Any]) -> None:
+    """Limit the run to `DEFAULT_SAMPLES`, unless a file or an option sets a limit."""
+    limits = _require_mapping("budget", config.setdefault("budget", {}))
+    is_option = "budget" in options or any(f"budget.{name}" in options for name in _BUDGET_LIMITS)
+    if not is_option and all(limits.get(name) is None for name in _BUDGET_LIMITS):
+        config["budget"] = limits | {"samples": DEFAULT_SAMPLES}
 
 
 def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment:
@@ -192,11 +202,11 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
     without_optimizer.pop("optimizer")
     fields = instantiate(parser, without_optimizer)
     values = {name: fields[name] for name in FIELDS if name in fields} | given
-    values["optimizer"] = _optimizer(parsed.optimizer)
+    values["optimizer"] = _optimizer_partial(parsed.optimizer)
     problem = parsed.problem
     if not isinstance(values["problem"], Problem):
-        made = f"{class_name(problem.class_path)} returned {values['problem']!r}"
-        raise ValueError(f"problem: {made}, which is not a Problem")
+        mismatch = f"{class_name(problem.class_path)} returned {values['problem']!r}"
+        raise ValueError(f"problem: {mismatch}, which is not a Problem")
     path = problem.class_path if isinstance(problem, Namespace) else None
     if path is None or not isinstance(pkgutil.resolve_name(path), type):
         # Record the function or module that made this problem, as its fields cannot recreate it.
@@ -257,7 +267,7 @@ def read_config(path: Path) -> Config:
     return imported_in(read_user_settings(path))
 
 
-def _optimizer(parsed: Namespace) -> OptimizerClass:
+def _optimizer_partial(parsed: Namespace) -> OptimizerClass:
     """Return the optimizer as a plain partial, as jsonargparse's cannot be pickled or saved."""
     factory = pkgutil.resolve_name(parsed.class_path)
     settings = parsed.get("init_args") or Namespace()
@@ -292,15 +302,15 @@ def _as_plain_data(parsed: Any) -> Any:
         parsed = in_order(parsed)
     if isinstance(parsed, list | tuple):
         return [_as_plain_data(value) for value in parsed]
-    return _referenced_in(scalar(parsed))
+    return _with_file_references(scalar(parsed))
 
 
-def _referenced_in(config: Any) -> Any:
+def _with_file_references(config: Any) -> Any:
     """Undo `imported_in`: turn `my_file.Name` back into `/folder/my_file.py:Name`."""
     if isinstance(config, dict):
-        return {key: _referenced_in(value) for key, value in config.items()}
+        return {key: _with_file_references(value) for key, value in config.items()}
     if isinstance(config, list):
-        return [_referenced_in(value) for value in config]
+        return [_with_file_references(value) for value in config]
     if isinstance(config, str):
         module, _, name = config.rpartition(".")
         if hasattr(sys.modules.get(module), name):

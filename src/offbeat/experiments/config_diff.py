@@ -37,16 +37,16 @@ def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
     If two classes differ, their arguments are not listed as well. A user's file that was moved to
     another folder counts as unchanged.
     """
-    found: list[str] = []
+    names: list[str] = []
     for name in {**one, **other}:
-        below = any(within(name, above) for above in found)
+        parent_differs = any(within(name, parent) for parent in names)
         ours, theirs = one.get(name, ABSENT), other.get(name, ABSENT)
         moved = isinstance(ours, str) and isinstance(theirs, str) and is_moved(ours, theirs)
         # `repr` makes NaNs equal, also in lists.
         same = ours == theirs or repr(ours) == repr(theirs)
-        if not (below or same or moved):
-            found.append(name)
-    return found
+        if not (parent_differs or same or moved):
+            names.append(name)
+    return names
 
 
 def differing_beyond_addresses(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:

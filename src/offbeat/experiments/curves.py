@@ -39,7 +39,7 @@ _DISPLAY_NAMES = {
     "epoch": "epochs",
     "bytes": "bytes sent",
 }
-_LOG_X, _LOG_Y = 10, 50
+_LOG_X_RATIO, _LOG_Y_RATIO = 10, 50
 """An axis is logarithmic above this ratio of run lengths (x) or of a metric's values (y)."""
 
 
@@ -139,28 +139,34 @@ def curve_chart(
             references={"target": targets[with_target[0]]} if with_target else {},
         )
         panels.append(panel)
+    x_label, is_log = _x_axis(runs, x, split)
+    return Chart(kind="curve", x=x_label, panels=panels, log=is_log)
+
+
+def _x_axis(runs: Sequence[History], x: str, split: str) -> tuple[str, bool]:
+    """Return the label of the x axis, and whether the runs' lengths call for a log scale."""
     last_rows = [run.metrics[-1] for run in runs if run.metrics and not run.error]
     ends = [row.get(x) for row in last_rows if row.get(x) > 0]
     clocks = {run.mode if run.mode in COMPUTED else "wall-clock" for run in runs}
     label = f"{' or '.join(sorted(clocks))} time (s)" if x == "seconds" else metric_label(x, split)
-    log = x in AXES and max(ends, default=0) >= _LOG_X * min(ends, default=1)
-    return Chart(kind="curve", x=label, panels=panels, log=log)
+    return label, x in AXES and max(ends, default=0) >= _LOG_X_RATIO * min(ends, default=1)
 
 
 def _y_scale(
     runs: Sequence[History], names: Sequence[str]
 ) -> tuple[bool, tuple[float, float] | None]:
-    """Return whether the axis is logarithmic, and limits if a failed run would flatten the rest."""
+    """Return whether the y axis is logarithmic, and its limits if they must exclude failed runs."""
 
     def finite_values(selected: Iterable[History]) -> list[float]:
-        found = (row.get(name) for run in selected for row in run.metrics for name in names)
-        return list(filter(math.isfinite, found))
+        values = (row.get(name) for run in selected for row in run.metrics for name in names)
+        return list(filter(math.isfinite, values))
 
     all_values = finite_values(runs) or [0]
     healthy = finite_values(run for run in runs if not run.error) or all_values
     low, high = min(healthy), max(healthy)
     zero = 1e-5 if "consensus" in names else 0  # A smaller consensus distance is rounding error.
-    log = not any(map(higher_is_better, names)) and high > _LOG_Y * low and min(all_values) > zero
+    is_minimized = not any(map(higher_is_better, names))
+    log = is_minimized and high > _LOG_Y_RATIO * low and min(all_values) > zero
     if high == low or max(all_values) < high + (high - low):
         return log, None
     # A failed run rose far above the others. Limit the axis to their range, with a margin.

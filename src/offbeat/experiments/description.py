@@ -2,6 +2,7 @@
 
 A saved run must be readable without importing the user's code. The few values that only that code
 can provide, such as the method's label, are therefore stored in run.json as its *record*.
+A setting that selects a class is saved as `{"class_path": "torch.optim.SGD", "init_args": {...}}`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from ..cluster.description import MOST_WORKERS
-from ..methods import METHODS as METHODS  # Imports the classes that `_builtin` looks up.
+from ..methods import METHODS as METHODS  # Imports the classes for `_builtin`.
 from ..util.labels import label, optimizer_class
 from ..util.moved import current_path
 from .experiment import Experiment
@@ -112,7 +113,7 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
         KeyError, TypeError, ValueError: if they are incomplete or invalid.
     """
     config = _canonical(settings)
-    record = record or _inferred(config)
+    record = record or _infer_record(config)
     rate = record["learning_rate"]
     recorded: dict[str, Any] = {name: kind(record[name]) for name, kind in _RECORD_TYPES.items()}
     workers = int(config["cluster"]["workers"])
@@ -130,10 +131,11 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
     )
 
 
-def _inferred(config: Config) -> dict[str, Any]:
+def _infer_record(config: Config) -> dict[str, Any]:
     """Reconstruct the record of a run that was saved without one."""
     method, optimizer = config["method"], config["optimizer"]
     arguments = _arguments(method)
+    # Recognize a method with parameter servers by its `colocated` argument.
     servers = arguments.get("servers", 0) if "colocated" in arguments else 0
     return {
         "label": config_label(method),
@@ -157,7 +159,7 @@ def _canonical(config: Any) -> Any:
         if not dataclasses.is_dataclass(cls):
             # An optimizer's defaults may be saved or omitted. Drop them all, except for `lr`.
             rate = {key: value for key, value in _arguments(result).items() if key == "lr"}
-            result["init_args"] = rate | _non_default(result)
+            result["init_args"] = rate | _non_default_arguments(result)
     return result
 
 
@@ -167,15 +169,15 @@ def _builtin(config: Any) -> type | None:
     if not isinstance(path, str) or not path.startswith(BUILTIN):
         return None
     module, _, name = path.rpartition(".")
-    found = getattr(sys.modules.get(current_path(module)), "__dict__", {}).get(name)
-    return found if isinstance(found, type) else None
+    cls = getattr(sys.modules.get(current_path(module)), "__dict__", {}).get(name)
+    return cls if isinstance(cls, type) else None
 
 
 def _arguments(config: Any) -> Config:
     return config.get("init_args", {}) if isinstance(config, dict) else {}
 
 
-def _non_default(config: Config) -> Config:
+def _non_default_arguments(config: Config) -> Config:
     """Return the arguments of a setting's class that differ from their defaults."""
     cls = _builtin(config)
     defaults: Config = {}
@@ -193,7 +195,7 @@ def _non_default(config: Config) -> Config:
 
 
 def default_of(flat: Mapping[str, Any], name: str) -> Any:
-    """Return the default of a built-in setting that a run's dotted settings omit, or None."""
+    """Return the numeric default of a built-in setting, such as "optimizer.momentum", or None."""
     owner, _, key = name.rpartition(".")
     cls = _builtin({"class_path": flat.get(owner)}) if owner else Experiment
     parameter = inspect.signature(cls).parameters.get(key) if cls else None
@@ -210,7 +212,7 @@ def config_label(config: Any) -> str:
     if not (isinstance(config, dict) and "class_path" in config):
         return label(config)
     arguments = ", ".join(
-        f"{key}={config_label(value)}" for key, value in _non_default(config).items()
+        f"{key}={config_label(value)}" for key, value in _non_default_arguments(config).items()
     )
     return f"{config_name(config)}({arguments})" if arguments else config_name(config)
 

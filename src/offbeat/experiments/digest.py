@@ -28,7 +28,7 @@ from ..util.file_cache import checksum
 from ..util.user_code import is_user_file, user_sources
 
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
-_MAIN = ("__main__", "__mp_main__")
+_MAIN_NAMES = ("__main__", "__mp_main__")
 """The module names of a script or notebook, and of a script in a spawned process."""
 _CLASS_METADATA = ("_abc_impl", "_is_protocol")
 
@@ -71,11 +71,13 @@ class Digester:
         key = id(value), files
         if key not in self._seen:
             self._seen[key] = value, 0  # A placeholder that breaks reference cycles.
-            self._seen[key] = value, crc(*self._components(value, files))
-            is_in_main = isinstance(value, type | FunctionType) and value.__module__ in _MAIN
+            result = crc(*self._components(value, files))
+            self._seen[key] = value, result
+            is_in_main = isinstance(value, type | FunctionType) and value.__module__ in _MAIN_NAMES
             if is_in_main and value.__qualname__.isidentifier():
-                self.named[value.__qualname__].add(self._seen[key][1])
-        return self._seen[key][1]
+                self.named[value.__qualname__].add(result)
+        _, result = self._seen[key]
+        return result
 
     def _components(self, value: Any, files: bool) -> Iterable[object]:
         """Return the numbers and strings from which the checksum of a non-scalar is computed."""
@@ -85,14 +87,14 @@ class Digester:
         if isinstance(value, functools.partial):
             return map(self.digest, (value.func, value.args, value.keywords))
         if dataclasses.is_dataclass(value):
-            return [self.digest(type(value)), *self._digest_attributes(given_fields(value))]
+            return [self.digest(type(value)), *self._digest_attributes(_non_default_fields(value))]
         if type(value) in (list, tuple):
             return map(digest_item, value)
         if type(value) is dict:
             return [(digest_item(key), digest_item(item)) for key, item in value.items()]
         if isinstance(value, set | frozenset):
             return sorted(map(digest_item, value))
-        self.is_plain = False
+        self.is_plain = False  # No config file can describe the remaining kinds of values.
         if isinstance(value, ModuleType):
             return [self._add_sources(value.__name__), value.__name__]
         if isinstance(value, MethodType):
@@ -185,7 +187,7 @@ class Digester:
         value = namespace[name]
         if name.startswith("__") or _is_cache(name, value):
             return 0
-        if namespace.get("__name__") not in _MAIN:
+        if namespace.get("__name__") not in _MAIN_NAMES:
             # Skip absolute paths: those derived from `__file__` differ after a project is moved.
             is_absolute = isinstance(value, str | PurePath) and os.path.isabs(value)
             return 0 if is_absolute else self.digest(value, files=False)
@@ -198,14 +200,14 @@ class Digester:
         module = value.__module__
         if isinstance(value, FunctionType):  # `functools.wraps` replaces `__module__`.
             module = value.__globals__.get("__name__", "")
-        return module in _MAIN or module not in sys.modules or self._add_sources(module)
+        return module in _MAIN_NAMES or module not in sys.modules or self._add_sources(module)
 
     def _add_sources(self, module: str) -> bool:
-        """Record the files of a module and its imports; return whether it is the user's."""
+        """Add the user's files behind a module to `named`. Return whether it is the user's own."""
         if module not in self._user_modules:
-            sources = {} if module in _MAIN else user_sources(module)
+            sources = {} if module in _MAIN_NAMES else user_sources(module)
             file = getattr(sys.modules.get(module), "__file__", None)
-            if module not in _MAIN and file and is_user_file(file):
+            if module not in _MAIN_NAMES and file and is_user_file(file):
                 sources[module] = file
             for source in sources.values():
                 self.named[os.path.basename(source)].add(checksum(source))
@@ -218,8 +220,8 @@ def is_file(text: str) -> bool:
     return len(text) < 4096 and os.path.isfile(os.path.expanduser(text))
 
 
-def given_fields(value: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass, without those that hold a constant default."""
+def _non_default_fields(value: Any) -> dict[str, Any]:
+    """Return a dataclass's fields, except derived ones and scalars that equal their default."""
     fields = (field for field in dataclasses.fields(value) if not field.metadata.get("derived"))
     items = ((field, getattr(value, field.name, None)) for field in fields)
     return {

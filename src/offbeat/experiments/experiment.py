@@ -153,10 +153,11 @@ class Experiment:
             require_instance(part, getattr(self, part), kind, example)
         self._apply_data_version()
         if isinstance(self.optimizer, Optimizer):
-            made = type(self.optimizer).__name__
+            class_name = type(self.optimizer).__name__
             raise ValueError(
                 f"optimizer is an instance, but each worker needs its own: pass the class "
-                f"{made} and its settings, as in functools.partial(torch.optim.{made}, lr=0.1)"
+                f"{class_name} and its settings, as in "
+                f"functools.partial(torch.optim.{class_name}, lr=0.1)"
             )
         # Convert integer types such as NumPy's to `int`.
         object.__setattr__(self, "seed", operator.index(self.seed))
@@ -185,6 +186,19 @@ class Experiment:
         workers = self.cluster.workers
         self.method.validate(workers)
         nodes = workers + self.method.server_count
+        self._check_faults(workers, nodes)
+        self.cluster.require_nodes(nodes)
+        # Check the budget now only if that loads no data. `ExperimentSetup` checks it later.
+        needs_data = self.full_batch or isinstance(self.problem.batch_size, Default)
+        if self.budget.epochs is None and not needs_data:
+            self.check_budget()
+
+    @property
+    def clips_mean(self) -> bool:
+        """Whether `clip_norm` applies to the mean gradient instead of each worker's."""
+        return self.clip_mean and (self.method.averages_gradients or self.method.replicated)
+
+    def _check_faults(self, workers: int, nodes: int) -> None:
         for fault in self.cluster.faults:
             if not 0 <= fault.rank < nodes:
                 raise ValueError(
@@ -204,16 +218,6 @@ class Experiment:
                     f"{type(self.method).__name__} does not support late joins; {remedy} "
                     "or use a method that tolerates node failure (`offbeat methods`)"
                 )
-        self.cluster.require_nodes(nodes)
-        # Check the budget now only if that loads no data. `ExperimentSetup` checks it later.
-        needs_data = self.full_batch or isinstance(self.problem.batch_size, Default)
-        if self.budget.epochs is None and not needs_data:
-            self.check_budget()
-
-    @property
-    def clips_mean(self) -> bool:
-        """Whether `clip_norm` applies to the mean gradient instead of each worker's."""
-        return self.clip_mean and (self.method.averages_gradients or self.method.replicated)
 
     def _check_clipping(self) -> None:
         if self.clip_norm is not None and not 0 < self.clip_norm < math.inf:
@@ -239,7 +243,7 @@ class Experiment:
         object.__setattr__(self, "data_version", None if version == 1 else version)
 
     def with_data_version(self, saved: DataVersion | None) -> Experiment:
-        """Return the experiment with the data version of its saved config, where None means 1."""
+        """Return the experiment at a saved run's data version, if that is older. None means 1."""
         is_newer = (self.data_version or 1) > (saved or 1)
         return replace(self, data_version=saved or 1) if is_newer else self
 
@@ -260,11 +264,12 @@ class Experiment:
     def epoch_size_for(self, samples: int) -> int:
         """Return `epoch_size` for a training set with this many samples."""
         workers = self.cluster.workers
+        # A full-batch gradient counts as one shard, so round down to equal shards.
         return max(1, samples // workers) * workers if self.full_batch else samples
 
     @property
     def batch_size(self) -> int:
-        """The samples counted per gradient. Loads the data if it depends on their number."""
+        """The samples counted per gradient. May load the data, to find the size of a shard."""
         if self.full_batch:
             return self.epoch_size // self.cluster.workers
         size, workers = self.problem.batch_size, self.cluster.workers
@@ -320,5 +325,6 @@ class Experiment:
         """Samples between evaluations."""
         if self.evaluate_every is not None:
             return self.evaluate_every
+        # With only a time limit, space the evaluations as if each worker took 100 steps.
         samples = self.sample_budget or 100 * self.batch_size * self.cluster.workers
         return max(self.batch_size, samples // 30)

@@ -30,7 +30,7 @@ from .experiment import Experiment
 Inputs = dict[str, int]
 """Checksums by the name of a file, a notebook definition or a part of an experiment."""
 
-_PARTS = {field.name for field in dataclasses.fields(Experiment)}
+_PART_NAMES = {field.name for field in dataclasses.fields(Experiment)}
 _log = logging.getLogger(__name__)
 
 
@@ -41,7 +41,7 @@ def inputs_of(parts: Iterable[Experiment | Mapping[str, Any]]) -> Inputs:
     and the data and initial model of the user's own problems. Built-in parts have no other inputs.
     """
     by_name = defaultdict[str, set[int]](set)
-    for name, part in _distinct(parts):
+    for name, part in _distinct_parts(parts):
         for path in paths_of(part):
             by_name[os.path.basename(os.path.normpath(path))].add(checksum(path))
         digester = Digester()
@@ -50,11 +50,11 @@ def inputs_of(parts: Iterable[Experiment | Mapping[str, Any]]) -> Inputs:
             digests += [digester.digest(source) for source in _factories(part)]
             if isinstance(part, Supervised) or not type(part).__module__.startswith("offbeat."):
                 digests.append(_data_and_model_checksum(part, digester))
-        if not digester.is_plain:
+        if not digester.is_plain:  # Otherwise the part's settings already describe it fully.
             by_name[name].add(crc(*digests))
         for key, checksums in digester.named.items():
             by_name[key] |= checksums
-    # A name may have several checksums, as when experiments use different problems. Combine them.
+    # Keep a name's only checksum, or combine several, as when experiments use different problems.
     return {name: min(s) if len(s) == 1 else crc(*sorted(s)) for name, s in sorted(by_name.items())}
 
 
@@ -73,8 +73,8 @@ def changed_inputs(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str 
     """Name the inputs that differ, if any, in a clause such as "data.csv was changed"."""
     names = [name for name in {**saved, **current} if saved.get(name) != current.get(name)]
     # A part's checksum also covers its files and definitions. Prefer their more specific names.
-    if specific := [name for name in names if name not in _PARTS]:
-        return f"{_listed(specific)} {'was' if len(specific) == 1 else 'were'} changed"
+    if specific := [name for name in names if name not in _PART_NAMES]:
+        return f"{_format_names(specific)} {'was' if len(specific) == 1 else 'were'} changed"
     if names:
         return f"the code or data of its {names[0]} changed (random data needs a fixed seed)"
     return None
@@ -82,16 +82,16 @@ def changed_inputs(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str 
 
 def say_unverified(directory: Path, names: Collection[str]) -> None:
     """Tell the user about inputs that were not recorded when a directory was written."""
-    specific = sorted(name for name in names if name not in _PARTS)
+    specific = sorted(name for name in names if name not in _PART_NAMES)
     unverified = specific or (["its data"] if "problem" in names else [])
     if unverified:
         say(
-            f"{directory} has no checksums of {_listed(unverified)}; its results are reused, so "
-            "choose another directory if you have edited these since"
+            f"{directory} has no checksums of {_format_names(unverified)}; its results are "
+            "reused, so choose another directory if you have edited these since"
         )
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
@@ -99,7 +99,7 @@ def _exists(path: str) -> bool:
     return os.path.exists(os.path.expanduser(path))
 
 
-def _distinct(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
+def _distinct_parts(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Yield each distinct part once, since the cells of a grid share most of their parts."""
     seen: dict[object, object] = {}
     for group in parts:
@@ -110,7 +110,7 @@ def _distinct(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple
             key: object = name, id(part)  # Compare by identity, but problems by value if possible.
             if isinstance(part, Problem) and part.made_by is None:
                 with suppress(TypeError):  # It is unhashable.
-                    key = name, frozenset([part])
+                    key = name, frozenset([part])  # This hashes the problem right away.
             if key not in seen:
                 seen[key] = part
                 yield name, part

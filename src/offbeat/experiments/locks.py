@@ -13,7 +13,7 @@ from ..util.files import hold
 LOCK = ".lock"
 """A file that exists in a run directory during a run, or after the run was killed.
 
-Over NFS and Lustre, a lock on the directory itself would hold on one machine only.
+Runs lock this file because, over NFS and Lustre, a directory's lock holds on one machine only.
 """
 
 
@@ -23,21 +23,21 @@ def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[
     path = directory / LOCK
     try:
         # Make the file private, because anyone who can open it can also hold the lock.
-        file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as failure:
         raise error(
             f"cannot open {path}: {failure.strerror}; delete it if no run is using the directory"
         ) from failure
     try:
-        if not hold(file) or not _is_at(path, file):
-            raise error(_in_progress(directory))
+        if not hold(descriptor) or not _is_still_at(path, descriptor):
+            raise error(_in_progress_message(directory))
         try:
             yield
         finally:
             with suppress(OSError):
                 path.unlink()  # A private file would keep other users from copying the directory.
     finally:
-        os.close(file)
+        os.close(descriptor)
         if sys.platform == "win32":
             # Try again after closing it: Windows cannot delete a file that is open.
             with suppress(OSError):
@@ -45,20 +45,20 @@ def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[
 
 
 def require_unclaimed(directory: Path, error: type[ValueError] = ValueError) -> None:
-    """Raise `error` if a run of this user is using a directory, which may be read-only."""
+    """Raise `error` if a run holds the lock. A lock file that cannot be opened counts as free."""
     with suppress(OSError), (directory / LOCK).open("r+b") as file:
         if not hold(file.fileno()):
-            raise error(_in_progress(directory))
+            raise error(_in_progress_message(directory))
 
 
-def _is_at(path: Path, file: int) -> bool:
+def _is_still_at(path: Path, descriptor: int) -> bool:
     """Return whether an open file is still at `path`. A run that just ended has unlinked it."""
     with suppress(OSError):
-        return os.path.samestat(os.fstat(file), path.stat())
+        return os.path.samestat(os.fstat(descriptor), path.stat())
     return False
 
 
-def _in_progress(directory: Path) -> str:
+def _in_progress_message(directory: Path) -> str:
     return (
         f"the run in {directory} is still in progress; stop it first, or choose another directory"
     )

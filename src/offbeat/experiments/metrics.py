@@ -52,10 +52,10 @@ class Metrics:
     @classmethod
     def from_dict(cls, row: Mapping[str, Any]) -> Metrics:
         """Invert `as_dict`. Values may be strings, and None means NaN."""
-        values: dict[str, Any] = {
-            name: math.nan if value is None else int(value) if name in _COUNTS else float(value)
-            for name, value in row.items()
-        }
+        values: dict[str, Any] = {}
+        for name, value in row.items():
+            convert = int if name in _INTEGER_COLUMNS else float
+            values[name] = math.nan if value is None else convert(value)
         known = {name: values.pop(name) for name in COLUMNS if name in values}
         return cls(**known, extra=values)
 
@@ -72,20 +72,20 @@ class Metrics:
         return getattr(self, name) if name in COLUMNS else self.extra.get(name, default)
 
     def __eq__(self, other: object) -> bool:
-        return self._available() == other._available() if isinstance(other, Metrics) else False
+        return self._non_nan() == other._non_nan() if isinstance(other, Metrics) else False
 
     def __hash__(self) -> int:
-        return hash(self._available())
+        return hash(self._non_nan())
 
-    def _available(self) -> frozenset[tuple[str, float]]:
-        return frozenset(item for item in self.as_dict().items() if not math.isnan(item[1]))
+    def _non_nan(self) -> frozenset[tuple[str, float]]:
+        return frozenset((name, x) for name, x in self.as_dict().items() if not math.isnan(x))
 
 
 COLUMNS = [f.name for f in fields(Metrics) if f.name != "extra"]
 """The columns of metrics.csv that precede the problem's own."""
 REQUIRED_COLUMNS = COLUMNS[: COLUMNS.index("epoch")]
 """The columns that every version has written."""
-_COUNTS = ("samples", "steps", "bytes")
+_INTEGER_COLUMNS = ("samples", "steps", "bytes")
 _MAXIMIZED = re.compile(
     r"(acc|accuracy|top|bleu|chrf|rougel?|f1|auc|auroc|ap|map|m?iou|dice|precision|recall|r2|psnr"
     r"|ssim|ndcg|mrr|mcc|correlation|reward|score)\d*"
@@ -93,7 +93,7 @@ _MAXIMIZED = re.compile(
 
 
 def ceiling_of(name: str) -> float | None:
-    """Return 1 for a metric such as accuracy, F1 or R2, judging by its name, and otherwise None."""
+    """Return a metric's upper bound, judging by its name: 1 for accuracy or F1, and else None."""
     is_fraction = higher_is_better(name) and not re.search("bleu|chrf|psnr|reward", name.lower())
     return 1 if is_fraction else None
 

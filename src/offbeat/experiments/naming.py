@@ -19,14 +19,13 @@ from .description import config_label, default_of
 from .outcome import History
 
 RATE = "optimizer.lr"
-UNNAMED = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.arguments")
+NOT_IN_NAMES = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.arguments")
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
-MARKS = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
+MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
 """The suffix that each mode adds to a group's name."""
 MAX_SETTINGS_IN_NAME = 4
-"""The maximum number of settings in a name."""
 
-_WORDS = {RATE: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
+_SETTING_LABELS = {RATE: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
 _BETWEEN_OPTIONS = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)")
 
 
@@ -76,9 +75,9 @@ def group_runs(
     groups: list[Group] = []
     for problem, index_lists in problems.items():
         firsts = [runs[members[0]] for members in index_lists]
-        names, values = _names(firsts, [labels[members[0]] for members in index_lists], tuned)
+        names, values = _name_groups(firsts, [labels[members[0]] for members in index_lists], tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
-            suffix = MARKS.get(run.mode)
+            suffix = MODE_SUFFIXES.get(run.mode)
             groups.append(Group(f"{name} ({suffix})" if suffix else name, problem, members, varied))
     return sorted(groups, key=lambda group: group.members[0])
 
@@ -90,6 +89,7 @@ def settings_of(run: History) -> dict[str, Any]:
 
 def problem_key(run: History) -> str:
     """Return a key that is equal for runs with the same problem and evaluation split."""
+    # Runs with different script arguments or batch sizes still count as one problem.
     flat = settings({"problem": run.description.config.get("problem")})
     flat.pop("problem.arguments" if run.description.is_script else "problem.batch_size", None)
     flat["data_version"] = run.description.config.get("data_version")
@@ -98,72 +98,81 @@ def problem_key(run: History) -> str:
 
 def setting_label(name: str) -> str:
     """Return a setting's name in words, such as "batch size" for "problem.batch_size"."""
-    return _WORDS.get(name) or name.rpartition(".")[2].replace("_", " ")
+    return _SETTING_LABELS.get(name) or name.rpartition(".")[2].replace("_", " ")
 
 
 def value_label(name: str, text: str) -> str:
     """Return a setting's value in words, such as "batch size 64", "lr 0.1" or "Ring"."""
-    is_name = name == "method" or _is_class(text)
+    is_name = name == "method" or _is_class_label(text)
     return text if is_name else f"{'lr' if name == RATE else setting_label(name)} {text}"
 
 
-def _is_class(text: str) -> bool:
+def _is_class_label(text: str) -> bool:
+    """Return whether a value looks like "Ring" or "SGD(momentum=0.9)"."""
     return re.fullmatch(r"(?!True$|False$)[A-Z]\w*(\(.*\))?", text) is not None
 
 
-def _names(
+def _name_groups(
     runs: Sequence[History], labels: Sequence[str], tuned: Collection[str]
 ) -> tuple[list[str], list[dict[str, str]]]:
-    """Return the name and the `values` of each group, given its first run."""
+    """Return the name and the `values` of each group, given its first run.
+
+    A name has the settings that differ between runs of the same method. `values` has those that
+    differ between any runs, and the method if that differs too.
+    """
     flats = [settings(without_folders(run.description.config)) for run in runs]
-    values = _differences(flats, [""] * len(runs), tuned)
-    methods = _with_defaults(runs, labels, flats)
-    names = list(map(_joined, methods, _differences(flats, methods, tuned)))
+    one_category = [""] * len(runs)
+    values = _differences(flats, one_category, tuned)
+    methods = _labels_with_defaults(runs, labels, flats)
+    names = list(map(_join_name, methods, _differences(flats, methods, tuned)))
     has_custom_labels = list(labels) != [run.description.label for run in runs]
     if has_custom_labels or len({run.description.method for run in runs}) > 1:
-        others = _differences(flats, [""] * len(runs), [*tuned, "method"])
+        others = _differences(flats, one_category, [*tuned, "method"])
         values = [{"method": name} | varied for name, varied in zip(methods, others, strict=True)]
-    elif all(any(map(_is_class, varied.values())) for varied in values):
-        # "Ring" and "Complete" are clear without their method, which captions name.
-        names = [_joined("", varied) for varied in values]
-    return _with_arguments(names, flats), values
+    elif all(any(map(_is_class_label, varied.values())) for varied in values):
+        # The groups share a method and differ in a class, so "Ring" and "Complete" are enough.
+        names = [_join_name("", varied) for varied in values]
+    return _append_script_arguments(names, flats), values
 
 
-def _joined(first: str, values: Mapping[str, str]) -> str:
+def _join_name(first: str, values: Mapping[str, str]) -> str:
     """Join `first` and the first few settings into a name, such as "DPSGD, Ring, lr 0.1"."""
-    classes_first = sorted(values.items(), key=lambda item: not _is_class(item[1]))
-    phrases = [value_label(name, text) for name, text in classes_first if text]
+    classes_first = sorted(values, key=lambda name: not _is_class_label(values[name]))
+    phrases = [value_label(name, values[name]) for name in classes_first if values[name]]
     return ", ".join(filter(None, [first, *phrases[:MAX_SETTINGS_IN_NAME]]))
 
 
 def _differences(
-    flats: Sequence[Mapping[str, Any]], kinds: Sequence[str], hidden: Collection[str]
+    flats: Sequence[Mapping[str, Any]], categories: Sequence[str], hidden: Collection[str]
 ) -> list[dict[str, str]]:
-    """Return, for each run, the settings in which it differs from other runs of the same kind.
+    """Return, for each run, the settings in which it differs from other runs of its category.
 
-    `flats` has each run's settings by dotted name. Settings under `hidden` are left out.
+    `flats` has each run's settings by dotted name, and `categories` a key for each run, such as its
+    method. Settings under `hidden` are left out.
 
     A class's arguments are compared only between runs that use that class. Non-default numbers that
     those runs share are appended to the class name, as in "SGD(momentum=0.9)".
     """
     names = dict.fromkeys(name for flat in flats for name in flat)
-    names = [n for n in names if not any(within(n, field) for field in (*UNNAMED, *hidden))]
+    names = [n for n in names if not any(within(n, field) for field in (*NOT_IN_NAMES, *hidden))]
     values_seen: dict[object, set[str]] = defaultdict(set)
-    rows: list[dict[tuple[str, str, str], str]] = []
-    for flat, kind in zip(flats, kinds, strict=True):
-        rows.append({})
+    rows: list[list[tuple[str, object, str]]] = []
+    for flat, category in zip(flats, categories, strict=True):
+        row: list[tuple[str, object, str]] = []
         for name in names:
             # The classes that the setting belongs to, such as SGD for "optimizer.momentum".
             owners = repr([flat.get(name[: dot.start()]) for dot in re.finditer(r"\.", name)])
-            text = rows[-1][name, kind, owners] = _text(flat, name)
-            values_seen[name, kind, owners].add(text)
+            key, text = (name, category, owners), _value_text(flat, name)
+            values_seen[key].add(text)
+            row.append((name, key, text))
+        rows.append(row)
     # Keep the settings that have more than one value among comparable runs.
     differences = [
-        {key[0]: text for key, text in row.items() if len(values_seen[key]) > 1} for row in rows
+        {name: text for name, key, text in row if len(values_seen[key]) > 1} for row in rows
     ]
     for flat, varied in zip(flats, differences, strict=True):
         shared = [name for name in names if name not in varied and name != RATE]
-        for owner in (name for name, text in varied.items() if _is_class(text)):
+        for owner in (name for name, text in varied.items() if _is_class_label(text)):
             changed = [
                 f"{name.rpartition('.')[2]}={label(flat[name])}"
                 for name in shared
@@ -179,7 +188,7 @@ def _is_non_default_number(flat: Mapping[str, Any], name: str) -> bool:
     return isinstance(value, int | float) and value != default_of(flat, name)
 
 
-def _text(flat: Mapping[str, Any], name: str) -> str:
+def _value_text(flat: Mapping[str, Any], name: str) -> str:
     """Return a setting's value or else its default, or "" if it has neither."""
     value = flat[name] if name in flat else default_of(flat, name)
     if value is None or value in ("", [], {}):
@@ -187,7 +196,7 @@ def _text(flat: Mapping[str, Any], name: str) -> str:
     return shown({name: value}, name) if isinstance(value, str) else config_label(value)
 
 
-def _with_defaults(
+def _labels_with_defaults(
     runs: Sequence[History], labels: Sequence[str], flats: Sequence[Mapping[str, Any]]
 ) -> list[str]:
     """Add to each method's label the default values that other runs of that method change.
@@ -211,7 +220,7 @@ def _with_defaults(
     return extended
 
 
-def _with_arguments(names: Sequence[str], flats: Sequence[Mapping[str, Any]]) -> list[str]:
+def _append_script_arguments(names: Sequence[str], flats: Sequence[Mapping[str, Any]]) -> list[str]:
     """Append the script arguments that differ between runs that would otherwise share a name."""
     options = [_BETWEEN_OPTIONS.split(str(flat.get("problem.arguments", ""))) for flat in flats]
     extended: list[str] = []

@@ -17,7 +17,7 @@ from .metrics import Metrics
 
 UNFINISHED = "unfinished"
 """The `stop` of a script's job that is still running, or was killed."""
-NO_UPDATE, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed the target"
+NEVER_UPDATED, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed the target"
 
 HALTS = {"interrupted": "interrupted", "early": "stopped early", UNFINISHED: UNFINISHED}
 """The `stop` values of runs that were stopped externally, and their labels."""
@@ -29,7 +29,7 @@ _STOP_TEXTS = HALTS | {
     "finished": "all workers finished",
     "journal": "end of the recorded run",
 }
-_ROUNDING = 1e-7
+_ROUNDING_TOLERANCE = 1e-7
 """The relative change of float32 parameters that averaging equal models can cause."""
 
 
@@ -57,7 +57,7 @@ class History(Protocol):
 
 def shortfall_of(run: History) -> Shortfall | None:
     """Implement `Run.shortfall` from stored values, so that it also applies to loaded runs."""
-    if run.error or run.stop == "journal":
+    if run.error or run.stop == "journal":  # A replay stops where its recording does.
         return None
     if run.stop in HALTS:
         return Shortfall(HALTS[run.stop], f"the run is incomplete: {HALTS[run.stop]}")
@@ -65,20 +65,21 @@ def shortfall_of(run: History) -> Shortfall | None:
         return None
     last, budget = run.metrics[-1], run.description.config["budget"]
     target_accuracy, target_loss = budget.get("accuracy"), budget.get("train_loss")
-    if last.distance_from_start <= _ROUNDING * last.parameter_norm:
+    if last.distance_from_start <= _ROUNDING_TOLERANCE * last.parameter_norm:
         return Shortfall(
-            NO_UPDATE,
+            NEVER_UPDATED,
             f"the model was never updated in {last.samples:,} samples, so the results are those "
             "of the initial model; raise the budget until a round ends, or check the learning rate",
         )
-    if run.stop in ("accuracy", "train_loss") or any(
+    has_reached_target = run.stop in ("accuracy", "train_loss") or any(
         (target_accuracy and row.accuracy >= target_accuracy)
         or (target_loss and row.train_loss <= target_loss)
         for row in run.metrics
-    ):
+    )
+    if has_reached_target:
         return None
     if (used := _fraction_if_ended_short(run)) is not None:
-        text = f"only {int(100 * used)}% of the budget was used: {_cause(run)}"
+        text = f"only {int(100 * used)}% of the budget was used: {_why_ended_short(run)}"
         return Shortfall(ENDED_SHORT, text)
     missed: list[str] = []
     if target_accuracy:
@@ -95,14 +96,14 @@ def stop_text(run: History) -> str:
     """Return the reason why a run stopped, in words."""
     label = run.shortfall.label if run.shortfall else None
     if label == ENDED_SHORT:
-        return f"before the budget was spent: {_cause(run)}"
+        return f"before the budget was spent: {_why_ended_short(run)}"
     text = _STOP_TEXTS.get(run.stop, run.stop)
     if run.stop == "samples" and run.metrics:
         fractions = _budget_fractions(run)
         if fractions["epochs"] > fractions["samples"]:
             text = "epoch budget reached"
-    before = {NO_UPDATE: " before the first update", MISSED_TARGET: " before the target"}
-    return text + before.get(label or "", "")
+    suffixes = {NEVER_UPDATED: " before the first update", MISSED_TARGET: " before the target"}
+    return text + suffixes.get(label or "", "")
 
 
 def tally(labels: Sequence[str | None]) -> str:
@@ -114,7 +115,8 @@ def tally(labels: Sequence[str | None]) -> str:
 
 
 def shortfall_note(name: str, seeds: Sequence[Shortfall | None]) -> list[str]:
-    """Return a note for a caption if any seed of a group fell short, without the advice."""
+    """Return a list with one caption note about a group's first shortfall, or [] if none."""
+    # Drop the advice, which follows the semicolon.
     short = [shortfall.text.partition(";")[0] for shortfall in seeds if shortfall]
     count = f", {len(short)} of {len(seeds)} seeds" if len(seeds) > 1 else ""
     return [f"{name}{count}: {text}" for text in short[:1]]
@@ -138,7 +140,7 @@ def _fraction_if_ended_short(run: History) -> float | None:
     return share if with_another_round < 1 + 1e-9 else None
 
 
-def _cause(run: History) -> str:
+def _why_ended_short(run: History) -> str:
     kinds = {FAULT_KINDS[kind] for kind in run.trace.faults["kind"].tolist()}
     if kinds - {"slow"}:
         return "workers were absent for part of the run"
