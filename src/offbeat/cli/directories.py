@@ -24,28 +24,28 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
 
     On exit, remove any new folders that are still empty. A ValueError becomes a UsageError.
     """
-    wanted = Path("runs") if out is None else Path(out)
+    requested = Path("runs") if out is None else Path(out)
     new_folders: list[Path] = []
     try:  # An interrupt may arrive as soon as a directory exists, so clean up from here on.
         try:
-            if out is not None and wanted.is_dir():
-                _require_empty(wanted)
-                require_unclaimed(wanted)
-            new_folders += [folder for folder in (wanted, *wanted.parents) if not folder.exists()]
-            wanted.mkdir(parents=True, exist_ok=True)
-            directory = wanted
+            if out is not None and requested.is_dir():
+                _require_empty(requested)
+                require_unclaimed(requested)
+            new_folders += [path for path in (requested, *requested.parents) if not path.exists()]
+            requested.mkdir(parents=True, exist_ok=True)
+            directory = requested
             if out is None:
-                directory = _timestamped_directory(wanted, name)
+                directory = _timestamped_directory(requested, name)
                 new_folders.insert(0, directory)
             with tempfile.TemporaryFile(dir=directory):  # Check that it is writable.
                 pass
         except OSError as error:
             reason = error.strerror or error
             if out is None:
-                where = f"{wanted.absolute()}: {reason}; choose another directory with --out"
+                detail = f"{requested.absolute()}: {reason}; choose another directory with --out"
             else:
-                where = f"--out {wanted}: {reason}"
-            raise UsageError(f"cannot write to {where}") from error
+                detail = f"--out {requested}: {reason}"
+            raise UsageError(f"cannot write to {detail}") from error
         yield directory
     except ValueError as error:
         raise UsageError(one_line(error)) from error
@@ -57,13 +57,14 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
 
 @contextmanager
 def claimed_output(out: str | None, name: str) -> Generator[Path]:
-    """Like `output_directory`, but keeps other commands out of the directory."""
+    """Like `output_directory`, but also lock the directory against other commands."""
     with output_directory(out, name) as directory, claimed(directory):
         _require_empty(directory)  # Another command may have finished before the claim.
         yield directory
 
 
 def _require_empty(directory: Path) -> None:
+    """Raise UsageError if the directory has files. Suggest `--resume` if it has a checkpoint."""
     if any(directory.glob("checkpoints/*/checkpoint.json")):
         raise UsageError(
             f"--out {directory} is not empty; continue its run with --resume {directory} instead "
@@ -75,9 +76,9 @@ def _require_empty(directory: Path) -> None:
 
 @contextmanager
 def existing_directory(directory: Path) -> Generator[Path]:
-    """Check that an existing run directory is writable. Invalid input leaves it unchanged."""
+    """Yield an existing directory if it is writable. The block runs under `usage_errors`."""
     try:
-        # Without this check, a method that keeps no journals would fail only after training.
+        # Fail now, because some methods write nothing here until training has ended.
         with tempfile.TemporaryFile(dir=directory):
             pass
     except OSError as error:
@@ -86,17 +87,17 @@ def existing_directory(directory: Path) -> Generator[Path]:
         yield directory
 
 
-def _timestamped_directory(where: Path, name: str) -> Path:
+def _timestamped_directory(parent: Path, name: str) -> Path:
     """Create a timestamped directory, numbered if another run started in the same second."""
     for k in itertools.count(1):
-        counted = f"-{k}" if k > 1 else ""
-        directory = where / f"{datetime.now():%Y%m%d-%H%M%S}-{name}{counted}"
+        suffix = f"-{k}" if k > 1 else ""
+        directory = parent / f"{datetime.now():%Y%m%d-%H%M%S}-{name}{suffix}"
         with suppress(FileExistsError):
-            directory.mkdir(parents=True)  # `where` may have been removed by a run that ended.
+            directory.mkdir(parents=True)  # `parent` may have been removed by a run that ended.
             return directory
     raise AssertionError("there is always another number")
 
 
-def is_empty(directory: Path, *but: Path) -> bool:
-    """Return whether a run directory is empty, apart from its lock and the files in `but`."""
-    return set(directory.iterdir()) <= {directory / locks.LOCK, *but}
+def is_empty(directory: Path, *ignored: Path) -> bool:
+    """Return whether a run directory is empty, apart from its lock and the `ignored` files."""
+    return set(directory.iterdir()) <= {directory / locks.LOCK, *ignored}

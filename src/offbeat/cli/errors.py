@@ -13,12 +13,13 @@ class UsageError(ValueError):
 
 
 def one_line(text: object) -> str:
+    """Collapse each run of whitespace, including line breaks, to one space."""
     return " ".join(str(text).split())
 
 
 @contextmanager
 def usage_errors(*also: type[Exception]) -> Generator[None]:
-    """Raise a UsageError for invalid input, for errors in the user's own code, and for `also`."""
+    """Turn ValueError, TypeError, the types in `also` and errors of user code into UsageError."""
     try:
         yield
     except Exception as error:
@@ -27,10 +28,9 @@ def usage_errors(*also: type[Exception]) -> Generator[None]:
 
 def usage_error(error: Exception, *also: type[Exception]) -> UsageError:
     """Return the UsageError that `usage_errors` raises, or raise `error` if it is unexpected."""
-    if where := user_code_location(
-        error
-    ):  # The user's own code raised it, so name the file and line.
-        return UsageError(one_line(f"{type(error).__name__}: {error}{where}"))
+    # If the user's own code raised it, name the file and line.
+    if location := user_code_location(error):
+        return UsageError(one_line(f"{type(error).__name__}: {error}{location}"))
     if isinstance(error, (ValueError, TypeError, *also)):
         return UsageError(one_line(error))
     raise error

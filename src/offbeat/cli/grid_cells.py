@@ -25,7 +25,7 @@ from .parsers import named_values
 
 
 def field_name(option: str) -> str:
-    """Return the full name of the setting that an option sets."""
+    """Return the full name of an option's setting, such as `cluster.workers` for `--workers`."""
     name = setting_name(option.strip().removeprefix("--"))
     return "cluster.workers" if name == "workers" else name
 
@@ -33,14 +33,14 @@ def field_name(option: str) -> str:
 def listed_values(option: str, given: Sequence[str]) -> dict[str, list[str]]:
     """Parse options of the form `NAME=VALUES` into each setting's values, as text."""
     over: dict[str, list[str]] = {}
-    known = [f.name for f in dataclasses.fields(Experiment)]
+    fields = [f.name for f in dataclasses.fields(Experiment)]
     for text in given:
         name, values = named_values(option, text)
         name = field_name(name)
-        head = name.partition(".")[0]
-        if head not in known:
-            hint = nearest(head, known, f"; choose from {', '.join(known)}")
-            raise UsageError(f"{option} {name}: an experiment has no field {head}{hint}")
+        field = name.partition(".")[0]
+        if field not in fields:
+            hint = nearest(field, fields, f"; choose from {', '.join(fields)}")
+            raise UsageError(f"{option} {name}: an experiment has no field {field}{hint}")
         if name in over:
             raise UsageError(f"{option} {name} is given twice; list all its values in one option")
         over[name] = list(map(with_class_names, values)) if name == "method" else values
@@ -58,21 +58,23 @@ def cells_of(
 ) -> list[Cell]:
     """Return a cell for each combination of the values in `over`, which override `arguments`.
 
-    `option` is named in errors, and `given` supplies the fields that the parser skips.
+    Args:
+        option: "--over" or "--varying", for error messages.
+        ignored: Keys of config files that the caller handles itself.
+        given: Values for the fields of `Experiment` that the parser skips.
     """
     cells: list[Cell] = []
-    # The settings form three independent groups: the optimizer, the seed and all others. A cell is
-    # parsed only if it has new values in a group, and is otherwise assembled from earlier cells.
-    # Cells that are simulated together as replicas must share one problem object, and parsing
-    # each would take longer than simulating it.
-    heads = [name.partition(".")[0] for name in over]
-    groups = [head if head in ("optimizer", SEED) else "other" for head in heads]
+    # Parse as few cells as possible: parsing can take longer than simulating, and replicas must
+    # share one problem object. The settings form three independent groups: the optimizer, the seed
+    # and all others. A cell with no new values in any group is assembled from earlier cells.
+    fields = [name.partition(".")[0] for name in over]
+    groups = [field if field in ("optimizer", SEED) else "other" for field in fields]
     built: dict[tuple[str, ...], Experiment] = {}
-    for chosen in itertools.product(*over.values()):
-        values = dict(zip(over, chosen, strict=True))
+    for combination in itertools.product(*over.values()):
+        values = dict(zip(over, combination, strict=True))
         # One key per group, such as ("other", "4"), ("optimizer", "0.1") and ("seed", "0").
         keys = [
-            (wanted, *(v for v, group in zip(chosen, groups, strict=True) if group == wanted))
+            (wanted, *(v for v, group in zip(combination, groups, strict=True) if group == wanted))
             for wanted in ("other", "optimizer", SEED)
         ]
         if missing := [key for key in keys if key not in built]:
@@ -80,8 +82,10 @@ def cells_of(
             parsed = resolve(parser, Arguments(arguments.files, options), ignored=ignored)
             built |= dict.fromkeys(missing, build(parser, parsed, **given))
             _require_no_conflict(values, dict(arguments.options), option)
-        base, tuned, seeded = (built[key] for key in keys)
-        experiment = dataclasses.replace(base, optimizer=tuned.optimizer, seed=seeded.seed)
+        base, for_optimizer, for_seed = (built[key] for key in keys)
+        experiment = dataclasses.replace(
+            base, optimizer=for_optimizer.optimizer, seed=for_seed.seed
+        )
         cells.append(Cell(name=cell_name(values), values=values, experiment=experiment))
     return check_cells(cells)
 

@@ -42,7 +42,7 @@ _RAY_OPTIONS: dict[str, tuple[str, type, str]] = {
         "A directory to upload to the Ray nodes, in which they resolve relative data paths.",
     ),
 }
-"""The option, type and help for each argument of `Ray`."""
+"""Maps each argument of `Ray` to its command-line option's name, type and help."""
 
 
 def add_execution_options(parser: Any) -> None:
@@ -50,18 +50,18 @@ def add_execution_options(parser: Any) -> None:
     add = parser.add_argument
     add("--jobs", type=int, help="Number of parallel processes. Default: one per core or GPU.")
     add(
-        *_spellings("early_stopping"),
+        *_flag_spellings("early_stopping"),
         action="store_true",
         help="Skip optimizer settings that are far behind the best after a quarter of the budget.",
     )
     add(
-        *_spellings("no_replicas"),
+        *_flag_spellings("no_replicas"),
         action="store_true",
         help="Simulate every cell separately: slower, but bitwise identical to `offbeat simulate`.",
     )
     add("--backend", choices=("local", "ray"), default="local", help="Where to run the cells.")
     for name, kind, text in _RAY_OPTIONS.values():
-        add(*_spellings(name), type=kind, help=text)
+        add(*_flag_spellings(name), type=kind, help=text)
 
 
 def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
@@ -72,7 +72,7 @@ def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
     for key, (name, _, _) in _RAY_OPTIONS.items():
         settings[key] = getattr(parsed, name)
         if settings[key] is not None and parsed.backend != "ray":
-            raise UsageError(f"{_spellings(name)[0]} requires --backend ray")
+            raise UsageError(f"{_flag_spellings(name)[0]} requires --backend ray")
     with usage_errors():
         backend = Ray(**settings) if parsed.backend == "ray" else "local"
     return {
@@ -84,20 +84,21 @@ def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
 
 
 def check_experiment(experiment: Experiment, backend: str) -> None:
-    """Raise UsageError if an experiment cannot be built. With Ray, only nodes need its device."""
+    """Raise UsageError if an experiment cannot be built, and print the notes about its setup."""
+    # With Ray, this machine need not have the experiment's device, so check it on the CPU.
     local = experiment if backend == "local" else dataclasses.replace(experiment, device="cpu")
-    for text in checked(local).notes:  # Print them now, because the tables omit them.
+    for text in checked(local).notes:
         note(text, once=True)
 
 
 def grid_directory(
     out: str | None, name: str, can_resume: Callable[[Path], bool]
 ) -> AbstractContextManager[Path]:
-    """Open an output directory that is new or can be resumed."""
+    """Open `out` if it exists and `can_resume` accepts it, or else a new output directory."""
     if out is not None and os.path.isdir(out) and can_resume(Path(out)):
         return existing_directory(Path(out))
     return output_directory(out, name)
 
 
-def _spellings(name: str) -> tuple[str, str]:
+def _flag_spellings(name: str) -> tuple[str, str]:
     return f"--{name.replace('_', '-')}", f"--{name}"

@@ -1,4 +1,4 @@
-"""Each command's synopsis, examples and common options, which `-h` shows and `--help` opens with.
+"""Each command's synopsis, examples and common options, shown by `-h` and atop `--help`.
 
 Examples must work from an installed wheel, so they use no files from the repository. This module
 does not import torch, which keeps `offbeat --help` fast.
@@ -307,9 +307,9 @@ def short_help(name: str, options: Sequence[str]) -> str | None:
     """Return the one-screen help if `options` ask for it and the command has one."""
     if name not in COMMANDS or not COMMANDS[name].common:
         return None
-    # Later options of `launch` may belong to the script.
-    own = options[:1] if name == "launch" else takewhile(lambda word: word != "--", options)
-    if "-h" not in own:
+    # For `launch`, look only at the first word, because a later `-h` may be meant for the script.
+    words = options[:1] if name == "launch" else takewhile(lambda word: word != "--", options)
+    if "-h" not in words:
         return None
     return f"{introduction(name)}Run `offbeat {name} --help` for all options."
 

@@ -34,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     global _began_with_one_thread
     arguments = list(sys.argv[1:] if argv is None else argv)
     _began_with_one_thread = count_threads() == 1
-    forget_edited()
+    forget_edited()  # The user may have edited their modules since an earlier call.
     if argv is None and isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         # A legacy code page, the default for redirected output on Windows, lacks some characters.
         sys.stdout.reconfigure(errors="replace")
@@ -65,7 +65,7 @@ def is_safe_to_fork() -> bool:
 
 
 @contextlib.contextmanager
-def _importing() -> Generator[None]:
+def _fast_imports() -> Generator[None]:
     """Pause garbage collection, which takes a tenth of the import time, then freeze the heap."""
     gc.disable()
     try:
@@ -87,12 +87,12 @@ def _exit_on_interrupt() -> Generator[None]:
         yield
         return
 
-    def end(signum: int, frame: FrameType | None) -> None:
+    def exit_now(signum: int, frame: FrameType | None) -> None:
         # `print` is not reentrant, and the signal may have interrupted it.
         os.write(2, f"{_INTERRUPT_MESSAGE}\n".encode())
         os._exit(INTERRUPTED)
 
-    signal.signal(signal.SIGINT, end)
+    signal.signal(signal.SIGINT, exit_now)
     try:
         yield
     finally:
@@ -106,7 +106,7 @@ def _dispatch(arguments: Sequence[str], *, is_command: bool) -> int:
     except OSError as error:
         # For example, a disk is full. A closed pipe, as after `| head`, needs no message.
         if not isinstance(error, BrokenPipeError):
-            say(f"{error}{_advice(error)}")
+            say(f"{error}{_advice_for(error)}")
         drop_output()
         return 1
 
@@ -130,7 +130,7 @@ def _run_command(arguments: Sequence[str], *, is_command: bool) -> int:
     if name != "launch":  # Its options are mixed with those of torchrun and the script.
         options = with_underscores(options)
     # Commands are imported on demand because importing torch takes seconds.
-    with _importing() if is_command else contextlib.nullcontext():
+    with _fast_imports() if is_command else contextlib.nullcontext():
         from ..system.forks import kill_fork_server
         from ..system.interrupts import interrupted_by_sigterm
         from ..system.platforms import require_linux
@@ -148,8 +148,8 @@ def _run_command(arguments: Sequence[str], *, is_command: bool) -> int:
         )
     try:
         if module is None:
-            listed = f"; choose from {', '.join(COMMANDS)}"
-            raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, listed)}")
+            choices = f"; choose from {', '.join(COMMANDS)}"
+            raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, choices)}")
         # Treat SIGTERM like Ctrl-C, except in a launcher's rank. There it means that another rank
         # has failed, so this one must exit at once.
         is_rank = is_command and name in ("run", "calibrate") and module.is_launched_rank()
@@ -163,7 +163,7 @@ def _run_command(arguments: Sequence[str], *, is_command: bool) -> int:
             kill_fork_server()
 
 
-def _advice(error: OSError) -> str:
+def _advice_for(error: OSError) -> str:
     if error.errno == errno.EMFILE:
         return ": raise the open file limit, for example with `ulimit -n 4096`"
     if "AF_UNIX path too long" in str(error):
@@ -174,6 +174,6 @@ def _advice(error: OSError) -> str:
 def drop_output() -> None:
     """Redirect stdout to the null device, so that flushing it at exit does not fail again."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, sys.stdout.fileno())
-        os.close(nowhere)
+        null_device = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(null_device, sys.stdout.fileno())
+        os.close(null_device)

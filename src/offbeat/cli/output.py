@@ -15,7 +15,7 @@ from ..experiments.runs import Run
 from ..experiments.setting_text import problem_name
 from .main import drop_output
 
-MODES = {
+MODE_LABELS = {
     "simulated": "simulated",
     "processes": "run as processes",
     "loop": "run in a training loop",
@@ -25,21 +25,23 @@ MODES = {
 
 def nodes(method: Method, workers: int) -> str:
     """Describe the number of nodes, as in "4 workers + 1 server"."""
-    count = f"{workers} worker{'s' * (workers != 1)}"
-    servers = method.server_count
+    workers_text, servers = _count_text(workers, "worker"), method.server_count
     if not servers:
-        return count
-    word = f"server{'s' * (servers != 1)}"
+        return workers_text
     if method.colocate:
-        return f"{count}, {servers} colocated {word}"
-    return f"{count} + {servers} {word}"
+        return f"{workers_text}, {_count_text(servers, 'colocated server')}"
+    return f"{workers_text} + {_count_text(servers, 'server')}"
 
 
-def megabytes(count: float) -> str:
-    return f"{count / 1e6:,.3g} MB" if count < 1e8 else f"{count / 1e6:,.0f} MB"
+def _count_text(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-class _Output(Console):
+def _megabytes_text(nbytes: float) -> str:
+    return f"{nbytes / 1e6:,.3g} MB" if nbytes < 1e8 else f"{nbytes / 1e6:,.0f} MB"
+
+
+class _PipeSafeConsole(Console):
     """A console that ignores a closed pipe, so that `| head` does not change the exit code."""
 
     def on_broken_pipe(self) -> None:
@@ -49,8 +51,8 @@ class _Output(Console):
 
 def console(least: int = 80) -> Console:
     """Return a console for stdout: at least `least` columns on a terminal, and otherwise 130."""
-    made = Console()
-    return _Output(width=max(made.width, least) if made.is_terminal else 130)
+    default = Console()
+    return _PipeSafeConsole(width=max(default.width, least) if default.is_terminal else 130)
 
 
 def print_summary(run: Run, directory: Path | None, command: str | None) -> None:
@@ -62,16 +64,16 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
         lines.append(("repeat", command))
     out = console()
     for name, text in lines:
-        # Commands and paths are copied from here, so lines are not broken.
+        # Do not break long lines, because users copy the commands and paths in them.
         out.print(f"[bold]{name:<11}[/bold]{escape(text)}", soft_wrap=True, highlight=False)
 
 
 def summary(run: Run) -> list[tuple[str, str]]:
     """Return the lines of a run's summary as (name, text) pairs."""
     experiment, lines = run.experiment, list[tuple[str, str]]()
-    what = f"{type(experiment.method).__name__} on {problem_name(run.description)}"
+    title = f"{type(experiment.method).__name__} on {problem_name(run.description)}"
     count = nodes(experiment.method, experiment.cluster.workers)
-    lines.append(("run", f"{what}, {MODES.get(run.mode, run.mode)}: {count}"))
+    lines.append(("run", f"{title}, {MODE_LABELS.get(run.mode, run.mode)}: {count}"))
     if run.metrics:
         last = run.metrics[-1]
         accuracy = "" if math.isnan(last.accuracy) else f"accuracy {last.accuracy:.2%}, "
@@ -80,19 +82,14 @@ def summary(run: Run) -> list[tuple[str, str]]:
         if not math.isnan(last.train_loss):
             lines.append(("train", f"loss {last.train_loss:.4g} at epoch {last.epoch:.4g}"))
         seconds = "virtual seconds" if run.mode == "simulated" else "seconds"
-        lines.append(
-            (
-                "after",
-                f"{run.seconds:.3f} {seconds}, {last.samples:,} samples, "
-                f"{last.steps:,} step{'s' * (last.steps != 1)}",
-            )
-        )
+        steps = "1 step" if last.steps == 1 else f"{last.steps:,} steps"
+        lines.append(("after", f"{run.seconds:.3f} {seconds}, {last.samples:,} samples, {steps}"))
     if len(run.staleness) and has_staleness(run.description.family, run.staleness.max()):
-        stale = f"mean {run.staleness.mean():.2f}, max {run.staleness.max()} optimizer steps"
-        lines.append(("staleness", stale))
+        staleness = f"mean {run.staleness.mean():.2f}, max {run.staleness.max()} optimizer steps"
+        lines.append(("staleness", staleness))
     if run.metrics:
         last = run.metrics[-1]
-        lines.append(("sent", megabytes(last.bytes)))
+        lines.append(("sent", _megabytes_text(last.bytes)))
         if run.seconds > 0 and run.mode != "replay":
             lines.append(("idle", f"{1 - run.busy.mean():.1%} of worker time"))
         if run.description.has_consensus:

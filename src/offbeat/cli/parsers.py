@@ -21,9 +21,9 @@ from ..util.labels import label
 from .errors import UsageError, usage_errors
 from .help import COMMANDS, introduction
 
-KNOWN = ", known subclasses: "
-DEFAULT = "default: %(default)s"
-CLOSING = {"(": ")", "[": "]", "{": "}"}
+_SUBCLASSES_INTRO = ", known subclasses: "
+_DEFAULT_PLACEHOLDER = "default: %(default)s"
+_CLOSING_BRACKETS = {"(": ")", "[": "]", "{": "}"}
 
 
 class HelpFormatter(Formatter):
@@ -37,15 +37,17 @@ class HelpFormatter(Formatter):
         command = COMMANDS.get(prog.removeprefix("offbeat "))
         if action.dest == "help" and command and command.common:
             return "Show the common options (-h) or all options (--help) and exit."
-        text = default
+        text = default  # This is the help as jsonargparse would print it.
         if action.default is None or action.default == []:
-            text = text.replace(f", {DEFAULT}", "").replace(f" ({DEFAULT})", "")
+            text = text.replace(f", {_DEFAULT_PLACEHOLDER}", "")
+            text = text.replace(f" ({_DEFAULT_PLACEHOLDER})", "")
         # jsonargparse ends the text with a list of subclasses. Keep only the usable ones.
-        description, separator, listed = text.rpartition(KNOWN)
+        description, separator, list_text = text.rpartition(_SUBCLASSES_INTRO)
         if not separator:
             return text
-        paths = listed.removesuffix(")").split(", ")
-        return f"{description}{KNOWN}{', '.join(path for path in paths if can_be_chosen(path))})"
+        paths = list_text.removesuffix(")").split(", ")
+        usable = ", ".join(path for path in paths if can_be_chosen(path))
+        return f"{description}{_SUBCLASSES_INTRO}{usable})"
 
 
 def can_be_chosen(path: str) -> bool:
@@ -110,18 +112,18 @@ def take_no_options(command: str, options: Sequence[str]) -> None:
 
 def named_values(option: str, text: str) -> tuple[str, list[str]]:
     """Split `NAME=1,2`, `NAME=[1, 2]` or `NAME=A,B(c=1,d=2)` into its name and values."""
-    name, equals, listed = text.partition("=")
-    where = f"{option} {text}"
+    name, equals, list_text = text.partition("=")
+    argument = f"{option} {text}"
     if not equals:
-        raise UsageError(f"{where}: expected NAME=VALUES, such as optimizer.lr=0.01,0.1")
-    values = _split(where, listed) if listed.strip() else []
+        raise UsageError(f"{argument}: expected NAME=VALUES, such as optimizer.lr=0.01,0.1")
+    values = _split_values(argument, list_text) if list_text.strip() else []
     if "" in values:
-        raise UsageError(f"{where} has an empty value between commas")
+        raise UsageError(f"{argument} has an empty value between commas")
     if len(values) == 1 and values[0].startswith("["):
         try:
             items = yaml.safe_load(values[0])
         except (yaml.YAMLError, RecursionError):
-            raise UsageError(f"{where}: {values[0]} is not a valid YAML list") from None
+            raise UsageError(f"{argument}: {values[0]} is not a valid YAML list") from None
         values = [item if isinstance(item, str) else label(item) for item in items]
     name = setting_name(name.strip().removeprefix("--"))
     if not values:
@@ -129,16 +131,17 @@ def named_values(option: str, text: str) -> tuple[str, list[str]]:
     return name, values
 
 
-def _split(where: str, listed: str) -> list[str]:
-    """Split at the commas that are outside brackets and quotes."""
-    parts, open_brackets, quote = [""], list[str](), ""
-    for character in listed:
+def _split_values(argument: str, list_text: str) -> list[str]:
+    """Split at the commas that are outside brackets and quotes. Errors name `argument`."""
+    parts, quote = [""], ""  # Inside quotes, `quote` is the character that ends them.
+    open_brackets: list[str] = []  # The closing bracket that each one needs, innermost last.
+    for character in list_text:
         if quote:
             quote = "" if character == quote else quote
         elif character in "'\"":
             quote = character
-        elif character in CLOSING:
-            open_brackets.append(CLOSING[character])
+        elif character in _CLOSING_BRACKETS:
+            open_brackets.append(_CLOSING_BRACKETS[character])
         elif open_brackets and character == open_brackets[-1]:
             open_brackets.pop()
         elif character == "," and not open_brackets:
@@ -146,5 +149,5 @@ def _split(where: str, listed: str) -> list[str]:
             continue
         parts[-1] += character
     if open_brackets or quote:
-        raise UsageError(f"{where}: missing closing {(open_brackets or [quote])[-1]}")
+        raise UsageError(f"{argument}: missing closing {(open_brackets or [quote])[-1]}")
     return [part.strip() for part in parts]

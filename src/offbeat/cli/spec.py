@@ -30,4 +30,5 @@ def spec_of(given: Any, base: type[T]) -> T:
 def labeled_method(given: object) -> tuple[str, Method]:
     """Return the label and the method for an argument or an entry of a config file."""
     method = spec_of(given, Method)
-    return with_class_names(given) if isinstance(given, str) else label(method), method
+    name = with_class_names(given) if isinstance(given, str) else label(method)
+    return name, method

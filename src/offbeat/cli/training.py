@@ -84,14 +84,14 @@ def directory_to_resume(arguments: Arguments) -> Path | None:
 
 
 def with_saved_settings(checkpoint: Checkpoint | None, arguments: Arguments) -> Arguments:
-    """Add a checkpoint's experiment as the first config file, and name the code that it imports."""
+    """Add a checkpoint's experiment as the first config file, and print which code it imports."""
     if checkpoint is None or checkpoint.path is None:
         return arguments
     path = checkpoint.path / "experiment.yaml"
     with usage_errors():
         announce_imports(path, dict(checkpoint.experiment))
         files = [read_settings(path), *arguments.files]
-    # Its path is omitted, because the machines of --nodes do not have the checkpoint.
+    # With None as its path, --nodes forwards the settings, since other machines lack the file.
     return Arguments(files, arguments.options, [None, *arguments.paths])
 
 
@@ -121,7 +121,7 @@ def prepare_jobs(jobs: int, experiment: Experiment) -> None:
 
 
 @contextmanager
-def logged(
+def _evaluation_callback(
     log: str | None, experiment: Experiment, directory: Path, report: Progress | None
 ) -> Generator[Progress | None]:
     """Yield the callback for each evaluation, which calls `report` and the logger of `--log`."""
@@ -133,13 +133,13 @@ def logged(
 
     logger = open_logger(log, directory, experiment)
 
-    def both(row: Metrics) -> None:
+    def log_and_report(row: Metrics) -> None:
         logger(row)
         if report is not None:
             report(row)
 
     with logger:
-        yield both
+        yield log_and_report
 
 
 def train_and_save(
@@ -158,7 +158,7 @@ def train_and_save(
     """
 
     def train(report: Progress | None) -> Run:
-        with logged(log, experiment, directory, report) as progress:
+        with _evaluation_callback(log, experiment, directory, report) as progress:
             return execute(experiment, progress, directory)
 
     result = with_progress(train, experiment, progress=True, transient=True)

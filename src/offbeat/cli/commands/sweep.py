@@ -39,7 +39,7 @@ from ..training import prepare_jobs
 Table = tuple[str, list[Column], list[Column]]
 """A title, the columns that label the rows, and the columns of results."""
 
-TUNED = ("method.", "optimizer", "schedule")
+TUNED_PREFIXES = ("method.", "optimizer", "schedule")
 """Prefixes of the settings that users typically sweep to select the best value."""
 
 
@@ -50,14 +50,14 @@ def sweep(options: Sequence[str]) -> int:
     with usage_errors():
         parsed, arguments = _split_arguments(read_arguments(parser, options))
         over, cell_parser = listed_values("--over", parsed.over), experiment_parser("offbeat sweep")
-        # A resumed sweep keeps its data version.
+        # A resumed sweep must split and encode its data as it did at first.
         cells = with_data_version_of(
             cells_of("--over", over, cell_parser, arguments), Path(parsed.out)
         )
     execution = execution_arguments(parsed, cells[0].experiment.device)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
-    _check_all(cells, parsed.backend)
+    _check_experiments(cells, parsed.backend)
     with usage_errors():  # Report invalid table options before anything runs.
         _tables(cells, parsed, [Row(cell=cell.name, values=cell.values) for cell in cells])
     try:
@@ -72,12 +72,11 @@ def sweep(options: Sequence[str]) -> int:
         say(one_line(error))
         return 1
     except KeyboardInterrupt:
-        where = Path(parsed.out)
-        done = sum(is_done(where, cell) for cell in cells)
+        done = sum(is_done(Path(parsed.out), cell) for cell in cells)
         say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
     notes = [*_untuned_rate_note(rows), *filter(None, [rows.shortfall]), *_test_data_warning(cells)]
-    _print(_tables(cells, parsed, rows), notes, rows, directory)
+    _print_and_save(_tables(cells, parsed, rows), notes + _unfinished_cell_notes(rows), directory)
     return 0
 
 
@@ -110,10 +109,12 @@ def _add_sweep_options(parser: ArgumentParser) -> None:
 
 def _split_arguments(arguments: Arguments) -> tuple[Namespace, Arguments]:
     """Return the sweep's own options, and the arguments of its experiments."""
-    _add_sweep_options(parser := command_parser("sweep"))
-    rest = arguments.without(*(action.dest for action in actions_of(parser)))
-    parsed = parse_values(parser, [each for each in arguments.options if each not in rest.options])
-    for name in ("out", "ray_working_dir"):  # A directory may be called `null`.
+    parser = command_parser("sweep")
+    _add_sweep_options(parser)
+    experiment_arguments = arguments.without(*(action.dest for action in actions_of(parser)))
+    sweep_options = [each for each in arguments.options if each not in experiment_arguments.options]
+    parsed = parse_values(parser, sweep_options)
+    for name in ("out", "ray_working_dir"):  # Keep the text, since a path `null` parses as None.
         parsed[name] = arguments.value(name)
     for name in ("rows", "columns", "stable"):
         parsed[name] = parsed[name] and field_name(parsed[name])
@@ -128,10 +129,10 @@ def _split_arguments(arguments: Arguments) -> tuple[Namespace, Arguments]:
         raise UsageError("--stable needs complete runs; remove --early-stopping")
     if not 0 <= parsed.margin < 1:
         raise UsageError(f"--margin is {parsed.margin:g}; it must be at least 0 and below 1")
-    return parsed, rest
+    return parsed, experiment_arguments
 
 
-def _check_all(cells: Sequence[Cell], backend: str) -> None:
+def _check_experiments(cells: Sequence[Cell], backend: str) -> None:
     """Check that every cell can be built. Cells that differ only in the seed are checked once."""
     distinct = {repr(dataclasses.replace(c.experiment, seed=0)): c for c in cells}
     for cell in distinct.values():
@@ -141,14 +142,14 @@ def _check_all(cells: Sequence[Cell], backend: str) -> None:
 def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
     """Arrange the results in tables over two swept settings, followed by those of `--stable`."""
     experiment, measure = cells[0].experiment, measure_of(rows)
-    seeds = len(dict.fromkeys(cell.values.get(SEED) for cell in cells))
+    seed_count = len(dict.fromkeys(cell.values.get(SEED) for cell in cells))
     title = f"{experiment.evaluate_on} {measure}{', %' if measure == 'accuracy' else ''}"
-    if seeds > 1 and SEED not in (parsed.rows, parsed.columns):
-        title += f": mean ± sample standard deviation over {seeds} seeds"
+    if seed_count > 1 and SEED not in (parsed.rows, parsed.columns):
+        title += f": mean ± sample standard deviation over {seed_count} seeds"
     tables: list[Table] = []
     for table in pivot(rows, parsed.rows, parsed.columns):
         fixed = ", ".join(f"{name}={value}" for name, value in table.fixed.items())
-        head = [Column(title=table.rows, cells=table.row_values)]
+        label_columns = [Column(title=table.rows, cells=table.row_values)]
         # The first column's title has the name of the setting above its value.
         columns = [
             Column(
@@ -159,7 +160,7 @@ def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> li
             )
             for k, value in enumerate(table.column_values)
         ]
-        tables.append((f"{title}; {fixed}" if fixed else title, head, columns))
+        tables.append((f"{title}; {fixed}" if fixed else title, label_columns, columns))
     if parsed.stable is not None:
         tables += _stable_tables(cells, parsed, rows)
     return tables
@@ -173,6 +174,7 @@ def _stable_tables(
     for chance in dict.fromkeys(chances.values()):
         same_chance = [row for row in rows if chances[row.cell] == chance]
         stable = stable_rates(same_chance, parsed.stable, chance, parsed.margin)
+        other_settings, _ = stable[0]
         greatest = max(columns_of(same_chance)[parsed.stable], key=float)
         # If the largest value that was tried is stable, larger ones may be too.
         limits = [f">= {rate}" if rate == greatest else rate or "none" for _, rate in stable]
@@ -181,7 +183,7 @@ def _stable_tables(
             f"{parsed.margin:.1%} above chance ({chance:.1%})",
             [
                 Column(title=name, cells=[settings[name] for settings, _ in stable])
-                for name in stable[0][0]
+                for name in other_settings
             ],
             [Column(title=parsed.stable, cells=limits)],
         )
@@ -196,7 +198,7 @@ def _untuned_rate_note(rows: Rows) -> list[str]:
 def _test_data_warning(cells: Sequence[Cell]) -> list[str]:
     """Return a warning if selecting the best cell would tune hyperparameters on test data."""
     experiment = cells[0].experiment
-    tuned = [name for name in cells[0].values if name.startswith(TUNED)]
+    tuned = [name for name in cells[0].values if name.startswith(TUNED_PREFIXES)]
     if not tuned or experiment.evaluate_on != "test":
         return []
     data = experiment.problem.data()
@@ -208,37 +210,44 @@ def _test_data_warning(cells: Sequence[Cell]) -> list[str]:
     ]
 
 
-def _print(
-    tables: Sequence[Table], notes: Sequence[str], rows: Sequence[Row], directory: Path
-) -> None:
-    """Print the tables and notes, and also write them to sweep.md."""
-    out = console()
-    markdown_parts: list[str] = []
-    for title, head, columns in tables:
-        out.print(title, markup=False, highlight=False, soft_wrap=True)
-        for table in fitted(head, columns, out.width):
-            out.print(table)
-        out.print()
-        titles = [column.title.rpartition("\n") for column in (*head, *columns)]
-        # In Markdown, the first header names the settings of both the rows and the columns.
-        across = titles[len(head)][0]
-        heads = [
-            titles[0][2] + (f" \\ {across}" if across else ""),
-            *(t[2] for t in titles[1:]),
-        ]
-        cells = list(zip(*(column.cells for column in (*head, *columns)), strict=True))
-        markdown_parts.append(f"{title}\n\n{markdown(heads, cells)}")
+def _unfinished_cell_notes(rows: Sequence[Row]) -> list[str]:
+    """Return notes on the cells that were stopped early or failed."""
+    notes: list[str] = []
     if stopped := sum(is_stopped(row.error) for row in rows):
         advice = "rerun without --early-stopping to complete them"
-        notes = [*notes, f"{stopped} of {len(rows)} cells were stopped early; {advice}"]
+        notes.append(f"{stopped} of {len(rows)} cells were stopped early; {advice}")
     failed = [row for row in rows if row.error and not is_stopped(row.error)]
     if failed:
         first = f"{failed[0].cell}: {failed[0].error}"
         line = f"{len(failed)} of {len(rows)} cells failed; see sweep.csv. First error: {first}"
-        notes = [*notes, line]
+        notes.append(line)
+    return notes
+
+
+def _as_markdown(label_columns: Sequence[Column], columns: Sequence[Column]) -> str:
+    """Return a Markdown table, whose corner names the settings of both the rows and the columns."""
+    # A title is a value, and may have the setting's name on a line above it.
+    column_setting, _, _ = columns[0].title.rpartition("\n")
+    corner, *titles = (column.title.split("\n")[-1] for column in (*label_columns, *columns))
+    if column_setting:
+        corner += f" \\ {column_setting}"
+    cells = list(zip(*(column.cells for column in (*label_columns, *columns)), strict=True))
+    return markdown([corner, *titles], cells)
+
+
+def _print_and_save(tables: Sequence[Table], notes: Sequence[str], directory: Path) -> None:
+    """Print the tables and notes, and also write them to sweep.md."""
+    out = console()
+    markdown_parts: list[str] = []
+    for title, label_columns, columns in tables:
+        out.print(title, markup=False, highlight=False, soft_wrap=True)
+        for table in fitted(label_columns, columns, out.width):
+            out.print(table)
+        out.print()
+        markdown_parts.append(f"{title}\n\n{_as_markdown(label_columns, columns)}")
     for note in notes:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
         markdown_parts.append(f"{note}\n")
-    with atomic_write(directory / "sweep.md") as part:
-        part.write_text("\n".join(markdown_parts), encoding="utf-8")
+    with atomic_write(directory / "sweep.md") as temporary:
+        temporary.write_text("\n".join(markdown_parts), encoding="utf-8")
     print(f"saved in {directory}")

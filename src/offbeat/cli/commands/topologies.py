@@ -14,12 +14,12 @@ from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 from ..spec import spec_of
 
-DIGITS = 2410
+DEFAULT_SIZE = 2410
 """The number of parameters of the default problem's model."""
 MAX_WORKERS = 16_384
 """The limit of `--workers`, because computing the diameter takes quadratic time."""
 MAX_EDGES = 4096**2
-SUFFIXES = (".png", ".svg")
+IMAGE_SUFFIXES = (".png", ".svg")
 
 
 def topologies(options: Sequence[str]) -> int:
@@ -35,7 +35,7 @@ def topologies(options: Sequence[str]) -> int:
         "--workers", type=int, default=16, help=f"Number of workers, up to {MAX_WORKERS:,}."
     )
     parser.add_argument(
-        "--parameters", type=int, default=DIGITS, help="Message size in 4-byte parameters."
+        "--parameters", type=int, default=DEFAULT_SIZE, help="Message size in 4-byte parameters."
     )
     parser.add_argument(
         "--bytes", type=int | None, help="Message size in bytes; overrides --parameters."
@@ -45,31 +45,31 @@ def topologies(options: Sequence[str]) -> int:
     )
     parser.add_argument("--round", type=int | None, help="Draw only this round, counting from 0.")
     parsed: Any = parse_command(parser, options)
-    size: int = parsed.workers
-    for option, least in (("workers", 1), ("parameters", 0), ("bytes", 0), ("round", 0)):
+    workers: int = parsed.workers
+    for option, minimum in (("workers", 1), ("parameters", 0), ("bytes", 0), ("round", 0)):
         value = parsed[option]
-        if value is not None and value < least:
-            raise UsageError(f"--{option} is {value}; it must be at least {least}")
-    if size > MAX_WORKERS:
-        raise UsageError(f"--workers is {size}; it must be at most {MAX_WORKERS:,}")
+        if value is not None and value < minimum:
+            raise UsageError(f"--{option} is {value}; it must be at least {minimum}")
+    if workers > MAX_WORKERS:
+        raise UsageError(f"--workers is {workers}; it must be at most {MAX_WORKERS:,}")
     path = None if parsed.draw is None else Path(parsed.draw)
-    if path is not None and path.suffix not in SUFFIXES:
-        raise UsageError(f"--draw {path}: the path must end in {' or '.join(SUFFIXES)}")
+    if path is not None and path.suffix not in IMAGE_SUFFIXES:
+        raise UsageError(f"--draw {path}: the path must end in {' or '.join(IMAGE_SUFFIXES)}")
     if parsed.round is not None and path is None:
         raise UsageError("--round requires --draw PATH")
     chosen = {text: spec_of(text, Topology) for text in parsed.names or _default_names()}
-    by_label, reasons = _properties_of(chosen, size)
+    by_label, reasons = _properties_of(chosen, workers)
     out = console(least=118)
     message_bytes: int = 4 * parsed.parameters if parsed.bytes is None else parsed.bytes
-    drawable = {label: chosen[label] for label, found in by_label.items() if found is not None}
+    drawable = {label: chosen[label] for label in by_label if by_label[label] is not None}
     if path is not None:
         from ...report.graphs import draw_topologies
 
         try:
-            draw_topologies(drawable, size, path, round=parsed.round)
+            draw_topologies(drawable, workers, path, round=parsed.round)
         except OSError as error:
             raise UsageError(f"cannot write to --draw {path}: {error.strerror or error}") from error
-    out.print(topologies_table(by_label, size, message_bytes))
+    out.print(topologies_table(by_label, workers, message_bytes))
     for note in [*notes(by_label.values()), *reasons]:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
     if path is not None:
@@ -78,9 +78,9 @@ def topologies(options: Sequence[str]) -> int:
 
 
 def _properties_of(
-    chosen: dict[str, Topology], size: int
+    chosen: dict[str, Topology], workers: int
 ) -> tuple[dict[str, Properties | None], list[str]]:
-    """Return each topology's properties, or None if it is invalid, and the reasons for those.
+    """Return each topology's properties, or None if it is invalid, and why each is invalid.
 
     Raises:
         UsageError: If no topology is valid for this number of workers.
@@ -89,8 +89,8 @@ def _properties_of(
     reasons: list[str] = []
     for label, topology in chosen.items():
         try:
-            _require_few_edges(topology, size)
-            by_label[label] = properties(topology, size)
+            _require_few_edges(topology, workers)
+            by_label[label] = properties(topology, workers)
         except ValueError as error:
             by_label[label] = None
             reasons.append(f"{label}: {one_line(error)}")
@@ -99,11 +99,13 @@ def _properties_of(
     return by_label, reasons
 
 
-def _require_few_edges(topology: Topology, size: int) -> None:
-    if size * size > MAX_EDGES:
-        topology.require_size(size)
-        # Use the smaller of two degrees, because one of the workers may be a hub.
-        edges = size * min(len(topology.out_neighbors(rank, size, 0)) for rank in (0, size - 1))
+def _require_few_edges(topology: Topology, workers: int) -> None:
+    """Raise ValueError if the graph has over `MAX_EDGES` edges, estimated without building it."""
+    if workers * workers > MAX_EDGES:  # Otherwise even the complete graph is small enough.
+        topology.require_size(workers)
+        # Take the smaller degree of the first and last worker, because one may be a star's hub.
+        degree = min(len(topology.out_neighbors(rank, workers, 0)) for rank in (0, workers - 1))
+        edges = workers * degree
         if edges > MAX_EDGES:
             raise ValueError(f"{edges:,} edges exceed the limit of {MAX_EDGES:,}; lower --workers")
 
@@ -112,9 +114,9 @@ def _default_names() -> list[str]:
     """Return the names of the topologies whose settings all have defaults."""
     return [
         name
-        for name, made in TOPOLOGIES.items()
+        for name, cls in TOPOLOGIES.items()
         if not any(
             field.default is MISSING and field.default_factory is MISSING
-            for field in fields(made)  # pyright: ignore[reportArgumentType]
+            for field in fields(cls)  # pyright: ignore[reportArgumentType]
         )
     ]

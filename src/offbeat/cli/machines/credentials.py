@@ -45,8 +45,9 @@ def certificates(folder: str | None) -> TLS | None:
 
 
 def export(**options: str | None) -> None:
-    """Check these options, and make them the defaults of all processes started from now on."""
+    """Check the options in `HELP`, and set OFFBEAT_SECRET, OFFBEAT_TLS etc. for child processes."""
     access = access_of(**options)
+    # The option names a file, but the variable holds the secret itself.
     if options.pop("secret") is not None and access.secret is not None:
         os.environ[SECRET] = access.secret.decode()
     if (folder := options["tls"]) is not None:
@@ -55,8 +56,8 @@ def export(**options: str | None) -> None:
 
 
 def access_of(**options: str | None) -> Access:
-    """Return the settings of these options and the environment, or raise UsageError."""
+    """Read the options in `HELP`, or their environment variables. Raises UsageError if invalid."""
     try:
-        return Access.of(*map(options.get, HELP), dashes="--")
+        return Access.of(*(options.get(name) for name in HELP), dashes="--")
     except ValueError as error:
         raise UsageError(str(error)) from error

@@ -1,8 +1,8 @@
 """`--join`: run the same command on each machine and rendezvous at one address.
 
 The command that can listen at that address coordinates the run. Each other one becomes an *agent*:
-it offers its `--slots`, runs the processes that it is assigned, and then raises `NotCoordinator`,
-which `offbeat run` turns into the exit code.
+it offers to run up to `--slots` processes, runs those that it is assigned, and then raises
+`NotCoordinator`, which `offbeat run` turns into the exit code.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class NotCoordinator(Exception):
 def join(
     parsed: Namespace, experiment: Experiment, checkpointing: CheckpointSettings
 ) -> Generator[Execute]:
-    """Coordinate the run if the rendezvous address is local and free. Otherwise join it."""
+    """Yield the function that coordinates the run if the `--join` address is local and free.
+
+    Otherwise take part as an agent, and raise NotCoordinator when the run ends.
+    """
     address = endpoint(parsed.join)
     slots = 1 if parsed.slots is None else parsed.slots
     if slots < 0:
@@ -79,37 +82,38 @@ def join(
         lifeline=None if lifeline is None else int(lifeline),
     )
 
-    def execute(experiment: Experiment, progress: Progress | None, where: Path | None) -> Run:
+    def execute(experiment: Experiment, progress: Progress | None, directory: Path | None) -> Run:
         try:
-            return checkpointing.executor(rendezvous)(experiment, progress, where)
+            return checkpointing.executor(rendezvous)(experiment, progress, directory)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
             # Another process on this machine bound the address first.
             run_agent(experiment, settings)
 
-    with socket.socket(socket.AF_UNIX) as claim:
-        if parsed.take_part or not _is_free(address) or not _is_first(claim, address):
+    with socket.socket(socket.AF_UNIX) as lock:
+        can_coordinate = not parsed.take_part and _can_listen_at(address)
+        if not (can_coordinate and _try_coordinator_lock(lock, address)):
             run_agent(experiment, settings)  # This never returns.
         if checkpointing.over is not None:  # The run to resume has already ended.
             notify_ended(checkpointing.over, rendezvous, needed)
         yield execute
 
 
-def _is_first(claim: socket.socket, address: str) -> bool:
+def _try_coordinator_lock(lock: socket.socket, address: str) -> bool:
     """Try to claim the coordinator role for `address` among the processes on this machine.
 
     The coordinator listens only after its setup, so the port itself cannot serve as the lock. The
     lock is an abstract socket name, held until this process exits or closes the socket.
     """
     try:
-        claim.bind(f"\0offbeat coordinates {address}")
+        lock.bind(f"\0offbeat coordinates {address}")
     except OSError:
         return False
     return True
 
 
-def _is_free(address: str) -> bool:
+def _can_listen_at(address: str) -> bool:
     """Return whether this machine can listen at `address`. The first to listen coordinates."""
     family, target = socket_address(address)
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -132,8 +136,8 @@ def run_agent(experiment: Experiment, settings: AgentSettings) -> NoReturn:
     except RunError as error:
         say(one_line(error))
         raise NotCoordinator(1) from None
-    ran = ", ".join(map(str, agent.hosts)) or "none"
-    say(f"ran process {ran} of the run at {settings.coordinator}")
+    indices = ", ".join(map(str, agent.hosts)) or "none"
+    say(f"ran process {indices} of the run at {settings.coordinator}")
     for line in [*outcome.notes, *([outcome.error] if outcome.error else [])]:
         say(one_line(line))
     if outcome.error:
@@ -180,12 +184,13 @@ def endpoint(text: str) -> str:
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise UsageError(f"--join is {text!r}; it must be HOST:PORT, such as 10.0.0.1:29400")
+    name = host.strip("[]")  # An IPv6 address is written in brackets, and may end in %interface.
     try:
-        ip = str(socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0][4][0])
+        *_, sockaddr = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0]
     except (OSError, UnicodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "invalid host name"
         raise UsageError(f"--join {text}: cannot resolve host {host}: {reason}") from error
-    name = host.strip("[]")
+    ip = str(sockaddr[0])
     is_loopback = ipaddress.ip_address(ip.partition("%")[0]).is_loopback
     if is_loopback and not name.startswith(("127.", "::1", "localhost")):
         say(

@@ -35,7 +35,7 @@ from .credentials import certificates
 from .joining import LIFELINE, endpoint, tcp_address
 
 EXIT_TIMEOUT = 10.0
-"""How long the remote shells have to exit after the run before they are killed."""
+"""The seconds that the remote shells have to exit after the run before they are killed."""
 _NOT_FORWARDED = ("nodes", "rsh", "join", "out", "log", "plots", "checkpoint", "resume")
 
 
@@ -51,12 +51,10 @@ class Machine:
 def launch_hosts(
     parsed: Namespace, experiment: Experiment, arguments: Arguments
 ) -> Generator[RendezvousSettings]:
-    """Start this command on every machine in the host file, with this process as coordinator."""
-    hosts = read_machines(Path(parsed.nodes))
-    needed, offered = (
-        ExperimentSetup(experiment).host_count(),
-        sum(machine.slots for machine in hosts),
-    )
+    """Yield settings with which the coordinator starts the remote shells. Stop them on exit."""
+    machines = read_machines(Path(parsed.nodes))
+    needed = ExperimentSetup(experiment).host_count()
+    offered = sum(machine.slots for machine in machines)
     if offered < needed:
         raise UsageError(
             f"the run needs {needed} processes but the machines in {parsed.nodes} have {offered} "
@@ -66,24 +64,24 @@ def launch_hosts(
         raise UsageError("--rsh is empty; specify a command such as ssh")
     secret, tls = secrets.token_hex(32), certificates(parsed.tls)
     listen = (
-        tcp_address(_address_for([machine.name for machine in hosts]), 0)
+        tcp_address(_address_for([machine.name for machine in machines]), 0)
         if parsed.join is None
         else endpoint(parsed.join)
     )
     forwarded = _remote_options(arguments)
     shells: list[tuple[Machine, subprocess.Popen[bytes]]] = []
 
-    def start(address: str) -> None:
+    def start_shells(address: str) -> None:
         join = address.removeprefix("tcp:")
-        for machine in hosts:
+        for machine in machines:
             command = [sys.executable, "-m", "offbeat", "run", *forwarded]
             command += ["--join", join, "--take-part", "--slots", str(machine.slots)]
-            command += ["--secret", "-"]
+            command += ["--secret", "-"]  # Read it from stdin.
             shells.append(
                 (machine, _start_shell(parsed.rsh, machine.name, _shell_line(command), secret))
             )
 
-    def failure() -> str | None:
+    def describe_failure() -> str | None:
         """Return an error message if so many shells have exited that too few slots remain."""
         ended = [(m, code) for m, shell in shells if (code := shell.poll()) is not None]
         if offered - sum(machine.slots for machine, _ in ended) >= needed:
@@ -97,9 +95,9 @@ def launch_hosts(
             slots=0,
             secret=secret.encode(),
             timeout=parsed.patience,
-            on_listening=start,
+            on_listening=start_shells,
             tls=tls,
-            failure=failure,
+            failure=describe_failure,
         )
     finally:
         _stop_shells([process for _, process in shells])
@@ -107,6 +105,7 @@ def launch_hosts(
 
 def _shell_line(command: Sequence[str]) -> str:
     """Return a line that runs `command` in the current directory in any login shell, even csh."""
+    # Descriptor 0, which is stdin, is the lifeline.
     line = f"cd {shlex.quote(os.getcwd())} && exec env {LIFELINE}=0 {shlex.join(command)}"
     return line.replace("!", "'\\!'")  # csh expands "!" even inside quotes.
 
@@ -155,7 +154,7 @@ def _stop_shells(shells: Sequence[subprocess.Popen[bytes]]) -> None:
 
 
 def read_machines(path: Path) -> list[Machine]:
-    """Read a host file with one machine per line. `#` starts a comment.
+    """Read a host file with one `name` or `name slots=4` per line. `#` starts a comment.
 
     Raises:
         UsageError: if the file is unreadable, lists no machines or has an invalid line.
@@ -187,9 +186,9 @@ def read_machines(path: Path) -> list[Machine]:
 
 
 def _address_for(names: Sequence[str]) -> str:
-    """Return the local address at which the machines reach this one, which may be in the list."""
+    """Return the local IP address at which the named machines reach this one."""
     address = ""
-    for name in names:
+    for name in names:  # Skip loopback routes, because this machine may be in the list itself.
         address = _address_towards(name)
         if not ip_address(address).is_loopback:
             break
@@ -210,6 +209,7 @@ def _address_towards(name: str) -> str:
 
 def _remote_options(arguments: Arguments) -> list[str]:
     """Return the options that give another machine the same experiment."""
+    # A config without a path is forwarded as its settings.
     files = zip(arguments.paths, arguments.files, strict=True)
     options = [("config", path or settings) for path, settings in files]
     options += arguments.without(*_NOT_FORWARDED).options

@@ -83,6 +83,29 @@ def machines(
         NotCoordinator: if another machine coordinated the run and this one has finished.
         UsageError: if the options are inconsistent.
     """
+    _check_options(parsed)
+    checkpointing = replace(checkpointing, timeout=parsed.patience)
+    if parsed.tls is None and (folder := os.environ.get("OFFBEAT_TLS")):
+        parsed.tls = folder
+        # Make it an option, so that --nodes forwards it to the other machines.
+        arguments = replace(arguments, options=[*arguments.options, ("tls", folder)])
+    if parsed.nodes is not None:
+        with launch_hosts(parsed, experiment, arguments) as rendezvous:
+            yield checkpointing.executor(rendezvous)
+    elif parsed.join is not None:
+        with join(parsed, experiment, checkpointing) as execute:
+            yield execute
+    elif torchrun.present():
+        yield launch_rank(parsed.patience, experiment, checkpointing, parsed.tls)
+    else:
+        try:
+            torchrun.require_alone()  # Catch a launcher that set only some of its variables.
+        except RunError as error:
+            raise UsageError(one_line(error)) from None
+        yield checkpointing.executor(None)
+
+
+def _check_options(parsed: Namespace) -> None:
     for name in ("slots", "secret", "tls"):
         if parsed[name] is not None and parsed.join is None and parsed.nodes is None:
             raise UsageError(
@@ -98,24 +121,5 @@ def machines(
         raise UsageError(
             f"--patience is {parsed.patience:g}; it must be a positive number of seconds"
         )
-    checkpointing = replace(checkpointing, timeout=parsed.patience)
     if parsed.take_part and parsed.join is None:
         raise UsageError("--take-part requires --join HOST:PORT, the coordinator's address")
-    if parsed.tls is None and (folder := os.environ.get("OFFBEAT_TLS")):
-        parsed.tls = folder
-        # Make it an option, so that --nodes forwards it to the other machines.
-        arguments = replace(arguments, options=[*arguments.options, ("tls", folder)])
-    if parsed.nodes is not None:
-        with launch_hosts(parsed, experiment, arguments) as rendezvous:
-            yield checkpointing.executor(rendezvous)
-    elif parsed.join is not None:
-        with join(parsed, experiment, checkpointing) as execute:
-            yield execute
-    elif torchrun.present():
-        yield launch_rank(parsed.patience, experiment, checkpointing, parsed.tls)
-    else:
-        try:
-            torchrun.require_alone()
-        except RunError as error:
-            raise UsageError(one_line(error)) from None
-        yield checkpointing.executor(None)

@@ -37,24 +37,26 @@ def launch_rank(
             "together: remove its first join, or run without the launcher"
         )
     needed = process_count(experiment)
+    # Here `tls` can only come from OFFBEAT_TLS, which `access_of` reads, as --tls needs --join.
     access = Access() if tls is None else access_of()
     try:
-        rank = torchrun.join_job(timeout)
-        if rank.size != needed:
+        job = torchrun.join_job(timeout)
+        if job.size != needed:
             workers, servers = experiment.cluster.workers, experiment.method.server_count
             raise UsageError(
                 f"{workers} workers and {servers} servers of {type(experiment.method).__name__} "
-                f"need {needed} processes, but there are {rank.size} ranks: start {needed} ranks, "
+                f"need {needed} processes, but there are {job.size} ranks: start {needed} ranks, "
                 f"or change --workers"
             )
-        secret = access.job_secret(rank.share("secret", secrets.token_bytes(32)))
-        interface = rank.interface()
-        if rank.rank > 0:
+        nonce = job.share("secret", secrets.token_bytes(32))  # All ranks get rank 0's bytes.
+        secret = access.job_secret(nonce)
+        interface = job.interface()
+        if job.rank > 0:
             settings = AgentSettings(
-                coordinator=rank.coordinator(),
+                coordinator=job.coordinator(),
                 slots=1,
                 secret=secret,
-                hosts=(rank.rank,),
+                hosts=(job.rank,),
                 timeout=timeout,
                 tls=access.tls,
             )
@@ -65,7 +67,7 @@ def launch_rank(
             secret=secret,
             timeout=timeout,
             tls=access.tls,
-            on_listening=rank.publish,
+            on_listening=job.publish,
             # Admit ranks that had departed before the checkpoint too, because the launcher starts
             # all ranks and treats a rejected one as a failure.
             complete=True,

@@ -44,10 +44,10 @@ def restart_directory(out: str | None) -> str | None:
     """
     if out is None or not torchrun.leads():
         return None
-    return out if checkpoints(Path(out)) or _is_marked(Path(out)) else None
+    return out if checkpoints(Path(out)) or _has_marker_of_this_job(Path(out)) else None
 
 
-def _is_marked(directory: Path) -> bool:
+def _has_marker_of_this_job(directory: Path) -> bool:
     with suppress(OSError):
         return torchrun.is_of_this_job((directory / _MARKER_FILE).read_text(encoding="utf-8"))
     return False
@@ -60,14 +60,15 @@ def marked(directory: Path) -> Generator[Callable[[], None]]:
     Call the yielded function on success. The marker is removed on exit if it was called, or if the
     directory is otherwise empty. A remaining marker allows the same job to restart there.
     """
-    mark, finished = directory / _MARKER_FILE, list[bool]()
+    marker = directory / _MARKER_FILE
+    successes: list[bool] = []  # Empty until the yielded function is called.
     if torchrun.leads() and (job := torchrun.job()) is not None:
-        mark.write_text(job, encoding="utf-8")
+        marker.write_text(job, encoding="utf-8")
     try:
-        yield lambda: finished.append(True)
+        yield lambda: successes.append(True)
     finally:
-        if finished or is_empty(directory, mark):
-            mark.unlink(missing_ok=True)
+        if successes or is_empty(directory, marker):
+            marker.unlink(missing_ok=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,13 +90,15 @@ class CheckpointSettings:
     resume: Checkpoint | None
     over: Ended | None = None
     timeout: float = 120.0
-    """Seconds to wait below `min_workers` before saving and ending the run."""
+    """Seconds to wait with fewer than `min_workers` workers, before saving and ending the run."""
 
     def executor(self, rendezvous: RendezvousSettings | None) -> Execute:
-        def execute(experiment: Experiment, progress: Progress | None, where: Path | None) -> Run:
+        """Return the function that coordinates the run. `rendezvous` is None on one machine."""
+
+        def execute(experiment: Experiment, progress: Progress | None, out: Path | None) -> Run:
             return run_processes(
                 experiment,
-                where,
+                out,
                 progress,
                 rendezvous,
                 checkpoint_every=self.every,
@@ -113,7 +116,7 @@ class Resumption:
     checkpoint: Checkpoint | None = None
     notes: Sequence[str] = ()
     existing: Sequence[int] = ()
-    """The checkpoints that were in the directory when this one was chosen."""
+    """The numbers of the checkpoints that were in the directory when this one was chosen."""
 
     def require_newest(self, directory: Path) -> None:
         """Check that no other run has changed the checkpoints. Call this with the directory locked.
@@ -138,18 +141,18 @@ class Resumption:
             self.checkpoint.require_same(experiment)
         except ValueError as error:
             raise UsageError(one_line(error)) from error
-        reached = reached_limit(self.checkpoint, experiment)
+        limit = reached_limit(self.checkpoint, experiment)
         results = _saved_results(Path(directory), self.checkpoint)
-        if reached is None or results is None:
+        if limit is None or results is None:
             return None
         diverged = divergence(results.metrics)
         if results.error is not None and diverged is None:
             return None  # Resuming from the checkpoint may succeed.
         if diverged is not None:
-            line = f"the run in {directory} already ended after {reached} with an error: {diverged}"
+            line = f"the run in {directory} already ended after {limit} with an error: {diverged}"
             return Ended(line=line, code=1)
-        larger = "increase --budget.samples, --budget.epochs or --budget.seconds to continue"
-        line = f"the run in {directory} already ended after {reached}; {larger}"
+        advice = "increase --budget.samples, --budget.epochs or --budget.seconds to continue"
+        line = f"the run in {directory} already ended after {limit}; {advice}"
         return Ended(line=line)
 
 
@@ -175,9 +178,9 @@ def _saved_results(directory: Path, checkpoint: Checkpoint) -> Run | None:
     run was resumed.
     """
     with suppress(ValueError, IndexError):
-        found = load_run(directory)
-        if found.metrics[-1].samples >= checkpoint.samples:
-            return found
+        run = load_run(directory)
+        if run.metrics[-1].samples >= checkpoint.samples:
+            return run
     return None
 
 
@@ -211,9 +214,9 @@ def resumption(arguments: Arguments) -> tuple[Resumption, Arguments]:
         restarted = restart_directory(arguments.value("out"))
         if restarted is None or not checkpoints(Path(restarted)):
             return Resumption(), arguments
-        return _latest(Path(restarted)), arguments
-    resumed = _latest(directory)
-    # Samples and epochs measure the same limit, so if only one is given, clear the other one.
+        return _resume_from_latest(Path(restarted)), arguments
+    resumed = _resume_from_latest(directory)
+    # Samples and epochs measure the same limit, so if one is given, clear the other's saved value.
     limits = ("budget.samples", "budget.epochs")
     omitted = [name for name in limits if arguments.value(name) in (None, "null")]
     if len(omitted) == 1:
@@ -221,10 +224,10 @@ def resumption(arguments: Arguments) -> tuple[Resumption, Arguments]:
     return resumed, with_saved_settings(resumed.checkpoint, arguments)
 
 
-def _latest(directory: Path) -> Resumption:
+def _resume_from_latest(directory: Path) -> Resumption:
     existing = checkpoints(directory)
     try:
-        found, notes = latest_checkpoint(directory)
+        checkpoint, notes = latest_checkpoint(directory)
     except CheckpointError as error:
         raise UsageError(one_line(error)) from error
-    return Resumption(checkpoint=found, notes=notes, existing=existing)
+    return Resumption(checkpoint=checkpoint, notes=notes, existing=existing)
