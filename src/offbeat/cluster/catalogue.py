@@ -21,7 +21,7 @@ def preset_names() -> list[str]:
 
 def about(name: str) -> str:
     """Return the one-line description of a preset."""
-    return str(_read(name)["about"])
+    return str(_read_preset(name)["about"])
 
 
 def preset(name: str, *, workers: int | None = None) -> Cluster:
@@ -42,13 +42,13 @@ def preset(name: str, *, workers: int | None = None) -> Cluster:
 
 def preset_config(name: str, workers: int | None = None) -> Config:
     """Return a preset as a `Cluster` configuration; see `preset` for arguments and errors."""
-    config: Config = _read(name)["cluster"]
+    config: Config = _read_preset(name)["cluster"]
     if workers is None:
         return config
-    return _trimmed(config | {"workers": workers}, workers)
+    return _drop_removed_workers(config | {"workers": workers}, workers)
 
 
-def _trimmed(config: Config, workers: int) -> Config:
+def _drop_removed_workers(config: Config, workers: int) -> Config:
     """Drop the settings of ranks at or above `workers`. Presets never refer to servers."""
     for key in ("slow", "computes", "access"):
         if key in config:
@@ -57,18 +57,18 @@ def _trimmed(config: Config, workers: int) -> Config:
         config["faults"] = [fault for fault in config["faults"] if fault["rank"] < workers]
     # Sites and outages list ranks. Trim each list, and drop the entries that become empty.
     for key, ranks_key in (("sites", "nodes"), ("outages", "isolated")):
-        kept = [
+        trimmed = [
             entry | {ranks_key: [node for node in entry[ranks_key] if node < workers]}
             for entry in config.get(key, [])
         ]
         if key in config:
-            config[key] = [entry for entry in kept if entry[ranks_key]]
+            config[key] = [entry for entry in trimmed if entry[ranks_key]]
     if not config.get("sites"):
         config.pop("backbone", None)
     return config
 
 
-def _read(name: str) -> Config:
+def _read_preset(name: str) -> Config:
     names = preset_names()
     if name not in names:
         close = difflib.get_close_matches(name.lower(), names, n=3, cutoff=0.5)

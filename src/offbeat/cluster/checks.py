@@ -1,4 +1,4 @@
-"""Validation of the values in a cluster description."""
+"""Checks of a cluster description's values. Each raises a ValueError that names `what`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Distributions and recordings of the time to compute one minibatch gradient."""
+"""Distributions and recordings of the time to compute one minibatch gradient.
+
+A field of type `Quantity` also accepts text with a unit, such as "50ms".
+"""
 
 from __future__ import annotations
 
@@ -101,6 +104,7 @@ class Stalling(Lognormal):
             raise ValueError(f"compute.probability is {self.probability:g}; it must be from 0 to 1")
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
+        # Divide by the mean slowdown, so that the mean with stalls is still `seconds`.
         usual = super().sample(rng, count) / (1 + self.probability * (self.factor - 1))
         return np.where(rng.random(count) < self.probability, self.factor * usual, usual)
 
@@ -139,8 +143,8 @@ class Pareto(ComputeTime):
             )
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
-        least = self.seconds * (self.shape - 1) / self.shape
-        return least * (1.0 + rng.pareto(self.shape, count))
+        minimum = self.seconds * (self.shape - 1) / self.shape
+        return minimum * (1.0 + rng.pareto(self.shape, count))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -188,11 +192,11 @@ def _read_times(path: Path) -> tuple[float, ...]:
         return ()
     column = table.find("seconds")
     if column is None:
-        named = [k for k, name in enumerate(table.names) if name]
-        if len(named) != 1:
+        named_columns = [k for k, name in enumerate(table.names) if name]
+        if len(named_columns) != 1:
             raise DataError(
-                f"{path} has {len(named)} columns separated by {table.delimiter!r}; expected one "
-                "time per line, such as 0.25, or a column named seconds"
+                f"{path} has {len(named_columns)} columns separated by {table.delimiter!r}; "
+                "expected one time per line, such as 0.25, or a column named seconds"
             )
-        column = named[0]
+        column = named_columns[0]
     return tuple(table.numbers(column).tolist())

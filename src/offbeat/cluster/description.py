@@ -46,6 +46,10 @@ WORK_FIELDS = (
     "decompress_seconds",
     "transfer_seconds",
 )
+"""The fields of `Cluster` for the time that a worker spends on work other than gradients."""
+_SECONDS_PER_MONTH = 30 * 24 * 3600
+_COMPUTE_TIME_STREAM = 0x7157
+"""An arbitrary part of the seed, which keeps compute times independent of other random draws."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,7 +169,7 @@ class Cluster:
             )
 
     def _check_timing(self) -> None:
-        """Validate the settings of the timed model, of overlap and of the workers' own costs."""
+        """Validate the settings of the timed model, of gradient buckets and in `WORK_FIELDS`."""
         for name in WORK_FIELDS:
             require_seconds(f"cluster.{name}", getattr(self, name))
         if self.parameters is not None and not 1 <= self.parameters <= MAX_PARAMETERS:
@@ -194,30 +198,30 @@ class Cluster:
         if self.timed and self.collectives == "messages":
             raise ValueError(
                 "cluster.collectives is 'messages', which does not support "
-                f"cluster.{self._timing_settings()[0]}; use 'priced'"
+                f"cluster.{self._timing_fields_in_use()[0]}; use 'priced'"
             )
 
     def _check_transfer_time(self) -> None:
-        """Catch a missing unit, which would overflow the simulator's 64-bit nanosecond clock."""
+        """Catch a bandwidth without its unit, which would overflow the simulator's clock."""
         size = self.parameters or sum(map(math.prod, self.shapes))
         rates = [rate for link in self.access.values() for rate in (link.up, link.down) if rate]
         slowest = min(
             self.bandwidth, self.backbone.bandwidth if self.backbone else math.inf, *rates
         )
-        if size / slowest > 30 * 24 * 3600:
+        if size / slowest > _SECONDS_PER_MONTH:
             raise ValueError(
                 f"sending {size:,} parameters at a bandwidth of {slowest:g} bytes/s takes months; "
                 "give the bandwidth with a unit, such as 10Gbit/s"
             )
 
-    def _timing_settings(self) -> list[str]:
+    def _timing_fields_in_use(self) -> list[str]:
         names = ("parameters", "dtype", "shapes", "backward", *WORK_FIELDS)
         return [name for name in names if getattr(self, name)]
 
     @property
     def timed(self) -> bool:
-        """Whether a model size, overlap or any worker-side cost is set."""
-        return bool(self._timing_settings())
+        """Whether a timed model, `backward` or one of the `*_seconds` costs is set."""
+        return bool(self._timing_fields_in_use())
 
     def _require_worker(self, field_name: str, rank: int) -> None:
         if not 0 <= rank < self.workers:
@@ -232,7 +236,9 @@ class Cluster:
             if not self.sites:
                 raise ValueError("cluster.backbone requires cluster.sites")
             return
-        used_sites = {self.site_of(node) for node in range(nodes if self.sites else 0)}
+        if not self.sites:
+            return
+        used_sites = {self.site_of(node) for node in range(nodes)}
         used_sites |= {self.site_of(node) for site in self.sites for node in site.nodes}
         if len(used_sites) > 1:
             raise ValueError(
@@ -282,7 +288,7 @@ class Cluster:
 
     def compute_times(self, rank: int, seed: int, share: float = 1.0) -> Iterator[float]:
         """Yield a worker's seconds for `share` of a batch, excluding slowdowns caused by faults."""
-        rng = np.random.default_rng([seed, rank, 0x7157])
+        rng = np.random.default_rng([seed, rank, _COMPUTE_TIME_STREAM])
         factor = self.slow.get(rank, 1.0) * share
         times = self.computes.get(rank, self.compute).stream(rng)
         return (seconds * factor for seconds in times)

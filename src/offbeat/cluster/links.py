@@ -94,15 +94,15 @@ class Outage:
 
 def check_sites_disjoint(sites: tuple[Site, ...]) -> None:
     """Check that sites have unique names and share no nodes."""
-    home: dict[int, str] = {}
+    site_of: dict[int, str] = {}
     names: list[str] = []
     for site in sites:
         if site.name in names:
             raise ValueError(f"cluster.sites has two sites named {site.name}")
         names.append(site.name)
         for node in site.nodes:
-            if node in home:
+            if node in site_of:
                 raise ValueError(
-                    f"cluster.sites puts node {node} in both {home[node]} and {site.name}"
+                    f"cluster.sites puts node {node} in both {site_of[node]} and {site.name}"
                 )
-            home[node] = site.name
+            site_of[node] = site.name

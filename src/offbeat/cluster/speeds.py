@@ -17,7 +17,7 @@ from .description import Cluster
 
 def mean_seconds(compute: ComputeTime) -> float:
     """Return the mean time per gradient, estimated by sampling if `compute` has no `seconds`."""
-    seconds = getattr(compute, "seconds", None)
+    seconds = getattr(compute, "seconds", None)  # The mean, or for `Recorded` all the times.
     return float(np.mean(seconds or compute.sample(np.random.default_rng(0), 4096)))
 
 
@@ -31,16 +31,16 @@ def worker_seconds(cluster: Cluster) -> list[float]:
 
 
 def balanced_sizes(seconds: Sequence[float], batch_size: int) -> list[int]:
-    """Divide `batch_size` samples per worker so that the last worker finishes soonest.
+    """Return batch sizes with the mean `batch_size` for which the last worker finishes soonest.
 
-    Each worker gets at least one. `seconds` are the workers' times for equal batches.
+    Each worker gets at least one sample. `seconds` are the workers' times for equal batches.
     """
     return apportion(batch_size * len(seconds), [1 / time for time in seconds])
 
 
 def batch_shares(cluster: Cluster, batch_size: int = 1) -> list[float]:
-    """Return each worker's batch size relative to the mean, `timed_batch_size` or `batch_size`."""
+    """Return each worker's batch size divided by the mean batch size."""
     if not cluster.balance_batches:
         return [1.0] * cluster.workers
-    mean = cluster.timed_batch_size or batch_size
-    return [size / mean for size in balanced_sizes(worker_seconds(cluster), mean)]
+    mean_size = cluster.timed_batch_size or batch_size
+    return [size / mean_size for size in balanced_sizes(worker_seconds(cluster), mean_size)]

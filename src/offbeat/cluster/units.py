@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-# Fields of these types accept text, but hold a number after construction.
+# Fields of these types accept text, but hold a number after construction. The config parser sees
+# the types that are accepted, and the type checker lets code use the fields as numbers.
 if TYPE_CHECKING:
     Quantity: TypeAlias = float | Any
     Count: TypeAlias = int | Any
@@ -17,11 +18,12 @@ else:
     Count = int | float | str
 
 Units = Mapping[str, Decimal | int]
+"""Maps each unit to its size in the base unit, such as seconds or bytes."""
 
 # Group 1 is the number, and group 2 is the optional unit.
 _QUANTITY = re.compile(r"([+-]?(?:\d+(?:_\d+)*\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?)\s*([^\d\s.,].*)?")
-_DECIMAL = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
-_PREFIXES = _DECIMAL | {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
+_SI_PREFIXES = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
+_PREFIXES = _SI_PREFIXES | {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
 _SECONDS: Units = {
     "ns": Decimal("1e-9"),
     **dict.fromkeys(("us", "\N{MICRO SIGN}s", "\N{GREEK SMALL LETTER MU}s"), Decimal("1e-6")),
@@ -95,28 +97,30 @@ def _parse(value: float | str, what: str, units: Units, expected: str) -> float:
     if unit in units:
         # Decimal arithmetic makes `0.1ms` the same float as 1e-4.
         return float(Decimal(number) * units[unit])
-    if readings := _possible_units(unit, units):
-        choices = " or ".join(f"{number}{reading}" for reading in readings)
+    if meanings := _possible_units(unit, units):
+        choices = " or ".join(f"{number}{meaning}" for meaning in meanings)
         raise ValueError(f"{what} is {value!r}; the unit {unit!r} is ambiguous, so write {choices}")
     raise ValueError(f"{what} is {value!r}; unknown unit {unit!r}, expected {expected}")
 
 
 def _standard_bandwidth(unit: str) -> str:
-    """Respell units as iperf and tc write them, such as Gbits/sec and gbit."""
-    words = re.fullmatch(r"(?i)([kmgt]?)(i?)(?:(bit)s?|bytes?)(?:/s|/sec|/second|ps)?", unit)
-    if words is None:
+    """Convert a spelling of iperf or tc, such as Gbits/sec or gbit, to ours, here Gbit/s."""
+    match = re.fullmatch(r"(?i)([kmgt]?)(i?)(?:(bit)s?|bytes?)(?:/s|/sec|/second|ps)?", unit)
+    if match is None:
         return re.sub(r"/sec(ond)?$", "/s", unit)
-    return f"{words[1].upper()}{words[2].lower()}{'bit' if words[3] else 'B'}/s"
+    prefix, binary_marker, bits = match.groups()
+    return f"{prefix.upper()}{binary_marker.lower()}{'bit' if bits else 'B'}/s"
 
 
 def _possible_units(unit: str, units: Units) -> list[str]:
-    """Return the supported units that an ambiguous one could mean."""
+    """Return the supported units that an ambiguous one could mean, such as MB and MiB for M."""
     if units is _SECONDS:
         return ["ms", "min"] if unit.lower() == "m" else []
     match = re.fullmatch(r"([KMGT])(I?)B?(/S|/SEC|PS)?", unit.upper())
     if match is None:
         return []
+    prefix, binary_marker, per_second = match.groups()
     if units is _BANDWIDTHS:
-        prefix = match[1] + match[2].lower()
+        prefix += binary_marker.lower()
         return [f"{prefix}bit/s", f"{prefix}B/s"]
-    return [f"{match[1]}B", f"{match[1]}iB"] if units is _BYTES and not match[3] else []
+    return [f"{prefix}B", f"{prefix}iB"] if units is _BYTES and not per_second else []

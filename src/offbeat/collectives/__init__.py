@@ -43,18 +43,19 @@ BACKENDS = {"gloo": "cpu", "nccl": "cuda"}
 
 
 def algorithm_for(name: str, on_one_machine: bool) -> Algorithm:
-    """Select the algorithm for a real run. On one machine, `SHARED` replaces the ring exactly."""
+    """Select the algorithm for a real run."""
+    # On one machine, `SHARED` is faster than the ring and gives a bitwise identical result.
     return SHARED if name == "ring" and on_one_machine else ALGORITHMS[name]
 
 
 def require_backend_supports_device(all_reduce: str, device: str | torch.device) -> None:
     """Raise ValueError if the backend does not support the device."""
-    kind = torch.device(device).type
-    if BACKENDS.get(all_reduce, kind) != kind:
-        fitting = next((name for name, carried in BACKENDS.items() if carried == kind), "ring")
+    device_type = torch.device(device).type
+    if all_reduce in BACKENDS and BACKENDS[all_reduce] != device_type:
+        alternative = next((name for name in BACKENDS if BACKENDS[name] == device_type), "ring")
         raise ValueError(
             f"all_reduce {all_reduce} requires {BACKENDS[all_reduce]} tensors, but the parameters "
-            f"are on {device}; use {fitting}"
+            f"are on {device}; use {alternative}"
         )
 
 

@@ -2,6 +2,8 @@
 
 Real runs execute an algorithm's messages (`run`). The simulator can instead compute the same result
 directly (`mean`) and take its timing from the cost model (`price`).
+
+In this package, a *member* is one of the n nodes of the group, and d is the vector's length.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from ..core.node import Node
 from ..core.suspensions import Group
 
 Tag = tuple[int, int]
+"""Identifies one collective: its key, and its sequence number among the calls with that key."""
 
 
 @message
@@ -55,7 +58,7 @@ class CollectiveCost:
     Args:
         finished: Completion time of each member, in nanoseconds.
         sent: Bytes sent by each member.
-        first_to: Group index of each member's first destination.
+        first_to: Group index of each member's first destination, which the trace shows.
     """
 
     finished: Sequence[int]

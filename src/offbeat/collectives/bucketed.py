@@ -21,7 +21,7 @@ from .shared import parts_of
 LARGE = 128 << 20
 """The model size in bytes from which saving memory matters more than avoiding copies."""
 BUCKET = 8 << 20
-"""The smallest size of a full bucket in bytes, for up to eight members."""
+"""The target size in bytes of a bucket of `reduce_in_buckets`, for up to eight members."""
 MAX_BUCKETS = 32
 MIN_GRADIENT_BUCKET = 1 << 20
 """The minimum size of a gradient bucket in bytes. Small buckets start communication early."""
@@ -39,7 +39,7 @@ def gradient_bucket_size(nbytes: int, *, on_backend: bool) -> int:
 
 
 def bucket_count(nbytes: float, members: int, streams: int = 1) -> int:
-    """Return the number of buckets. Each pays the ring's latency, which grows with `members`.
+    """Return the number of buckets. Larger groups use fewer, as each pays the ring's latency.
 
     Args:
         streams: The TCP connections per peer on the longest link. A bucket must fill them all.
@@ -62,9 +62,10 @@ async def reduce_in_buckets(
     """
     size = math.prod(x.shape)
     chunks = list(pairwise(chunk_bounds(size, members)))
-    # The first chunk is the longest. Each bucket takes `width` elements from every chunk.
-    width = max(1, math.ceil(chunks[0][1] / bucket_count(x.nbytes, members, streams)))
-    for offset in range(0, chunks[0][1], width):
+    _, longest = chunks[0]  # The first chunk starts at 0, and is the longest.
+    # Each bucket takes `width` elements from every chunk.
+    width = max(1, math.ceil(longest / bucket_count(x.nbytes, members, streams)))
+    for offset in range(0, longest, width):
         parts = [
             part
             for start, stop in chunks

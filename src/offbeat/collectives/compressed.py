@@ -25,7 +25,9 @@ from .ring import chunk_bounds
 
 @message
 class CompressedVector:
-    coded: Tensor  # as in Compressed
+    """The fields of a `Compressed`, with the tag of the collective that sends it."""
+
+    coded: Tensor
     side: Tensor
     key: int
     sequence: int
@@ -49,8 +51,8 @@ async def compressed_mean(
     Members all-gather their compressed vectors. Each uses its own Q(x) instead of x, so all members
     compute the same mean. If given, `residual` (d,) receives x - Q(x).
     """
-    everyone = await exchange(node, _encoded(node, compressor, x, layout, tag), group, tag)
-    vectors = [_decoded(node, compressor, each, layout) for each in everyone]
+    messages = await exchange(node, _encode(node, compressor, x, layout, tag), group, tag)
+    vectors = [_decode(node, compressor, each, layout) for each in messages]
     if residual is not None:
         torch.sub(x, vectors[group.index(node.rank)], out=residual)
     return mean_in_order(vectors)
@@ -68,64 +70,67 @@ async def scattered_mean(
     """Like `compressed_mean`, but each member sends 2(n-1)/n compressed vectors instead of n-1.
 
     Member i averages its own chunk i with the others' compressed ones, and sends the compressed
-    mean to all. If given, `residual` (d,) receives this member's part of both errors, such that the
-    result plus the mean residual is the mean of `x`.
+    mean to all. If given, `residual` (d,) receives what this member's two compressions lost, such
+    that the result plus the members' mean residual is the exact mean of `x`.
     """
-    n, here = len(group), group.index(node.rank)
+    n, index = len(group), group.index(node.rank)
     spans = [slice(*ends) for ends in pairwise(chunk_bounds(len(x), n))]
     layouts = _chunk_layouts(layout, n)
     unsent = CompressedVector(x[:0], x[:0], *tag)  # A placeholder for this member's own chunk.
     outgoing = [
-        unsent if i == here else _encoded(node, compressor, x[span], layouts[i], tag)
+        unsent if i == index else _encode(node, compressor, x[span], layouts[i], tag)
         for i, span in enumerate(spans)
     ]
     received = await exchange_each(node, outgoing, group, tag)
     chunk_mean = mean_in_order(
         [
-            x[spans[here]] if each is unsent else _decoded(node, compressor, each, layouts[here])
+            x[spans[index]] if each is unsent else _decode(node, compressor, each, layouts[index])
             for each in received
         ]
     )
     means = await exchange(
-        node, _encoded(node, compressor, chunk_mean, layouts[here], tag), group, tag
+        node, _encode(node, compressor, chunk_mean, layouts[index], tag), group, tag
     )
     mean = torch.cat(
-        [_decoded(node, compressor, *pair) for pair in zip(means, layouts, strict=True)]
+        [_decode(node, compressor, *pair) for pair in zip(means, layouts, strict=True)]
     )
     if residual is not None:
         for i, span in enumerate(spans):
-            if i == here:
+            if i == index:
                 # Only this member keeps the error of compressing the mean, so scale it by n.
                 residual[span] = n * (chunk_mean - mean[span])
             else:
-                residual[span] = x[span] - _decoded(node, compressor, outgoing[i], layouts[i])
+                residual[span] = x[span] - _decode(node, compressor, outgoing[i], layouts[i])
     return mean
 
 
 async def sparse_mean(node: Node, x: Tensor, compressor: BlockTopK) -> tuple[Tensor, Tensor]:
-    """All-gather Q(x), and return each entry's mean over its senders and x - Q(x), all (d,)."""
-    own = compress(node, compressor, x, node.layout)
-    residual = x - decompress(node, compressor, own, node.layout)
-    everyone = await exchange(node, own, node.workers)
-    for _ in everyone[1:]:
+    """All-gather a sparse Q(x), and return the mean and x - Q(x), all of shape (d,).
+
+    Each entry is averaged over only those workers whose Q(x) includes it.
+    """
+    compressed = compress(node, compressor, x, node.layout)
+    residual = x - decompress(node, compressor, compressed, node.layout)
+    messages = await exchange(node, compressed, node.workers)
+    for _ in messages[1:]:  # Count the simulated time to decompress each peer's message.
         charge(node, "decompress")
-    return compressor.mean_of_senders(everyone, node.layout), residual
+    return compressor.mean_of_senders(messages, node.layout), residual
 
 
-def _encoded(
+def _encode(
     node: Node, compressor: Compressor, x: Tensor, layout: Layout, tag: Tag
 ) -> CompressedVector:
     compressed = compress(node, compressor, x, layout)
     return CompressedVector(compressed.coded, compressed.side, *tag)
 
 
-def _decoded(node: Node, compressor: Compressor, sent: CompressedVector, layout: Layout) -> Tensor:
+def _decode(node: Node, compressor: Compressor, sent: CompressedVector, layout: Layout) -> Tensor:
     return decompress(node, compressor, Compressed(sent.coded, sent.side), layout)
 
 
 @lru_cache(maxsize=64)
 def _chunk_layouts(layout: Layout, chunks: int) -> list[Layout]:
-    """Return the layout of each chunk, with a vector for each tensor that it overlaps."""
+    """Return the layout of each chunk, with a flat tensor for each parameter that it overlaps."""
     layouts: list[Layout] = []
     for start, stop in pairwise(chunk_bounds(layout.size, chunks)):
         overlaps = (min(stop, span.stop) - max(start, span.start) for span in layout.spans)

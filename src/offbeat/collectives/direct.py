@@ -22,7 +22,7 @@ async def direct_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 
 
 
 def direct_price(
-    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+    links: LinkModel, hosts: Sequence[int], start_times: Sequence[int], values: Tensor
 ) -> CollectiveCost:
     """Model the timing of `direct_all_reduce`.
 
@@ -31,10 +31,11 @@ def direct_price(
     that depends on the seed.
     """
     n, size = len(hosts), message_size(values)
-    finished = list(entered)
-    for s in range(1, n):
-        sent = [lines.transfer(hosts[i], hosts[(i + s) % n], size, finished[i]) for i in range(n)]
-        finished = [max(finished[i], sent[(i - s) % n][1]) for i in range(n)]
+    finished = list(start_times)
+    for s in range(1, n):  # In round s, member i sends to member i + s.
+        sent = [links.transfer(hosts[i], hosts[(i + s) % n], size, finished[i]) for i in range(n)]
+        arrivals = [arrival for _, arrival in sent]
+        finished = [max(finished[i], arrivals[(i - s) % n]) for i in range(n)]
     following = [(i + 1) % n for i in range(n)]
     return CollectiveCost(finished=finished, sent=[(n - 1) * size] * n, first_to=following)
 

@@ -28,11 +28,11 @@ async def exchange_each(
     In round s, member i sends to i + s and receives from i - s. This avoids congesting one receiver
     while others are idle.
     """
-    n, here = len(group), group.index(node.rank)
-    everyone = list(outgoing)
+    n, index = len(group), group.index(node.rank)
+    messages = list(outgoing)
     for s in range(1, n):
-        after, before = (here + s) % n, (here - s) % n
-        node.send(group[after], outgoing[after])
-        kind = type(outgoing[after])
-        _, everyone[before] = await node.recv(kind, source=group[before], tag=tag)
-    return everyone
+        receiver, sender = (index + s) % n, (index - s) % n
+        node.send(group[receiver], outgoing[receiver])
+        message_type = type(outgoing[receiver])
+        _, messages[sender] = await node.recv(message_type, source=group[sender], tag=tag)
+    return messages

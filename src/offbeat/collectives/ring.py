@@ -35,21 +35,21 @@ async def ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)
     values = x.detach().reshape(-1)
     if n == 1:
         return values.clone().view(x.shape)
-    here = group.index(node.rank)
-    following, preceding = group[(here + 1) % n], group[here - 1]
+    index = group.index(node.rank)
+    following, preceding = group[(index + 1) % n], group[index - 1]
     chunks = [values[start:end] for start, end in pairwise(chunk_bounds(values.numel(), n))]
-    passed = chunks[here]
-    for step in range(n - 1):
-        node.send(following, Chunk(passed, *tag))
+    outgoing = chunks[index]
+    for step in range(n - 1):  # Reduce-scatter: add to each partial sum and pass it on.
+        node.send(following, Chunk(outgoing, *tag))
         _, received = await node.recv(Chunk, source=preceding, tag=tag)
-        own = chunks[(here - step - 1) % n]
-        passed = torch.add(received.values, own, out=node.runtime.buffer(own))
-    passed.div_(n)
-    chunks[(here + 1) % n] = passed
-    for step in range(n - 1):
-        node.send(following, Chunk(passed, *tag))
+        local_chunk = chunks[(index - step - 1) % n]
+        outgoing = torch.add(received.values, local_chunk, out=node.runtime.buffer(local_chunk))
+    outgoing.div_(n)
+    chunks[(index + 1) % n] = outgoing
+    for step in range(n - 1):  # All-gather: pass the averaged chunks on.
+        node.send(following, Chunk(outgoing, *tag))
         _, received = await node.recv(Chunk, source=preceding, tag=tag)
-        chunks[(here - step) % n] = passed = received.values
+        chunks[(index - step) % n] = outgoing = received.values
     return torch.cat(chunks).view(x.shape)
 
 
@@ -59,14 +59,15 @@ def ring_mean(values: Sequence[Tensor]) -> Tensor:
     d = values[0].numel()
     result = values[0].new_empty(d)
     # NumPy adds identically, at a fraction of the cost per call.
-    is_plain = result.is_cpu and result.dtype in (torch.float32, torch.float64)
+    uses_numpy = result.is_cpu and result.dtype in (torch.float32, torch.float64)
     terms: list[Any] = [
-        (value.numpy(force=True) if is_plain else value.detach()).reshape(-1) for value in values
+        (value.numpy(force=True) if uses_numpy else value.detach()).reshape(-1) for value in values
     ]
-    total: Any = result.numpy() if is_plain else result
+    total: Any = result.numpy() if uses_numpy else result
     chunks = list(pairwise(chunk_bounds(d, n)))
     with np.errstate(all="ignore"):
-        # Chunk i starts at member i, collects the later members, then wraps around to the earlier.
+        # The sum of chunk i starts at member i. The first loop adds the members after i, and the
+        # second wraps around to those before i.
         for term, (start, end) in zip(terms, chunks, strict=True):
             total[:start] += term[:start]
             total[start:end] = term[start:end]
@@ -78,13 +79,14 @@ def ring_mean(values: Sequence[Tensor]) -> Tensor:
 
 
 def ring_price(
-    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+    links: LinkModel, hosts: Sequence[int], start_times: Sequence[int], values: Tensor
 ) -> CollectiveCost:
+    """Model the timing of `ring_all_reduce`, as described at `Algorithm.price`."""
     n = len(hosts)
     bounds = chunk_bounds(values.numel(), n)
     header, itemsize = message_size(values, 0), values.element_size()
     sizes = [header + itemsize * (end - start) for start, end in pairwise(bounds)]
-    finished = lines.ring(hosts, entered, sizes, rounds=2 * (n - 1))
+    finished = links.ring(hosts, start_times, sizes, rounds=2 * (n - 1))
     # Member i sends all chunks except i + 1 in the reduce-scatter, and except i + 2 in the
     # all-gather.
     total = sum(sizes)

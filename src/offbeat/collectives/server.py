@@ -30,15 +30,16 @@ async def server_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 
 
 
 def server_price(
-    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+    links: LinkModel, hosts: Sequence[int], start_times: Sequence[int], values: Tensor
 ) -> CollectiveCost:
+    """Model the timing of `server_all_reduce`, as described at `Algorithm.price`."""
     n, size = len(hosts), message_size(values)
-    finished = list(entered)
-    for i in sorted(range(1, n), key=lambda i: entered[i]):
-        _, arrival = lines.transfer(hosts[i], hosts[0], size, entered[i])
+    finished = list(start_times)
+    for i in sorted(range(1, n), key=lambda i: start_times[i]):
+        _, arrival = links.transfer(hosts[i], hosts[0], size, start_times[i])
         finished[0] = max(finished[0], arrival)
     for i in range(1, n):
-        _, finished[i] = lines.transfer(hosts[0], hosts[i], size, finished[0])
+        _, finished[i] = links.transfer(hosts[0], hosts[i], size, finished[0])
     sent = [(n - 1) * size, *[size] * (n - 1)]
     return CollectiveCost(finished=finished, sent=sent, first_to=[min(1, n - 1), *[0] * (n - 1)])
 

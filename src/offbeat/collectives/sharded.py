@@ -21,7 +21,7 @@ from .shared import joined_to_send, parts_of
 
 
 async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -> None:
-    """Apply x <- x - lr * mean_i g_i to parameters that all members share in memory.
+    """Step the parameters x, which all members share in memory, with the mean gradient.
 
     Once a member has its shard of every gradient, no member is reading x, so it updates that shard.
     x is consistent again when all members have confirmed their updates. The result is bitwise
@@ -29,7 +29,7 @@ async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -
     """
     spans = node.layout.even_spans(len(group))
     index = group.index(node.rank)
-    shards = [parts_of(gradient.dense, part.start, part.stop) for part in spans]
+    shards = [parts_of(gradient.dense, span.start, span.stop) for span in spans]
     own_pieces = shards[index]
     # This member's own entry is never sent, so any tensor serves as its placeholder.
     outgoing = [
@@ -41,14 +41,14 @@ async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -
     in_place = len(group) == 2 and node.runtime.is_given(others[0])
     mean = others[0] if in_place else torch.empty_like(others[0])
     _reduce_shard(own_pieces, others, mean, index, spans[index], node.layout.size)
-    node._step(mean, (gradient.version,))
+    node._step(mean, (gradient.version,))  # Its optimizer updates only this member's shard.
     empty = mean.new_empty(0)
     del received, others, mean  # Release the buffers borrowed from the peers.
-    await exchange(node, Chunk(empty, *tag), group, tag)
+    await exchange(node, Chunk(empty, *tag), group, tag)  # Wait until all shards are updated.
 
 
 def _reduce_shard(
-    own: list[Tensor], others: list[Tensor], mean: Tensor, index: int, part: slice, size: int
+    pieces: list[Tensor], others: list[Tensor], mean: Tensor, index: int, shard: slice, size: int
 ) -> None:
     """Write the mean of one shard, adding each element's terms in the same order as the ring.
 
@@ -56,19 +56,19 @@ def _reduce_shard(
     other boundaries, so each overlap of a piece with a chunk is summed separately.
 
     Args:
-        own: This member's gradient for the shard, in consecutive pieces.
+        pieces: This member's gradient for the shard, in consecutive pieces.
         others: The other members' gradients for it, in ring order after this member.
         index: This member's position in the group.
-        part: The shard's range in the whole vector of `size` elements.
+        shard: The shard's range in the whole vector of `size` elements.
     """
     n = len(others) + 1
-    start = part.start
-    for piece in own:
+    start = shard.start
+    for piece in pieces:
         for chunk, (first, last) in enumerate(pairwise(chunk_bounds(size, n))):
             low, high = max(first, start), min(last, start + len(piece))
             if low < high:
-                span = slice(low - part.start, high - part.start)
+                span = slice(low - shard.start, high - shard.start)
                 terms = [piece[low - start : high - start], *(other[span] for other in others)]
-                shift = (chunk - index) % n
+                shift = (chunk - index) % n  # The position in `terms` of member `chunk`.
                 mean_of(terms[shift:] + terms[:shift], out=mean[span])
         start += len(piece)

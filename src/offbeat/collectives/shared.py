@@ -6,7 +6,6 @@ reference, and `node.runtime.concatenate` maps the received chunks as one tensor
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Sequence
 from itertools import pairwise
@@ -23,7 +22,7 @@ from .exchange import exchange, exchange_each
 from .ring import chunk_bounds, ring_mean
 
 WHOLE = 2 << 20
-"""Peers' vectors are all-gathered up to this total size in bytes, which halves the waits."""
+"""If the peers' vectors total at most this many bytes, they are sent whole in one exchange."""
 
 
 async def shared_all_reduce(
@@ -42,7 +41,7 @@ async def shared_all_reduce(
         mean = await _reduce_whole(node, x, group, tag)
     else:
         mean = await _reduce_by_chunks(node, x, group, tag, read_only)
-    # Skip a needless view, which takes as long as summing small vectors.
+    # Call `view` only if needed, because it takes as long as summing small vectors.
     return mean if mean.shape == x.shape else mean.view(x.shape)
 
 
@@ -56,7 +55,8 @@ async def _reduce_whole(node: Node, x: Dense, group: Group, tag: Tag) -> Tensor:
         return mean_of(vectors)
     mean = torch.empty_like(values)
     bounds = chunk_bounds(len(values), n)
-    for first, span in enumerate(itertools.starmap(slice, pairwise(bounds))):
+    for first, (start, stop) in enumerate(pairwise(bounds)):  # Chunk i is summed from member i on.
+        span = slice(start, stop)
         mean_of([v[span] for v in vectors[first:] + vectors[:first]], out=mean[span])
     return mean
 
@@ -65,18 +65,18 @@ async def _reduce_by_chunks(
     node: Node, x: Dense, group: Group, tag: Tag, read_only: bool
 ) -> Tensor:
     """Reduce-scatter, then all-gather. Only the chunks that are sent are concatenated."""
-    n, here = len(group), group.index(node.rank)
+    n, index = len(group), group.index(node.rank)
     bounds = chunk_bounds(math.prod(x.shape), n)
     chunks = [parts_of(x, start, stop) for start, stop in pairwise(bounds)]
-    own_parts = chunks[here]
+    own_parts = chunks[index]
     # This member's own entry is never sent, so any tensor serves as its placeholder.
     outgoing = [
         joined_to_send(node, parts, at=start) if parts is not own_parts else own_parts[0]
         for parts, start in zip(chunks, bounds, strict=False)
     ]
     received = await exchange_each(node, [Chunk(part, *tag) for part in outgoing], group, tag)
-    others = [chunk.values for chunk in received[here + 1 :] + received[:here]]
-    start, stop = bounds[here : here + 2]
+    others = [chunk.values for chunk in received[index + 1 :] + received[:index]]
+    start, stop = bounds[index : index + 2]
     # Reducing in place into a received buffer is faster than writing to a separate one.
     in_place = n == 2 and node.runtime.is_given(others[0])
     mean = others[0] if in_place else node.runtime.buffer(own_parts[0], stop - start, at=start)
@@ -97,8 +97,8 @@ def parts_of(x: Dense, start: int, stop: int) -> list[Tensor]:
 def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
     """Concatenate flat tensors in a buffer that can be sent to one member without another copy.
 
-    The receiver may write to a new buffer, but not to a single part that was already sendable and
-    is returned as is. `at` is the offset of the parts in the whole vector.
+    The receiver then owns the buffer and may write to it. A single part that can already be sent
+    is returned as is, and stays the sender's. `at` is the parts' offset in the whole vector.
     """
     if len(parts) == 1 and node.runtime.is_ready(parts[0]):
         return parts[0]
@@ -113,30 +113,30 @@ def is_unchunked(n: int, nbytes: float) -> bool:
 
 
 def shared_price(
-    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+    links: LinkModel, hosts: Sequence[int], start_times: Sequence[int], values: Tensor
 ) -> CollectiveCost:
     """Model the timing of `shared_all_reduce`. Exact if all members start together."""
     n, size = len(hosts), message_size(values)
-    finished = list(entered)
+    finished = list(start_times)
     sent = [0] * n
 
-    def exchange(sizes: Sequence[Sequence[int]]) -> None:
+    def time_all_to_all(sizes: Sequence[Sequence[int]]) -> None:
         """Time an all-to-all in which member i sends `sizes[i][j]` bytes to member j."""
         for s in range(1, n):
-            ended = [0] * n
+            arrivals = [0] * n
             for i in range(n):
                 to = (i + s) % n
-                _, ended[to] = lines.transfer(hosts[i], hosts[to], sizes[i][to], finished[i])
+                _, arrivals[to] = links.transfer(hosts[i], hosts[to], sizes[i][to], finished[i])
                 sent[i] += sizes[i][to]
-            finished[:] = map(max, finished, ended)
+            finished[:] = map(max, finished, arrivals)
 
     if is_unchunked(n, values.nbytes):
-        exchange([[size] * n] * n)
+        time_all_to_all([[size] * n] * n)
     else:
         bounds = chunk_bounds(values.numel(), n)
         chunks = [message_size(values, end - start) for start, end in pairwise(bounds)]
-        exchange([chunks] * n)
-        exchange([[chunk] * n for chunk in chunks])
+        time_all_to_all([chunks] * n)  # Reduce-scatter: everyone sends chunk j to member j.
+        time_all_to_all([[chunk] * n for chunk in chunks])  # All-gather: i sends chunk i to all.
     return CollectiveCost(finished=finished, sent=sent, first_to=[(i + 1) % n for i in range(n)])
 
 

@@ -18,21 +18,22 @@ async def whole_ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = 
     vectors and sums them in group order.
     """
     n = len(group)
-    here = group.index(node.rank)
-    following, preceding = group[(here + 1) % n], group[here - 1]
+    index = group.index(node.rank)
+    following, preceding = group[(index + 1) % n], group[index - 1]
     vectors = [x.detach().reshape(-1)] * n
     for step in range(n - 1):
-        node.send(following, Chunk(vectors[(here - step) % n], *tag))
+        node.send(following, Chunk(vectors[(index - step) % n], *tag))
         _, received = await node.recv(Chunk, source=preceding, tag=tag)
-        vectors[(here - step - 1) % n] = received.values
+        vectors[(index - step - 1) % n] = received.values
     return mean_in_order(vectors).view(x.shape)
 
 
 def whole_ring_price(
-    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+    links: LinkModel, hosts: Sequence[int], start_times: Sequence[int], values: Tensor
 ) -> CollectiveCost:
+    """Model the timing of `whole_ring_all_reduce`, as described at `Algorithm.price`."""
     n, size = len(hosts), message_size(values)
-    finished = lines.ring(hosts, entered, [size] * n, rounds=n - 1)
+    finished = links.ring(hosts, start_times, [size] * n, rounds=n - 1)
     following = [(i + 1) % n for i in range(n)]
     return CollectiveCost(finished=finished.tolist(), sent=[(n - 1) * size] * n, first_to=following)
 

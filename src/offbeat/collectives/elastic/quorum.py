@@ -21,7 +21,10 @@ JOIN: Tag = (-1, 0)
 ADMIT: Tag = (-1, 1)
 SERVE: Tag = (-1, 2)
 PROBE: Tag = (-1, 3)
-"""The tag of a verdict that the worker's process answers with a "report" of the same `epoch`."""
+"""The tag of a verdict that polls a worker for its unreachable peers (see `links.py`).
+
+Its `epoch` holds the poll's number, which the worker's process repeats in its "report".
+"""
 
 
 class Request(NamedTuple):
@@ -90,7 +93,7 @@ class Quorum:
     loading: dict[int, tuple[int, int]] = field(default_factory=dict[int, tuple[int, int]])
     """The donor and admission epoch of each member that has not received its state yet."""
     expelled: list[int] = field(default_factory=list[int])
-    """Workers that were removed for their broken connections. The owner may clear it."""
+    """Workers that were removed for their broken connections. The coordinator pops them."""
     dropped: dict[int, int] = field(default_factory=dict[int, int])
     """The number of non-finite contributions of each worker that had any."""
     diverged: bool = False
@@ -113,7 +116,7 @@ class Quorum:
     @property
     def blocked(self) -> bool:
         """Whether a reduction cannot commit until more workers join."""
-        return self.reducing and self._available < self.min_workers
+        return self.reducing and self._available_count < self.min_workers
 
     @property
     def lost(self) -> bool:
@@ -126,7 +129,7 @@ class Quorum:
         return {*self.members, *self.waiting}
 
     @property
-    def _available(self) -> int:
+    def _available_count(self) -> int:
         return len(self.members) + len(self.waiting)
 
     def shortfall(self) -> str:
@@ -140,8 +143,8 @@ class Quorum:
         if self.lost:
             return "all workers that held the training state have failed or left"
         return (
-            f"min_workers is {self.min_workers}, but only {self._available} of {self.workers} "
-            f"workers {'is' if self._available == 1 else 'are'} available"
+            f"min_workers is {self.min_workers}, but only {self._available_count} of "
+            f"{self.workers} workers {'is' if self._available_count == 1 else 'are'} available"
         )
 
     def notes(self) -> list[str]:
@@ -170,12 +173,9 @@ class Quorum:
         if kind == "suspect":
             # Ignore a report from an earlier epoch, unless it concerns a state transfer between
             # these two workers that is still in progress.
-            transfers = self.loading.get(rank), self.loading.get(peer)
-            if (
-                epoch == self.epoch
-                or (peer, epoch) == transfers[0]
-                or (rank, epoch) == transfers[1]
-            ):
+            lost_its_donor = self.loading.get(rank) == (peer, epoch)
+            lost_its_joiner = self.loading.get(peer) == (rank, epoch)
+            if epoch == self.epoch or lost_its_donor or lost_its_joiner:
                 self._links.cut(rank, peer)
             return []
         if kind == "report":
@@ -187,16 +187,18 @@ class Quorum:
         if kind == "admit":
             return self._admit(rank)
         if kind == "ready":
-            if rank not in self.loading or self.loading[rank][1] != epoch:
+            _, admission_epoch = self.loading.get(rank, (None, None))
+            if admission_epoch != epoch:  # The state is from a transfer that was abandoned.
                 return []
             del self.loading[rank]
             return [(rank, self._verdict(JOIN, accepted=True))]
+        # Only "enter" and "done" remain. An outdated "done" was rejected when its epoch ended.
         if epoch != self.epoch or rank not in self.members:
             return [(rank, self._verdict(tag, accepted=False))] if kind == "enter" else []
         if kind == "enter":
             self._attempts.setdefault(tag, _Attempt()).entered.append(rank)
             return []
-        self._attempts[tag].done.add(rank)  # The only remaining kind is "done".
+        self._attempts[tag].done.add(rank)
         return self._commit()
 
     def _follow_up(self) -> Replies:
@@ -232,13 +234,13 @@ class Quorum:
             return [(rank, self._verdict(JOIN, accepted=False))]
         if rank not in self.members:
             return []
-        unserved = [
+        without_state = [
             joiner for joiner, (donor, _) in self.loading.items() if rank in (joiner, donor)
         ]
-        for joiner in unserved:
+        for joiner in without_state:
             del self.loading[joiner]
-        replies = self._start_epoch(set(self.members) - {rank, *unserved})
-        return replies + [(joiner, self._verdict(JOIN, accepted=False)) for joiner in unserved]
+        replies = self._start_epoch(set(self.members) - {rank, *without_state})
+        return replies + [(joiner, self._verdict(JOIN, accepted=False)) for joiner in without_state]
 
     def _admit(self, donor: int) -> Replies:
         """Make all waiting workers members, and tell `donor` to send them its state."""

@@ -102,11 +102,11 @@ class Participant(ABC):
         if not joining and members is not None and len(members) < len(node.workers):
             self.epoch, self.members = 1, tuple(sorted(members))
         self._is_donor = False
-        self._drops = 0
+        self._drops = 0  # The number of consecutive non-finite contributions.
 
     @abstractmethod
     def export_state(self) -> bytes | tuple[bytes, Sequence[Tensor]]:
-        """Serialize the training state, as bytes or like `encode_apart`. No task is running."""
+        """Return the state as bytes, and optionally tensors to send in slices. No task runs now."""
 
     def allocate_state(self, data: bytes) -> tuple[Any, Sequence[Tensor]]:
         """Return a peer's state for `import_state`, and the tensors that must be filled first."""
@@ -125,7 +125,7 @@ class Participant(ABC):
         """Stop one of `tasks`. Does nothing if it has finished."""
 
     def on_any_shard(self, condition: bool) -> bool:
-        """Return whether `condition` holds on any shard, so that all leave a round together."""
+        """OR `condition` over the processes of a sharded worker, so all leave a round together."""
         return condition
 
     async def work(self, step: Callable[[Node], Awaitable[None]]) -> None:
@@ -147,7 +147,7 @@ class Participant(ABC):
                 self._cancel_tasks()
 
     def require_finite(self, values: Dense) -> None:
-        """Leave the round to get a peer's state, unless all values of a contribution are finite."""
+        """Raise NonFinite if a value is not finite. `work` then rejoins with a peer's state."""
         tensors = [values] if isinstance(values, Tensor) else values.tensors
         if not self.on_any_shard(not all(map(are_finite, tensors))):
             return
@@ -164,7 +164,7 @@ class Participant(ABC):
         while True:
             self.tell(Request("enter", tag, self.epoch))
             attempt = self.node.start(self._attempt(collective, tag, self.epoch, self.members))
-            verdict = await self._verdict(tag)
+            verdict = await self._await_verdict(tag)
             if verdict.accepted:
                 self._is_donor |= bool(verdict.joiners)
                 self._drops = 0
@@ -178,7 +178,10 @@ class Participant(ABC):
     async def _attempt(
         self, collective: Collective, tag: Tag, epoch: int, members: Group
     ) -> Tensor | None:
-        """Run one attempt. Return None on failure: an exception would keep tensors in a cycle."""
+        """Run the collective once, report the outcome to the quorum, and return None if it failed.
+
+        Raising instead would keep the tensors alive, in a reference cycle through the traceback.
+        """
         if self.node.rank not in members:
             return None
         try:
@@ -189,13 +192,13 @@ class Participant(ABC):
         self.tell(Request("done", tag, epoch))
         return result
 
-    async def _verdict(self, tag: Tag) -> Verdict:
+    async def _await_verdict(self, tag: Tag) -> Verdict:
         """Wait for the verdict with this tag, and adopt its membership if that is newer."""
         _, verdict = await self.node.recv(Verdict, COORDINATOR, tag)
         if verdict.epoch > self.epoch:
-            everyone = len(verdict.members) == len(self.node.workers)
+            has_everyone = len(verdict.members) == len(self.node.workers)
             self.epoch = verdict.epoch
-            self.members = self.node.workers if everyone else verdict.members
+            self.members = self.node.workers if has_everyone else verdict.members
         return verdict
 
     def _require_membership(self) -> None:
@@ -208,7 +211,7 @@ class Participant(ABC):
             await tasks[0]
         self._is_donor = False
         self.tell(Request("admit", ADMIT))
-        verdict = await self._verdict(ADMIT)
+        verdict = await self._await_verdict(ADMIT)
         self._require_membership()
         if not verdict.accepted:
             return
@@ -222,7 +225,7 @@ class Participant(ABC):
                 self.node.start(self._send_slices(rank, parts, verdict.epoch))
             # The slices are views of the state, so the next round has to wait.
             self.tell(Request("serve", SERVE))
-            await self._verdict(SERVE)
+            await self._await_verdict(SERVE)
             self._cancel_tasks()
             self._require_membership()
 
@@ -231,11 +234,12 @@ class Participant(ABC):
         latest: dict[int, Any] = {}
         self.node.start(self._receive_states(latest))
         self.tell(request)
-        while not (await self._verdict(JOIN)).accepted:
+        while not (await self._await_verdict(JOIN)).accepted:
             self.tell(Request("join"))
         self._cancel_tasks()
-        self._drop(Receive(Verdict, COORDINATOR, None))  # Replies to cancelled reductions.
-        self.import_state(latest.popitem()[1])
+        self._discard_messages(Receive(Verdict, COORDINATOR, None))  # For cancelled reductions.
+        _, state = latest.popitem()
+        self.import_state(state)
         self.joining = self._is_donor = False
 
     async def _receive_states(self, latest: dict[int, Any]) -> None:
@@ -252,7 +256,7 @@ class Participant(ABC):
                 self.node.start(self._receive_slices(donor, self._slices(tensors), state.epoch))
             else:
                 self.tell(Request("ready", JOIN, state.epoch))
-            del tensors
+            del tensors  # Do not keep them alive while waiting for another state.
 
     def _slices(self, tensors: Sequence[Tensor]) -> list[Slice]:
         return slices(tensors, self.slice_bytes) if self.slice_bytes else []
@@ -260,25 +264,27 @@ class Participant(ABC):
     async def _send_slices(self, joiner: int, parts: Sequence[Slice], epoch: int) -> None:
         """Send the slices. After the first `WINDOW`, each waits for a request from the joiner."""
         for index, part in enumerate(parts):
-            if index >= WINDOW and await self._next_slice(joiner, epoch) is None:
+            if index >= WINDOW and await self._receive_slice_data(joiner, epoch) is None:
                 return
             self.node.send(joiner, StateSlice(read_slice(part), epoch))
 
     async def _receive_slices(self, donor: int, parts: Sequence[Slice], epoch: int) -> None:
         for index, part in enumerate(parts):
-            if (data := await self._next_slice(donor, epoch)) is None:
+            if (data := await self._receive_slice_data(donor, epoch)) is None:
                 return
             write_slice(part, data)
-            if index + WINDOW < len(parts):
+            if index + WINDOW < len(parts):  # Ask for one more slice.
                 self.node.send(donor, StateSlice(torch.empty(0, dtype=torch.uint8), epoch))
         self.tell(Request("ready", JOIN, epoch))
 
-    async def _next_slice(self, peer: int, epoch: int) -> Tensor | None:
+    async def _receive_slice_data(self, peer: int, epoch: int) -> Tensor | None:
+        """Return the next `StateSlice`'s data, or report that `peer` is lost and return None."""
         try:
-            return (await self.node.recv(StateSlice, peer, (epoch, 0)))[1].data
+            _, received = await self.node.recv(StateSlice, peer, (epoch, 0))
         except PeerLost:
             self.tell(Request("suspect", JOIN, epoch, peer))
             return None
+        return received.data
 
     def _cancel_tasks(self, keep: int = 0) -> None:
         for task in self.tasks()[keep:]:
@@ -287,12 +293,12 @@ class Participant(ABC):
     def _drop_stale(self) -> None:
         """Discard unread messages of finished state transfers and of earlier epochs."""
         if self.epoch:
-            self._drop(Receive(PeerState, None, None))
+            self._discard_messages(Receive(PeerState, None, None))
             if self.slice_bytes:
-                self._drop(Receive(StateSlice, None, None))
+                self._discard_messages(Receive(StateSlice, None, None))
             for message_type in (Chunk, CompressedVector):
-                self._drop(_Stale(message_type, None, (self.epoch << _KEY_BITS, 0)))
+                self._discard_messages(_Stale(message_type, None, (self.epoch << _KEY_BITS, 0)))
 
-    def _drop(self, unwanted: Receive[Any]) -> None:
+    def _discard_messages(self, unwanted: Receive[Any]) -> None:
         while self.node.runtime.poll(self.node, unwanted) is not None:
             pass
