@@ -53,7 +53,8 @@ def opened(
 ) -> Generator[None]:
     """Create or resume the plan's directory, if it has one, and lock it.
 
-    If no run finishes, the manifest is removed again.
+    If no run finishes, the manifest is removed again. `tune`, `rates`, `trials` and `over` are the
+    arguments of `compare`, which must match those in an existing manifest.
 
     Raises:
         ValueError: if the directory contains something else or is in use.
@@ -63,12 +64,37 @@ def opened(
         yield
         return
     _require_distinct_folders(plan)
-    path = directory / MANIFEST
+    manifest_path = directory / MANIFEST
     has_files = any(not file.name.startswith(PART) for file in directory.glob("*"))
-    old_trials = (
-        _trials_in_tables(plan, directory, tune, rates) if has_files and not path.exists() else []
-    )
-    finals = (plan.final(name, rates[0], 0).experiment for name in plan.entries)
+    lacks_manifest = has_files and not manifest_path.exists()
+    old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
+    manifest = _build_manifest(plan, tune, rates, trials, over)
+    # The manifest also gets checksums of the code and data that these experiments use.
+    experiments = (plan.final(name, rates[0], 0).experiment for name in plan.entries)
+    has_only_manifest = False
+    try:
+        with claimed(manifest_path, manifest, filter(None, experiments)):
+            _save_as_finished_tasks(plan, old_trials)
+            try:
+                yield
+            finally:
+                for name in (TRIALS, SCREENING):
+                    with suppress(OSError):  # Removes the folder only if it is empty.
+                        (directory / name).rmdir()
+                has_only_manifest = list(directory.iterdir()) == [manifest_path]
+    finally:
+        if has_only_manifest:  # Delete it only now, because Windows cannot while it is locked.
+            manifest_path.unlink()
+
+
+def _build_manifest(
+    plan: Plan,
+    tune: str,
+    rates: Sequence[float],
+    trials: int,
+    over: Mapping[str, Sequence[Any]] | None,
+) -> dict[str, Any]:
+    # Any entry, learning rate and seed will do for the settings that all runs share.
     shared = to_config(plan.final(next(iter(plan.entries)), rates[0], 0).experiment)
     methods = {entry.label: entry.method for entry in plan.entries.values()}
     manifest: dict[str, Any] = {
@@ -82,24 +108,16 @@ def opened(
         "experiment": shared | {"method": to_config(methods)},
     }
     if over:
-        manifest["over"] = [*map(list, shown(tuple(over.items())).items())]
-    is_empty = False
-    try:
-        with claimed(path, manifest, filter(None, finals)):
-            for trial in old_trials:  # Save them as finished tasks, so that they are not rerun.
-                if folder := plan.trial(trial.label, trial.rate, trial.seed).folder:
-                    with saving(folder) as partial:
-                        write_result(partial, to_config(trial))
-            try:
-                yield
-            finally:
-                for name in (TRIALS, SCREENING):
-                    with suppress(OSError):  # Removes the folder only if it is empty.
-                        (directory / name).rmdir()
-                is_empty = list(directory.iterdir()) == [path]
-    finally:
-        if is_empty:  # Windows cannot delete the file while it is locked.
-            path.unlink()
+        manifest["over"] = [[name, text] for name, text in shown(tuple(over.items())).items()]
+    return manifest
+
+
+def _save_as_finished_tasks(plan: Plan, trials: Sequence[Trial]) -> None:
+    """Give each trial from an old comparison's tables its own folder, so that it is not rerun."""
+    for trial in trials:
+        if folder := plan.trial(trial.label, trial.rate, trial.seed).folder:
+            with saving(folder) as temporary:
+                write_result(temporary, to_config(trial))
 
 
 def _require_distinct_folders(plan: Plan) -> None:
@@ -114,35 +132,34 @@ def _require_distinct_folders(plan: Plan) -> None:
         taken.add(name)
 
 
-def _trials_in_tables(
-    plan: Plan, directory: Path, tune: str, rates: Sequence[float]
-) -> list[Trial]:
-    """Check a comparison that was saved without a manifest, and return its trials."""
+def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[float]) -> list[Trial]:
+    """Return the trials of a comparison without a manifest, or raise if it differs from `plan`."""
     if not has_comparison(directory):
         raise ValueError(
             f"{directory} is not empty and contains no comparison; choose another directory"
         )
 
-    def different(what: str) -> ValueError:
+    def mismatch_error(what: str) -> ValueError:
         return ValueError(
             f"{directory} contains a different comparison: {what}; choose another directory"
         )
 
     entries = {entry.label: entry for entry in kept_entries(directory).values()}
     if entries.keys() != plan.entries.keys():
-        raise different(f"its methods are {', '.join(entries)}")
+        raise mismatch_error(f"its methods are {', '.join(entries)}")
     trials = [trial for entry in entries.values() for trial in entry.trials]
     tried = sorted({trial.rate for trial in trials})
+    # The tables do not name the kind of search, so infer it from the learning rates.
     is_grid = all({trial.rate for trial in e.trials} == set(rates) for e in entries.values())
     in_range = tried and rates[0] <= tried[0] and tried[-1] <= rates[-1]
     matches_search = {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}
     if not matches_search[tune]:
         listed = ", ".join(f"{rate:g}" for rate in tried)
-        raise different(f"it was tuned over {listed}" if tried else "it was not tuned")
+        raise mismatch_error(f"it was tuned over {listed}" if tried else "it was not tuned")
     if any(trial.seed not in tuning_seeds(plan.seeds) for trial in trials):
-        raise different("it has other seeds")
+        raise mismatch_error("it has other seeds")
     if trials and (plan.timed or plan.goal.metric != "accuracy"):
-        raise different("it can only be resumed when tuning for final accuracy")
+        raise mismatch_error("it can only be resumed when tuning for final accuracy")
     finals = [
         plan.final(label, rates[0] if tune == "none" else entry.rate, seed)
         for label, entry in entries.items()
@@ -152,9 +169,9 @@ def _trials_in_tables(
     configs = {task.folder: to_config(task.experiment) for task in finals}
     for folder in run_directories(directory):
         if folder not in configs:
-            raise different("it has other seeds")
+            raise mismatch_error("it has other seeds")
         if change := changed_settings(folder, configs[folder]):
-            raise different(change)
+            raise mismatch_error(change)
     return [trial for trial in trials if not is_stopped(trial.error)]
 
 
@@ -164,7 +181,7 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
     A failure that produced no run gets a row without a seed.
     """
     directory = Path(directory)
-    _write(directory / "comparison.csv", comparison.rows())
+    _write_table(directory / "comparison.csv", comparison.rows())
     trials = [
         {
             "method": trial.label,
@@ -181,9 +198,9 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
         for trial in entry.trials
     ]
     if trials:
-        _write(directory / "grid.csv", trials)
+        _write_table(directory / "grid.csv", trials)
 
 
-def _write(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
+def _write_table(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
     names = list(dict.fromkeys(name for row in rows for name in row))
     write_rows(path, names, (map(row.get, names) for row in rows))

@@ -14,6 +14,7 @@ from .settings import Settings
 from .target import Mode, Target
 
 _UNEVALUATED = Metrics.from_dict(dict.fromkeys(REQUIRED_COLUMNS))
+"""Stands in for the last evaluation of a run that has none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +42,8 @@ class Trial:
     @property
     def score(self) -> tuple[float, float]:
         """The target metric, then negative loss. Higher is better, and failed runs rank last."""
-        if self.error is not None or not math.isfinite(self.loss + (self.value or 0)):
+        is_finite = math.isfinite(self.loss + (self.value or 0))  # Tests both numbers at once.
+        if self.error is not None or not is_finite:
             return -math.inf, -math.inf
         if self.value is not None:
             return (self.value if self.mode == "max" else -self.value), -self.loss
@@ -100,13 +102,13 @@ class Entry:
     @property
     def identity(self) -> dict[str, str]:
         """The columns of comparison.csv that hold `varying`, `key` and `varied`."""
-        named = {"entry": self.key, "varied": " ".join(self.varied)} if self.key else {}
-        return {**named, **self.varying}
+        key_columns = {"entry": self.key, "varied": " ".join(self.varied)} if self.key else {}
+        return {**key_columns, **self.varying}
 
     def row(self, run: Run) -> dict[str, float]:
         """Return the results of one final run, keyed by CSV column."""
         last, reached = final_metrics(run), self.goal.first(run)
-        stale = run.staleness
+        staleness = run.staleness
         return {
             "accuracy": last.accuracy,
             "loss": last.loss,
@@ -115,8 +117,8 @@ class Entry:
             "seconds_to_target": reached.seconds if reached else math.nan,
             "samples_to_target": reached.samples if reached else math.nan,
             "bytes": last.bytes,
-            "staleness_mean": float(stale.mean()) if len(stale) else 0.0,
-            "staleness_max": int(stale.max()) if len(stale) else 0,
+            "staleness_mean": float(staleness.mean()) if len(staleness) else 0.0,
+            "staleness_max": int(staleness.max()) if len(staleness) else 0,
             "idle_share": 1.0 - float(run.busy.mean()),
             "consensus": last.consensus,
             **last.extra,
@@ -148,20 +150,22 @@ class Entry:
 
 def entry_names(entries: Sequence[Entry]) -> list[str]:
     """Return the name of each entry in tables and legends."""
-    ran = [entry for entry in entries if entry.runs]
+    with_runs = [entry for entry in entries if entry.runs]
     # If settings were varied, names show those settings and omit the tuned learning rate.
     tuned = [RATE] if any(entry.key for entry in entries) else []
     groups = group_runs(
-        [e.runs[0] for e in ran], [e.label for e in ran], tuned=tuned, by_problem=False
+        [e.runs[0] for e in with_runs], [e.label for e in with_runs], tuned=tuned, by_problem=False
     )
-    names = {id(ran[k]): group.name for group in groups for k in group.members}
+    # `group.members` holds indices into `with_runs`. Entries are not hashable, so use their ids.
+    names = {id(with_runs[k]): group.name for group in groups for k in group.members}
     return [names.get(id(entry), entry.key or entry.label) for entry in entries]
 
 
 def final_metrics(run: Run) -> Metrics:
     """Return a run's last evaluation.
 
-    A script's custom metrics keep their last value, since the rank that logs them may finish early.
+    For a user's script, each custom metric has its last logged value instead, because the rank that
+    logs it may finish before the others.
     """
     rows = run.metrics if run.description.is_script and not run.error else []
     last_logged = {k: v for row in rows for k, v in row.extra.items() if not math.isnan(v)}

@@ -1,7 +1,9 @@
-"""Read a saved comparison's tuning trials, failures and target from its CSV tables.
+"""Read the tuning trials, failures and target that a saved comparison keeps in its CSV tables.
 
-Run directories do not record these, so `compare_runs` and the reports add them from here. "Kept" in
-a name means stored in these tables.
+Run directories do not record these, so `compare_runs` and the reports add them from here.
+`write_csv` writes both tables. grid.csv has a row per tuning run. comparison.csv has a row per
+final run, and a row without a seed for a failure that left no run. If settings were varied, its
+columns "entry" and "varied" hold `Entry.key` and `Entry.varied`.
 """
 
 from __future__ import annotations
@@ -24,33 +26,16 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
     The entries are in the order of comparison.csv, and their runs are not loaded. `error` is set
     only for failures that no saved run records.
     """
-    rows = _rows(folder / "comparison.csv")
+    rows = _read_rows(folder / "comparison.csv")
     if not rows:
         return {}
-    goal = _target(folder) or Target.parse("accuracy")
-    trials = [
-        Trial(
-            label=row["method"],
-            rate=float(row["rate"]),
-            seed=int(row["seed"]),
-            loss=float(row["validation_loss"]),
-            accuracy=float(row["validation_accuracy"]),
-            error=row["error"] or None,
-            value=None if goal.metric == "accuracy" else _number(row, f"validation_{goal.metric}"),
-            mode=goal.mode,
-            seconds_to_target=_number(row, "seconds_to_target"),
-            settings=tuple(_tuned_settings(row).items()),
-        )
-        for row in _rows(
-            folder / "grid.csv", "rate", "seed", "validation_loss", "validation_accuracy", "error"
-        )
-    ]
+    trials = _read_trials(folder, _read_target(folder) or Target.parse("accuracy"))
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
     entries: dict[str, Entry] = {}
     for row in rows:
-        label, seed, rate = _entry_name(row), row.get("seed"), row.get("rate")
+        name, seed, rate = _entry_name(row), row.get("seed"), row.get("rate")
         varied = row.get("varied", "").split()
-        lowercase_row = {name.lower(): text for name, text in row.items()}
+        lowercase_row = {column.lower(): text for column, text in row.items()}
         entry = Entry(
             label=row.get("method") or "",
             key=row.get("entry", ""),
@@ -58,14 +43,14 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             family=row.get("family") or "",
             rate=float(rate) if rate else None,
             at_edge=row.get("rate_at_edge", "").lower() == "true",
-            trials=[trial for trial in trials if trial.label == label],
+            trials=[trial for trial in trials if trial.label == name],
             runs=[],
             target=math.nan,
-            error=errors.get(label) or None,
-            varying={name: lowercase_row.get(name, "") for name in varied} | _tuned_settings(row),
+            error=errors.get(name) or None,
+            varying={key: lowercase_row.get(key, "") for key in varied} | _tuned_settings(row),
         )
         # A run's folder name includes its seed only if the comparison had several.
-        for text in (label, f"{label} seed {seed}") if seed else (label,):
+        for text in (name, f"{name} seed {seed}") if seed else (name,):
             entries.setdefault(file_name(text), entry)
     return entries
 
@@ -92,14 +77,33 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
 
 def kept_target(runs: Iterable[Path]) -> Target | None:
     """Return the target of the comparisons that saved these runs, if they agree on one."""
-    targets = {_target(folder) for folder in {run.resolve().parent for run in runs}} - {None}
+    targets = {_read_target(folder) for folder in {run.resolve().parent for run in runs}} - {None}
     return targets.pop() if len(targets) == 1 else None
 
 
-def _target(folder: Path) -> Target | None:
+def _read_trials(folder: Path, goal: Target) -> list[Trial]:
+    required = ("rate", "seed", "validation_loss", "validation_accuracy", "error")
+    return [
+        Trial(
+            label=row["method"],
+            rate=float(row["rate"]),
+            seed=int(row["seed"]),
+            loss=float(row["validation_loss"]),
+            accuracy=float(row["validation_accuracy"]),
+            error=row["error"] or None,
+            value=None if goal.metric == "accuracy" else _number(row, f"validation_{goal.metric}"),
+            mode=goal.mode,
+            seconds_to_target=_number(row, "seconds_to_target"),
+            settings=tuple(_tuned_settings(row).items()),
+        )
+        for row in _read_rows(folder / "grid.csv", *required)
+    ]
+
+
+def _read_target(folder: Path) -> Target | None:
     # A comparison of a user's script has only summary.csv.
     table = folder / ("comparison.csv" if (folder / "comparison.csv").exists() else "summary.csv")
-    text = next((row["target"] for row in _rows(table) if row.get("target")), None)
+    text = next((row["target"] for row in _read_rows(table) if row.get("target")), None)
     try:
         return None if text is None else Target.parse(text)
     except ValueError as error:
@@ -118,8 +122,11 @@ def _number(row: dict[str, str], name: str) -> float | None:
     return float(row[name]) if row.get(name) else None
 
 
-def _rows(path: Path, *required: str) -> list[dict[str, str]]:
-    """Read a table that may have been saved again by a spreadsheet, normalizing its numbers."""
+def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
+    """Return a table's rows, or [] if it is missing. It must have "method" and `required` columns.
+
+    A spreadsheet may have saved it again, so changed capitals and decimal commas are accepted.
+    """
     if not path.is_file():
         return []
     table = read_table(path, header=True)

@@ -99,32 +99,26 @@ def compare(
         offbeat.grid.BackendError: if the Ray cluster cannot be used.
     """
     if not isinstance(methods, Mapping):
-        named = {label(method): method for method in methods}
-        if len(named) < len(methods):
+        by_label = {label(method): method for method in methods}
+        if len(by_label) < len(methods):
             raise ValueError("two methods have the same name; pass a dict keyed by display name")
-        methods = named
+        methods = by_label
+    # There is one contender for each method and combination of the settings in `varying`.
     contenders = candidates(methods, with_data_version_of(experiment, directory), varying or {})
     base_rate = learning_rate(experiment)
-    tried_rates = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
-    _check(methods, tried_rates, seeds, trials)
+    rate_grid = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
+    _check_arguments(methods, rate_grid, seeds, trials)
     if extend is None:
-        can_extend = tune == "grid" and len(tried_rates) > 1
+        can_extend = tune == "grid" and len(rate_grid) > 1
         varies_optimizer = any("optimizer" in each.values for each in contenders.values())
         extend = EXTEND if can_extend and varies_optimizer else 0
-    if extend < 0 or (extend and (tune != "grid" or len(tried_rates) < 2)):
+    if extend < 0 or (extend and (tune != "grid" or len(rate_grid) < 2)):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
         )
     goal = check_goals(target, seconds)
     _check_objective(goal, tune, tune_for)
-    for name, word in (("accuracy", "accuracy"), ("train_loss", "loss")):
-        # If a run stops at a target, its final value shows only how far it overshot.
-        limits = (getattr(each.experiment.budget, name) for each in contenders.values())
-        if limit := next(filter(None, limits), None):
-            raise ValueError(
-                f"budget.{name} is {limit:g}, but methods are compared at equal budgets; use "
-                f"--target to measure the time to that {word}"
-            )
+    _require_fixed_budgets([each.experiment for each in contenders.values()])
     execution = Execution(jobs, backend, replicas, early_stopping)
     plan = Plan(
         entries=contenders,
@@ -135,31 +129,33 @@ def compare(
     )
     if over and tune == "none":
         raise ValueError(f"cannot tune {next(iter(over))} when tune is none; use grid or optuna")
-    other_spaces = spaces(over or {}, contenders)
-    for name, space in other_spaces.items():  # Invalid combinations raise before anything runs.
+    other_spaces = spaces(over or {}, contenders)  # Each contender's part of `over`.
+    for name, space in other_spaces.items():  # Build every run now, so that invalid ones raise.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
-    grids = equal_grids(tried_rates, other_spaces) if tune == "grid" else {}
-    tried: dict[str, list[Trial]] = {name: [] for name in contenders}
+    grids = equal_grids(rate_grid, other_spaces) if tune == "grid" else {}
+    trials_of: dict[str, list[Trial]] = {name: [] for name in contenders}
     best_rates: dict[str, float | None] = dict.fromkeys(contenders)
     best_settings: dict[str, Settings] = dict.fromkeys(contenders, ())
+    # Each outcome is a final run, or the message of the error that prevented it.
     outcomes: dict[str, list[Run | str]] = {name: [] for name in contenders}
     search = functools.partial(rate_search, trials=trials, extend=extend, seed=seeds[0])
     searches = {
-        name: search(name, tune, grids.get(name, tried_rates), others=other_spaces[name])
+        name: search(name, tune, grids.get(name, rate_grid), others=other_spaces[name])
         for name in contenders
     }
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
     interrupted = False
     try:
         with (
-            opened(plan, tune, tried_rates, trials, over),
+            opened(plan, tune, rate_grid, trials, over),
             count_runs(progress, "compare", total) as advance,
             Executor(execution, plan.directory, advance) as executor,
         ):
-            run_searches([*searches.values()], functools.partial(_score, plan, executor, tried))
+            score = functools.partial(_run_and_score_trials, plan, executor, trials_of)
+            run_searches([*searches.values()], score)  # This fills `trials_of`.
             for name in contenders:
-                if best := best_trial(tried[name]):
+                if best := best_trial(trials_of[name]):
                     best_rates[name], best_settings[name] = best.rate, best.settings
                 elif tune == "none":
                     best_rates[name] = learning_rate(contenders[name].experiment)
@@ -169,11 +165,12 @@ def compare(
                 if rate is not None
                 for seed in seeds
             ]
-            _collect(finals, executor.run(finals), outcomes)
+            _collect_results(finals, executor.run(finals), outcomes)
     except KeyboardInterrupt:
         interrupted = True
-    # Each outcome is a run, or the message of the error that prevented it.
-    goal = goal.resolve([o for some in outcomes.values() for o in some if isinstance(o, Run)])
+    runs_of = {name: [run for run in outcomes[name] if isinstance(run, Run)] for name in contenders}
+    # A target that only names a metric gets its value from the runs.
+    goal = goal.resolve([run for runs in runs_of.values() for run in runs])
     entries = [
         Entry(
             label=candidate.label,
@@ -183,19 +180,21 @@ def compare(
             rate=best_rates[name],
             at_edge=best_rates[name] is not None and "rate" in searches[name].edges,
             varying={**candidate.values, **shown(best_settings[name])},
-            trials=tried[name],
-            runs=[o for o in outcomes[name] if not isinstance(o, str)],
+            trials=trials_of[name],
+            runs=runs_of[name],
             target=goal.value,
             metric=goal.metric,
             mode=goal.mode,
-            error=_reason(best_rates[name], tried[name], outcomes[name], interrupted, len(seeds)),
+            error=_error_of(
+                best_rates[name], trials_of[name], outcomes[name], interrupted, len(seeds)
+            ),
         )
         for name, candidate in contenders.items()
     ]
     comparison = Comparison(
         entries=entries,
         experiment=experiment,
-        rates=() if tune == "none" else tried_rates,
+        rates=() if tune == "none" else rate_grid,
         seeds=tuple(seeds),
         target=goal.value,
         metric=goal.metric,
@@ -216,13 +215,13 @@ def compare(
     return comparison
 
 
-def _score(
+def _run_and_score_trials(
     plan: Plan,
     executor: Executor,
-    tried: Mapping[str, list[Trial]],
+    trials_of: Mapping[str, list[Trial]],
     proposals: list[tuple[RateSearch, Values]],
 ) -> list[Score]:
-    """Run one round of trials, and add them to `tried`."""
+    """Run each proposal on every tuning seed, add the trials to `trials_of`, and score each."""
     seeds = tuning_seeds(plan.seeds)
     tasks = [
         plan.trial(
@@ -234,11 +233,11 @@ def _score(
         for search, values in proposals
         for seed in seeds
     ]
-    trials = _collect(tasks, executor.run_trials(tasks), tried)
+    trials = _collect_results(tasks, executor.run_trials(tasks), trials_of)
     return [score_rate(trials[k : k + len(seeds)]) for k in range(0, len(trials), len(seeds))]
 
 
-def _collect(
+def _collect_results(
     tasks: Sequence[Task[Result]],
     results: Iterable[tuple[Task[Result], Result]],
     by_method: Mapping[str, list[Result]],
@@ -294,7 +293,18 @@ def _check_objective(goal: Target, tune: str, tune_for: str) -> None:
         raise ValueError(f"tuning for time requires a target value; use {goal.metric}=VALUE")
 
 
-def _check(
+def _require_fixed_budgets(experiments: Sequence[Experiment]) -> None:
+    """Reject a budget that stops at a target: the final value would only show the overshoot."""
+    for name, word in (("accuracy", "accuracy"), ("train_loss", "loss")):
+        for experiment in experiments:
+            if limit := getattr(experiment.budget, name):
+                raise ValueError(
+                    f"budget.{name} is {limit:g}, but methods are compared at equal budgets; use "
+                    f"--target to measure the time to that {word}"
+                )
+
+
+def _check_arguments(
     methods: Mapping[str, Method],
     rates: Sequence[float],
     seeds: Sequence[int],
@@ -312,21 +322,21 @@ def _check(
         raise ValueError(f"trials is {trials}; it must be at least 1")
 
 
-def _reason(
+def _error_of(
     rate: float | None,
     trials: Sequence[Trial],
     outcomes: Sequence[Run | str],
     interrupted: bool,
-    seeds: int,
+    seed_count: int,
 ) -> str | None:
     """Return why a method's result is missing or incomplete, or None."""
-    errors = [o if isinstance(o, str) else o.error for o in outcomes]
+    errors = [outcome if isinstance(outcome, str) else outcome.error for outcome in outcomes]
     failed = next((error for error in errors if error), None)
     if failed is not None:
         return failed
-    if interrupted and len(outcomes) < seeds:
+    if interrupted and len(outcomes) < seed_count:
         return "interrupted"
     if rate is None:
-        last = next((trial.error for trial in trials if trial.error), "a metric was not finite")
-        return f"failed at every learning rate: {last}"
+        cause = next((trial.error for trial in trials if trial.error), "a metric was not finite")
+        return f"failed at every learning rate: {cause}"
     return None

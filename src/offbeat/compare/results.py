@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 _RESERVED = ("method", "family", "seed", "rate", "error", "target", "shortfall", "entry", "varied")
-"""Columns of comparison.csv that a custom metric of the same name must not replace."""
+"""Columns of comparison.csv. A custom metric with such a name is written as `final_NAME`."""
 
 TuneFor = Literal["final", "time"]
 """The tuning objective: the final value of the target's metric, or the time to the target."""
@@ -81,10 +81,10 @@ class Comparison:
     def measure(self) -> str:
         """The metric that runs are compared on: `metric`, or the loss if it was not recorded."""
         rows = [row for entry in self.entries for run in entry.runs for row in run.metrics]
-        known = recorded(rows)
-        if self.metric in known or not rows:
+        recorded_names = recorded(rows)
+        if self.metric in recorded_names or not rows:
             return self.metric
-        return "loss" if "loss" in known else main_metric(rows)
+        return "loss" if "loss" in recorded_names else main_metric(rows)
 
     @property
     def has_target(self) -> bool:
@@ -111,7 +111,7 @@ class Comparison:
             for run in entry.runs
         ]
         for entry in self.entries:
-            if entry.error and not any(map(incomplete, entry.runs)):
+            if entry.error and not any(map(incomplete, entry.runs)):  # No row above reports it.
                 row = {"method": entry.label, "family": entry.family, "error": entry.error}
                 rows.append({**row, **(entry.identity if entry.key else {})})
         return rows
@@ -124,7 +124,8 @@ class Comparison:
         entries: list[Entry] = []
         for entry, name in zip(self.entries, entry_names(self.entries), strict=True):
             if counts[entry.label] > 1 or entry.key:
-                # Keep only the leading `Method(arguments)`, since columns show the other settings.
+                # Keep only the leading `Method(arguments)` of `Method(arguments), other settings`,
+                # because the table has columns for the other settings.
                 call = re.match(rf"{re.escape(entry.label)}\(.*?\)(?=, |$)", name)
                 name = call[0] if call and entry.runs else entry.label
             entries.append(replace(entry, label=name))
@@ -171,12 +172,12 @@ class Comparison:
         counts = Counter(entry.label for entry in self.entries)
         for name, entry in zip(entry_names(self.entries), self.entries, strict=True):
             if entry.runs:
-                by_name.setdefault(name if counts[entry.label] > 1 else entry.label, []).extend(
-                    entry.runs
-                )
+                key = name if counts[entry.label] > 1 else entry.label
+                by_name.setdefault(key, []).extend(entry.runs)
         return by_name
 
     def _at_common_time(self, run: Run) -> dict[str, float]:
+        """Return the CSV columns for a run's evaluation at `self.seconds`, the common time."""
         if self.seconds is None:
             return {}
         row = evaluation_at(run, self.seconds)

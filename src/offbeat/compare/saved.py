@@ -22,12 +22,12 @@ FREE = ("method", "optimizer.lr", "seed")
 NOTED = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv")
 """Settings that affect only rounding or the evaluation interval. A note reports differences."""
 
-LISTED = 3
+MAX_LISTED_DIFFERENCES = 3
 """The maximum number of differences that an error message lists."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Saved:
+class _SavedRun:
     """A loaded run, with its directory and its settings by dotted name."""
 
     where: Path
@@ -59,7 +59,7 @@ def compare_runs(
     goal = check_goals(DEFAULT_TARGET if target is None else target, seconds)
     if isinstance(directories, (str, Path)):
         directories = [directories]
-    loaded = [_read(where) for where in _directories(directories)]
+    loaded = [_load(where) for where in _find_runs(directories)]
     if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
     if target is None:
@@ -72,9 +72,11 @@ def compare_runs(
     for field in varying:
         if not any(within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
-    kept, without_runs = saved_entries_of(saved.where for saved in loaded)
-    _require_alike(loaded, [*varying, *(name for entry in kept.values() for name in entry.varying)])
-    groups = _groups(loaded)
+    stored, without_runs = saved_entries_of(saved.where for saved in loaded)
+    # Settings that a saved comparison varied or tuned may differ too.
+    saved_varying = [name for entry in stored.values() for name in entry.varying]
+    _require_alike(loaded, [*varying, *saved_varying])
+    groups = _group_by_experiment(loaded)
     if not any(within("seed", field) for field in varying):
         _require_same_seeds(groups)
     varied_names = [
@@ -82,9 +84,11 @@ def compare_runs(
         for name in dict.fromkeys(n for s in loaded for n in differing(first.flat, s.flat))
         if name != "seed" and any(within(name, field) for field in varying)
     ]
-    entries = [_entry(group, varied_names, goal, kept.get(group[0].where)) for group in groups]
+    entries = [
+        _build_entry(group, varied_names, goal, stored.get(group[0].where)) for group in groups
+    ]
     entries += without_runs
-    noted = [
+    minor_differences = [
         name
         for name in NOTED
         if len({str(saved.flat.get(name)) for saved in loaded}) > 1 and name not in varied_names
@@ -99,11 +103,11 @@ def compare_runs(
         mode=goal.mode,
         judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
-        notes=[f"{name} differs between runs" for name in noted],
+        notes=[f"{name} differs between runs" for name in minor_differences],
     )
 
 
-def _directories(given: Sequence[Path | str]) -> list[Path]:
+def _find_runs(given: Sequence[Path | str]) -> list[Path]:
     """Return the runs in these directories, their direct subdirectories and their `cells` folders.
 
     Raises:
@@ -114,10 +118,10 @@ def _directories(given: Sequence[Path | str]) -> list[Path]:
         folder = Path(text)
         if not folder.is_dir():
             raise ValueError(f"directory not found: {folder}")
-        here = run_directories(folder)
-        if not here:
+        inside = run_directories(folder)
+        if not inside:
             raise ValueError(f"no runs found in {folder}")
-        runs += here
+        runs += inside
     resolved = [folder.resolve() for folder in runs]
     for k, folder in enumerate(runs):
         if resolved[k] in resolved[:k]:
@@ -125,76 +129,78 @@ def _directories(given: Sequence[Path | str]) -> list[Path]:
     return runs
 
 
-def _read(where: Path) -> _Saved:
+def _load(where: Path) -> _SavedRun:
     run = load_run(where)
     if not run.metrics:
         raise ValueError(f"the run in {where} has no evaluations")
-    return _Saved(where=where, run=run, flat=settings_of(run))
+    return _SavedRun(where=where, run=run, flat=settings_of(run))
 
 
-def _require_alike(loaded: Sequence[_Saved], varying: Sequence[str]) -> None:
+def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
     """Raise ValueError if the runs differ in a setting outside `FREE`, `NOTED` and `varying`."""
     first = loaded[0]
     differences: dict[str, str] = {}
     for saved in loaded[1:]:
         for name in differing(first.flat, saved.flat):
             if not any(within(name, field) for field in (*FREE, *NOTED, *varying)):
-                one, other = shown(first.flat, name), shown(saved.flat, name)
+                expected, actual = shown(first.flat, name), shown(saved.flat, name)
                 differences.setdefault(
-                    name, f"{name} is {one} in {first.where} and {other} in {saved.where}"
+                    name, f"{name} is {expected} in {first.where} and {actual} in {saved.where}"
                 )
     if differences:
-        listed = "; ".join(list(differences.values())[:LISTED])
-        more = f"; and {len(differences) - LISTED} more" if len(differences) > LISTED else ""
+        listed = "; ".join(list(differences.values())[:MAX_LISTED_DIFFERENCES])
+        unlisted = len(differences) - MAX_LISTED_DIFFERENCES
+        more = f"; and {unlisted} more" if unlisted > 0 else ""
         raise ValueError(
             f"these runs are not comparable: {listed}{more} (if "
             f"intended, pass --varying {next(iter(differences))})"
         )
 
 
-def _groups(loaded: Sequence[_Saved]) -> list[list[_Saved]]:
+def _group_by_experiment(loaded: Sequence[_SavedRun]) -> list[list[_SavedRun]]:
     """Group the runs that differ only in their seed and in the `NOTED` settings."""
     runs = [saved.run for saved in loaded]
     groups = [[loaded[k] for k in group.members] for group in group_runs(runs, ignored=NOTED)]
     for group in groups:
         by_seed: dict[int, Path] = {}
         for saved in group:
-            twin = by_seed.setdefault(saved.run.description.seed, saved.where)
-            if twin is not saved.where and saved.run.mode == "simulated":
-                raise ValueError(f"{twin} and {saved.where} have the same experiment and seed")
+            earlier = by_seed.setdefault(saved.run.description.seed, saved.where)
+            # Only simulations are deterministic, so real runs may repeat a seed.
+            if earlier is not saved.where and saved.run.mode == "simulated":
+                raise ValueError(f"{earlier} and {saved.where} have the same experiment and seed")
     return groups
 
 
-def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
+def _require_same_seeds(groups: Sequence[Sequence[_SavedRun]]) -> None:
     seeds = [sorted(saved.run.description.seed for saved in group) for group in groups]
-    for group, others in zip(groups, seeds, strict=True):
-        if others != seeds[0]:
-            one, other = (", ".join(map(str, some)) for some in (seeds[0], others))
+    for group, group_seeds in zip(groups, seeds, strict=True):
+        if group_seeds != seeds[0]:
+            expected, actual = (", ".join(map(str, each)) for each in (seeds[0], group_seeds))
             raise ValueError(
                 f"these runs are not comparable: the experiment in {groups[0][0].where} has seeds "
-                f"{one} and the one in {group[0].where} has seeds {other} (if intended, pass "
-                "--varying seed)"
+                f"{expected} and the one in {group[0].where} has seeds {actual} (if intended, "
+                "pass --varying seed)"
             )
 
 
-def _entry(
-    group: Sequence[_Saved], varied_names: Sequence[str], goal: Target, kept: Entry | None
+def _build_entry(
+    group: Sequence[_SavedRun], varied_names: Sequence[str], goal: Target, stored: Entry | None
 ) -> Entry:
-    """Return the entry for a group of runs. `kept` is its entry in a saved comparison, if any."""
+    """Return the entry for a group of runs. `stored` is its entry in a saved comparison, if any."""
     runs = [saved.run for saved in group]
     description, flat = runs[0].description, group[0].flat
     return Entry(
-        label=kept.label if kept else description.label,
+        label=stored.label if stored else description.label,
         family=description.family,
         rate=description.learning_rate,
-        at_edge=kept is not None and kept.at_edge,
-        trials=kept.trials if kept else [],
+        at_edge=stored is not None and stored.at_edge,
+        trials=stored.trials if stored else [],
         runs=runs,
         target=goal.value,
         metric=goal.metric,
         mode=goal.mode,
-        error=next(filter(None, map(incomplete, runs)), kept and kept.error),
-        varying={**(kept.varying if kept else {}), **{n: shown(flat, n) for n in varied_names}},
-        key=kept.key if kept else "",
-        varied=kept.varied if kept else (),
+        error=next(filter(None, map(incomplete, runs)), stored and stored.error),
+        varying={**(stored.varying if stored else {}), **{n: shown(flat, n) for n in varied_names}},
+        key=stored.key if stored else "",
+        varied=stored.varied if stored else (),
     )
