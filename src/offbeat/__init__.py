@@ -58,7 +58,7 @@ _moved.install()
 
 # Maps each public name to "module", or to "module:name" if it has another name there. `__getattr__`
 # imports it on first use, because torch takes seconds and `offbeat --help` does not need it.
-_HOME = {
+_LOCATIONS = {
     "Budget": "experiments.experiment",
     "Cluster": "cluster",
     "Comparison": "compare",
@@ -155,23 +155,23 @@ __all__ = [
 
 
 def _unavailable(name: str, *args: Any, **kwargs: Any) -> None:
-    """Replaces a Linux-only function on other systems, so that only calling it fails."""
+    """Stand in for a Linux-only function on other systems, so that only calling it fails."""
     from .system.platforms import require_linux
 
     require_linux(f"offbeat.{name}")
 
 
 def __getattr__(name: str) -> Any:
-    home, _, original = _HOME.get(name, "").partition(":")
-    if home.startswith("distributed") and sys.platform != "linux":
+    module, _, name_in_module = _LOCATIONS.get(name, "").partition(":")
+    if module.startswith("distributed") and sys.platform != "linux":
         value = functools.partial(_unavailable, name)
-    elif home:
-        value = getattr(importlib.import_module(f".{home}", __name__), original or name)
-    elif name in __all__:
+    elif module:
+        value = getattr(importlib.import_module(f".{module}", __name__), name_in_module or name)
+    elif name in __all__:  # The other public names are subpackages.
         value = importlib.import_module(
             ".topology" if name == "topologies" else f".{name}", __name__
         )
-    else:
+    else:  # A module of an earlier release may have moved. Any other name raises AttributeError.
         value = _moved.submodule(__name__, name)
     globals()[name] = value
     return value

@@ -146,7 +146,8 @@ def run(
     """Train with a method on this machine, with one process per node. Requires Linux.
 
     See `simulate` for the arguments. `cluster` sets the number of workers (default: 2) and the
-    faults. With `inject=True`, each gradient also takes at least the cluster's compute time.
+    faults. With `inject=True`, each gradient also takes at least the cluster's compute time. Unlike
+    `simulate`, this never lowers the default learning rate of 0.1 for a `CSV` problem.
 
     Worker processes import the main script, so a script must call this function under
     `if __name__ == "__main__":`. A notebook needs no guard.
@@ -233,7 +234,7 @@ def run_experiment(
 
     path = None if directory is None else Path(directory)
     result = with_progress(functools.partial(run_processes, experiment, path), experiment, progress)
-    if result.error is not None and not result.metrics:
+    if result.error is not None and not result.metrics:  # It failed before the first evaluation.
         raise RunError(result.error)
     if path is not None:
         result.save(path)

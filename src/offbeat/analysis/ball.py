@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from .hessian import top_eigenpairs
 from .objective import Array, Batches, LossFunction, objective, require_at_least, require_positive
 
-RADII = (0.03, 0.1, 0.3, 1.0)
+DEFAULT_RADII = (0.03, 0.1, 0.3, 1.0)
 MAX_SPREAD, MAX_TOP_RATIO = 0.25, 2.0
-"""A minimum is isotropic if it stays within these limits at every radius."""
+"""A minimum is isotropic if `spread` and `top_ratio` stay within these limits at every radius."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -67,7 +67,7 @@ def ball_sharpness(
     """
     require_at_least(1, p=p)
     require_at_least(2, directions=directions)
-    radii = np.unique(np.asarray(RADII if radius is None else radius, dtype=np.float64))
+    radii = np.unique(np.asarray(DEFAULT_RADII if radius is None else radius, dtype=np.float64))
     require_positive("radius", *radii)
     with objective(model, loss_function, batches, seed) as f:
         if radius is None:
@@ -75,7 +75,7 @@ def ball_sharpness(
         center_loss, center_gradient = f.loss_and_gradient(f.center)
 
         def changes(offset: Tensor) -> Array:
-            """Return the loss and gradient changes (2, radii), averaged over both signs."""
+            """Return rows of loss and gradient changes, averaged over `center ± r * offset`."""
             result = np.zeros((2, len(radii)))
             for k, r in enumerate(radii.tolist()):
                 for step in (r, -r):
@@ -85,19 +85,20 @@ def ball_sharpness(
 
         generator = np.random.default_rng(seed)
         lengths = np.zeros((directions, 1))
-        losses, gradients = np.zeros((2, directions, len(radii)))
+        loss_changes, gradient_changes = np.zeros((2, directions, len(radii)))
         for k in range(directions):
             point = _point_in_unit_ball(f.size, p, generator)
             lengths[k] = np.linalg.norm(point)
-            losses[k], gradients[k] = changes(torch.from_numpy(point).to(f.center))
+            loss_changes[k], gradient_changes[k] = changes(torch.from_numpy(point).to(f.center))
         # Random directions can miss a single sharp one, so also move along the top eigenvector.
-        _, top_change = changes(float(lengths.mean()) * top_eigenpairs(f, 1, 1e-2)[1])
-    slopes, mean_change = gradients / lengths, gradients.mean(0)
+        _, top_eigenvector = top_eigenpairs(f, 1, tolerance=1e-2)
+        _, top_change = changes(float(lengths.mean()) * top_eigenvector)
+    slopes, mean_change = gradient_changes / lengths, gradient_changes.mean(0)
     with np.errstate(divide="ignore", invalid="ignore"):
         return BallSharpness(
             p=p,
             radii=radii,
-            loss_change=losses.mean(0),
+            loss_change=loss_changes.mean(0),
             gradient_change=mean_change,
             spread=np.where(mean_change == 0, 0.0, slopes.std(0, ddof=1) / slopes.mean(0)),
             top_ratio=np.where(top_change + mean_change == 0, 1.0, top_change / mean_change),
@@ -109,5 +110,6 @@ def _point_in_unit_ball(size: int, p: float, generator: np.random.Generator) -> 
     point = generator.uniform(-1, 1, size)
     if math.isinf(p):
         return point
-    point *= generator.gamma(1 + 1 / p, size=size) ** (1 / p)  # density exp(-|x|^p)
+    # Give the coordinates the density exp(-|x|^p). The division below then makes the point uniform.
+    point *= generator.gamma(1 + 1 / p, size=size) ** (1 / p)
     return point / ((np.abs(point) ** p).sum() + generator.exponential()) ** (1 / p)

@@ -31,8 +31,8 @@ def sensitivity(
 
     A weight of a linear or convolutional layer is standardized by multiplying it by the root mean
     square `s` of its input (the standard deviation, for centered inputs), so the units of the
-    inputs do not matter. Other parameters have `s = 1`. With `D = diag(1 / s)`, the sensitivity of
-    coordinate `j` is `|D H D e_j|`.
+    inputs do not matter. Other parameters have `s = 1`. With the Hessian `H` and `D = diag(1 / s)`,
+    the sensitivity of coordinate `j` is the norm of column `j` of `D H D`.
 
     Args:
         by: "coordinate" gives keys such as `"fc.weight[0,3]"`. "layer" gives the root mean square
@@ -43,21 +43,21 @@ def sensitivity(
         raise ValueError(f"by must be 'coordinate' or 'layer', not {by!r}")
     require_at_least(1, probes=probes)
     with objective(model, loss_function, batches, seed) as f:
-        inverse = _inverse_scales(f)
+        scaling = _inverse_scales(f)  # The diagonal of D.
         result: dict[str, float] = {}
         if by == "layer" or (by is None and f.size > MAX_COORDINATES):
-            # For symmetric A and random signs z, the mean of (A z)_j^2 is |A e_j|^2.
-            squares = torch.zeros_like(inverse)
+            # For random signs z, the mean of (D H D z)_j^2 is the squared norm of column j.
+            squares = torch.zeros_like(scaling)
             for _ in range(probes):
-                signs = 2 * torch.randint_like(inverse, 2) - 1
-                squares += (inverse * f.hessian_product(inverse * signs)).square() / probes
+                signs = 2 * torch.randint_like(scaling, 2) - 1
+                squares += (scaling * f.hessian_product(scaling * signs)).square() / probes
             return {name: float(part.mean().sqrt()) for name, part in f.views(squares).items()}
-        unit = torch.zeros_like(inverse)
-        for name, part in f.views(unit).items():
+        one_hot = torch.zeros_like(scaling)
+        for name, part in f.views(one_hot).items():
             for index in np.ndindex(*part.shape):
                 part[index] = 1
                 key = f"{name}[{','.join(map(str, index))}]" if index else name
-                result[key] = float((inverse * f.hessian_product(inverse * unit)).norm())
+                result[key] = float((scaling * f.hessian_product(scaling * one_hot)).norm())
                 part[index] = 0
         return result
 
@@ -68,12 +68,12 @@ def _inverse_scales(f: Objective) -> Tensor:
     `s` is the root mean square of the input that a weight multiplies. During one pass over the
     batches, forward hooks add the squared inputs to `squares`, which has the parameters' shapes.
     """
-    names = {id(parameter): name for name, parameter in f.parameters.items()}
+    names_by_id = {id(parameter): name for name, parameter in f.parameters.items()}
     squares = f.views(torch.zeros_like(f.center))
-    counts: Counter[str] = Counter()
+    input_counts: Counter[str] = Counter()
 
-    def record(layer: Any, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
-        name, weight = names[id(layer.weight)], torch.atleast_2d(layer.weight)
+    def add_dense(layer: Any, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
+        name, weight = names_by_id[id(layer.weight)], torch.atleast_2d(layer.weight)
         # Move the channels last. They come before the spatial dimensions of a convolution.
         inputs = (*args, *kwargs.values())[0].detach().movedim(1 - weight.ndim, -1)
         rows = inputs.reshape(-1, inputs.shape[-1])  # (positions, channels)
@@ -81,28 +81,29 @@ def _inverse_scales(f: Objective) -> Tensor:
         # The shape is (groups, outputs per group, inputs per group, kernel elements).
         grouped = squares[name].view(groups, len(weight) // groups, weight.shape[1], -1)
         grouped += rows.square().sum(0).view(groups, 1, -1, 1)
-        counts[name] += len(rows)
+        input_counts[name] += len(rows)
 
-    def record_sparse(layer: Any, args: tuple[Tensor, ...], scores: Tensor) -> None:
-        name, entries = names[id(layer.weights.weight)], args[0].reshape(-1, 2)  # (index, value)
+    def add_sparse(layer: Any, args: tuple[Tensor, ...], scores: Tensor) -> None:
+        name = names_by_id[id(layer.weights.weight)]
+        entries = args[0].reshape(-1, 2)  # Each row is a feature's index and its value.
         values = entries[:, 1:].square().expand(-1, squares[name].shape[1]).to(f.center)
         squares[name].index_add_(0, entries[:, 0].long(), values)
-        counts[name] += len(scores)
+        input_counts[name] += len(scores)
 
     with ExitStack() as hooks:
         for layer in f.model.modules():
             is_dense = isinstance(
                 layer, LinearModel | nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
             )
-            if is_dense and id(layer.weight) in names:
-                hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
-            elif isinstance(layer, SparseLinear) and id(layer.weights.weight) in names:
-                hooks.enter_context(layer.register_forward_hook(record_sparse))
+            if is_dense and id(layer.weight) in names_by_id:
+                hooks.enter_context(layer.register_forward_pre_hook(add_dense, with_kwargs=True))
+            elif isinstance(layer, SparseLinear) and id(layer.weights.weight) in names_by_id:
+                hooks.enter_context(layer.register_forward_hook(add_sparse))
         # Gradients stay enabled, or Transformer layers would take a fused path that skips hooks.
         for _ in f.batch_losses(f.center):
             pass
-    inverse = torch.ones_like(f.center)
-    for name, part in f.views(inverse).items():
-        if counts[name]:
-            part.copy_((squares[name] / counts[name]).rsqrt().nan_to_num(posinf=0.0))
-    return inverse
+    scaling = torch.ones_like(f.center)
+    for name, part in f.views(scaling).items():
+        if input_counts[name]:
+            part.copy_((squares[name] / input_counts[name]).rsqrt().nan_to_num(posinf=0.0))
+    return scaling

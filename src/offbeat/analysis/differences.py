@@ -20,9 +20,10 @@ from ..tensors.mixed_precision import converted
 TOLERANCE = 5e-3
 """The relative error up to which a Hessian-vector product agrees with the differences."""
 STEPS = {torch.float64: (1e-7, 1e-8, 1e-6, 1e-9, 1e-4, 1e-3), torch.float32: (1e-3, 3e-4, 1e-4)}
-"""The step sizes to try in order, relative to the root mean square of the parameters."""
-SAMPLES = 32
+"""The steps that `hessian_error` tries in order, relative to the parameters' root mean square."""
+CHECK_SAMPLES = 32
 PRODUCT_STEPS = (1e-7, 1e-8, 1e-9, 1e-10)
+"""The relative steps that `difference_product` tries in order."""
 PRODUCT_TOLERANCE = 1e-4
 """The relative gap up to which the forward and backward differences give the same product."""
 
@@ -30,13 +31,13 @@ PRODUCT_TOLERANCE = 1e-4
 def hessian_error(loss: Callable[[Tensor], Tensor], center: Tensor) -> float | None:
     """Return the relative error of one Hessian-vector product, or None if it cannot be measured.
 
-    Autograd's product is compared with differences at each of `STEPS`. One step that agrees
-    confirms it. A contradiction takes two steps whose gap is far beyond their own uncertainty.
+    Autograd's product is compared with central differences at each step size. One step that agrees
+    confirms it. It counts as wrong only if two steps disagree by far more than their uncertainty.
     """
     generator = torch.Generator().manual_seed(0)
-    scale = _scale(center)
+    scale = _root_mean_square(center)
 
-    def draw() -> Tensor:
+    def random_direction() -> Tensor:
         return scale * torch.randn(len(center), generator=generator).to(center)
 
     def gradient(point: Tensor, *, create_graph: bool = False) -> Tensor:
@@ -45,22 +46,23 @@ def hessian_error(loss: Callable[[Tensor], Tensor], center: Tensor) -> float | N
         )[0]
 
     # Test a nearby point, because zero biases and inputs put `center` exactly on many kinks.
-    point, direction = (center + 1e-3 * draw()).requires_grad_(), draw()
-    middle, product = gradient(point, create_graph=True), torch.zeros_like(center)
-    if middle.requires_grad:
-        (product,) = torch.autograd.grad(middle, point, direction, materialize_grads=True)
-    middle, errors = middle.detach(), list[float]()
+    point, direction = (center + 1e-3 * random_direction()).requires_grad_(), random_direction()
+    point_gradient, product = gradient(point, create_graph=True), torch.zeros_like(center)
+    if point_gradient.requires_grad:  # Otherwise the gradient is constant.
+        (product,) = torch.autograd.grad(point_gradient, point, direction, materialize_grads=True)
+    point_gradient, errors = point_gradient.detach(), list[float]()
     for step in STEPS[center.dtype]:
-        ahead, behind = (
-            (gradient((point.detach() + h * direction).requires_grad_()) - middle) / h
+        forward, backward = (
+            (gradient((point.detach() + h * direction).requires_grad_()) - point_gradient) / h
             for h in (step, -step)
         )
-        central = (ahead + behind) / 2
+        central = (forward + backward) / 2
         gap, size = float((product - central).norm()), float(max(product.norm(), central.norm()))
         if gap <= TOLERANCE * size:
             return gap / (size or 1.0)
-        rounding = torch.finfo(center.dtype).eps * float(middle.norm()) / step
-        if gap > 10 * (float((ahead - behind).norm()) + rounding):
+        rounding = torch.finfo(center.dtype).eps * float(point_gradient.norm()) / step
+        uncertainty = float((forward - backward).norm()) + rounding
+        if gap > 10 * uncertainty:
             errors.append(gap / size)
     return min(errors) if len(errors) > 1 else None
 
@@ -76,39 +78,40 @@ def difference_product(
         value = loss(point)
         return value.item(), torch.autograd.grad(value, point, materialize_grads=True)[0]
 
-    value, middle = loss_and_gradient(0)
-    rounding = 1e-13 * (float(middle.norm()) + abs(value) / _scale(center))
-    for relative in PRODUCT_STEPS:
-        step = relative * _scale(center) / _scale(vector)
+    value, center_gradient = loss_and_gradient(0)
+    rounding = 1e-13 * (float(center_gradient.norm()) + abs(value) / _root_mean_square(center))
+    for relative_step in PRODUCT_STEPS:
+        step = relative_step * _root_mean_square(center) / _root_mean_square(vector)
         ahead, behind = loss_and_gradient(step)[1], loss_and_gradient(-step)[1]
         change = ahead - behind
         # Accept the step if the gradient changes equally on both sides, so it crosses no kink.
-        if (ahead + behind - 2 * middle).norm() <= PRODUCT_TOLERANCE * change.norm() + rounding:
+        asymmetry = (ahead + behind - 2 * center_gradient).norm()
+        if asymmetry <= PRODUCT_TOLERANCE * change.norm() + rounding:
             return change / (2 * step)
     return None
 
 
-def _scale(vector: Tensor) -> float:
+def _root_mean_square(vector: Tensor) -> float:
     return float(vector.square().mean().sqrt()) or 1.0
 
 
 def first_samples(batch: Batch) -> Batch:
-    """Return the first `SAMPLES` samples of a batch, or all of it if it cannot be sliced."""
+    """Return the first `CHECK_SAMPLES` samples of a batch, or all of it if it cannot be sliced."""
     inputs, targets = batch
     if all(isinstance(x, Tensor) and x.ndim for x in batch) and len(inputs) == len(targets):
-        return inputs[:SAMPLES], targets[:SAMPLES]
+        return inputs[:CHECK_SAMPLES], targets[:CHECK_SAMPLES]
     return batch
 
 
 class BatchLoss(nn.Module):
-    """The loss of a batch as a function of named parameters, in a given dtype."""
+    """The loss of a batch as a function of named parameters, in a given dtype. Call `at`."""
 
     def __init__(
         self, model: nn.Module, loss: Callable[[Any, Any], Tensor], batch: Batch, dtype: torch.dtype
     ) -> None:
         super().__init__()
         self.model, self.loss, self.dtype = model, loss, dtype
-        self.mode = _Promoting(dtype)
+        self.mode = _DtypePromotion(dtype)
         self.batch = converted(batch, torch.float32, dtype)
 
     def forward(self) -> Tensor:
@@ -116,11 +119,11 @@ class BatchLoss(nn.Module):
 
     def at(self, parameters: dict[str, Tensor]) -> Tensor:
         """Return the loss with these parameters, leaving the model unchanged."""
-        tensors = {f"model.{name}": tensor for name, tensor in parameters.items()}
-        others = dict((*self.named_parameters(), *self.named_buffers()))
+        overrides = {f"model.{name}": tensor for name, tensor in parameters.items()}
+        model_tensors = dict((*self.named_parameters(), *self.named_buffers()))
         with self.mode:
-            others = converted(others, torch.float32, self.dtype)
-            return torch.func.functional_call(self, others | tensors)
+            model_tensors = converted(model_tensors, torch.float32, self.dtype)
+            return torch.func.functional_call(self, model_tensors | overrides)
 
 
 class ElementaryWeightNorm(TorchFunctionMode):
@@ -136,7 +139,7 @@ def _weight_norm(v: Tensor, g: Tensor, dim: int = 0) -> Tensor:
     return v * (g / torch.norm_except_dim(v, 2, dim))
 
 
-class _Promoting(TorchFunctionMode):
+class _DtypePromotion(TorchFunctionMode):
     """Converts float32 tensors from outside the model, such as class weights, where needed."""
 
     def __init__(self, dtype: torch.dtype) -> None:

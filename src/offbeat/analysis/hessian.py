@@ -71,7 +71,7 @@ def top_eigenpairs(f: Objective, k: int, tolerance: float = 1e-3) -> tuple[Array
     def multiply(vector: Array) -> Array:
         return f.hessian_product(torch.tensor(vector.ravel()).to(f.center)).cpu().double().numpy()
 
-    if f.size <= 2 * (2 * k + 8):  # The Hessian is small enough to build in full.
+    if f.size <= 2 * (2 * k + 8):  # Building the full Hessian is about as cheap as Lanczos.
         values, vectors = np.linalg.eigh(np.stack([multiply(row) for row in np.eye(f.size)]))
     else:
         values, vectors = _lanczos(multiply, f.size, k, tolerance)
@@ -79,7 +79,7 @@ def top_eigenpairs(f: Objective, k: int, tolerance: float = 1e-3) -> tuple[Array
         # orthogonal complement of the eigenvectors found until it has no larger eigenvalue.
         for _ in range(k - 1):
             smallest, scale = values.min(), np.abs(values).max()
-            deflated = partial(_deflated, multiply, vectors, smallest - scale)
+            deflated = partial(_multiply_deflated, multiply, vectors, smallest - scale)
             (value,), vector = _lanczos(deflated, f.size, 1, tolerance)
             if value <= smallest + tolerance * max(abs(smallest), tolerance * scale):
                 break
@@ -96,7 +96,7 @@ def _lanczos(multiply: Operator, size: int, k: int, tolerance: float) -> tuple[A
     start = F.normalize(torch.randn(size, dtype=torch.float64), dim=0).numpy()
     # A relative tolerance cannot be met at an eigenvalue of zero, so shift the spectrum.
     shift = float(np.linalg.norm(multiply(start))) or 1.0
-    arpack: Any = linalg
+    arpack: Any = linalg  # For the type checker.
     shifted = arpack.LinearOperator(
         (size, size), matvec=lambda x: multiply(x.ravel()) + shift * x.ravel(), dtype=np.float64
     )
@@ -104,11 +104,11 @@ def _lanczos(multiply: Operator, size: int, k: int, tolerance: float) -> tuple[A
     return values - shift, vectors
 
 
-def _deflated(multiply: Operator, vectors: Array, floor: float, x: Array) -> Array:
+def _multiply_deflated(multiply: Operator, vectors: Array, floor: float, x: Array) -> Array:
     """Multiply by the operator whose eigenvalues along `vectors` are replaced with `floor`."""
-    inside = vectors @ (vectors.T @ x)
-    product = multiply(x - inside)
-    return product - vectors @ (vectors.T @ product) + floor * inside
+    projection = vectors @ (vectors.T @ x)
+    product = multiply(x - projection)
+    return product - vectors @ (vectors.T @ product) + floor * projection
 
 
 def hessian_trace(
@@ -126,8 +126,8 @@ def hessian_trace(
     require_at_least(2, probes=probes)
     with objective(model, loss_function, batches, seed) as f:
         if f.size <= probes:
-            units = (F.one_hot(k, f.size).to(f.center) for k in torch.arange(f.size))
-            return Estimate(sum(float(unit @ f.hessian_product(unit)) for unit in units), 0.0)
+            basis = (F.one_hot(k, f.size).to(f.center) for k in torch.arange(f.size))
+            return Estimate(sum(float(e @ f.hessian_product(e)) for e in basis), 0.0)
         signs = (torch.empty_like(f.center).bernoulli_(0.5) * 2 - 1 for _ in range(probes))
         values = np.array([float(v @ f.hessian_product(v)) for v in signs])
     return Estimate(float(values.mean()), float(values.std(ddof=1) / probes**0.5))
@@ -150,24 +150,25 @@ def spectral_density(
     require_at_least(2, steps=steps)
     require_at_least(1, probes=probes)
     with objective(model, loss_function, batches, seed) as f:
-        rules = [_quadrature(f, steps) for _ in range(probes)]
-    nodes, weights = (np.concatenate(column) for column in zip(*rules, strict=True))
-    low, high = min(0.0, nodes.min()), max(0.0, nodes.max())
+        quadratures = [_quadrature(f, steps) for _ in range(probes)]
+    centers, weights = (np.concatenate(column) for column in zip(*quadratures, strict=True))
+    low, high = min(0.0, centers.min()), max(0.0, centers.max())
     low, high = (low, high) if low < high else (-1.0, 1.0)
     margin = 2 / steps * (high - low)
     grid = np.linspace(low - margin, high + margin, 16 * steps)
     # The Gaussian's width is that of Papyan, "Traces of Class/Cross-Class Structure Pervade Deep
     # Learning Spectra" (2020), with kappa = 3.
     width = np.ptp(grid) / ((steps - 1) * np.sqrt(8 * np.log(3)))
-    kernels = np.exp(-0.5 * ((grid[:, None] - nodes) / width) ** 2) / (width * np.sqrt(2 * np.pi))
+    kernels = np.exp(-0.5 * ((grid[:, None] - centers) / width) ** 2) / (width * np.sqrt(2 * np.pi))
     return SpectralDensity(grid, kernels @ weights / probes)
 
 
 def _quadrature(f: Objective, steps: int) -> tuple[Array, Array]:
-    """Return the nodes and weights from Lanczos iteration on one random vector."""
+    """Return approximate eigenvalues and their weights, from Lanczos on one random vector."""
     from scipy.linalg import eigh_tridiagonal
 
     vector, previous = F.normalize(torch.randn_like(f.center), dim=0), torch.zeros_like(f.center)
+    # The iteration builds a tridiagonal matrix, whose off-diagonal holds the residuals' norms.
     diagonal, norms = list[float](), [0.0]
     for _ in range(min(steps, f.size)):
         product = f.hessian_product(vector)
@@ -177,5 +178,5 @@ def _quadrature(f: Objective, steps: int) -> tuple[Array, Array]:
         if norms[-1] <= torch.finfo(vector.dtype).eps * float(product.norm()):
             break  # Every distinct eigenvalue has been found.
         vector, previous = residual / norms[-1], vector
-    nodes, vectors = eigh_tridiagonal(np.array(diagonal), np.array(norms[1:-1]))
-    return nodes, vectors[0] ** 2
+    eigenvalues, vectors = eigh_tridiagonal(np.array(diagonal), np.array(norms[1:-1]))
+    return eigenvalues, vectors[0] ** 2

@@ -40,26 +40,29 @@ def gradient_noise_scale(
     if not 0 <= fraction <= 1:
         raise ValueError(f"fraction must be between 0 and 1, not {fraction}")
     with objective(model, loss_function, batches) as f:
-        mean, center = torch.zeros_like(f.center), torch.zeros_like(f.center)
-        squares, denominator, weight_sum, samples, batch_count = 0.0, 0.0, 0.0, 0.0, 0
+        # `mean` is the gradient over all batches. The squared deviations weight each batch by its
+        # `precision`, the inverse of its relative variance. Welford's algorithm sums them in one
+        # pass, around `pivot`, the mean with those weights. Without class weights, `precision` is
+        # the batch's number of samples, and `pivot` equals `mean`.
+        mean, pivot = torch.zeros_like(f.center), torch.zeros_like(f.center)
+        squared_deviations, total_weight, total_precision = 0.0, 0.0, 0.0
+        samples, batch_count = 0.0, 0
         for batch in f.batch_means(f.center):
             gradient = f.differentiate(batch.value.sum())
-            denominator += batch.weight
+            total_weight += batch.weight  # The denominator of the batch's mean loss.
             samples += batch.count
             batch_count += 1
-            mean.lerp_(gradient, batch.weight / denominator)
-            # Welford's algorithm sums the weighted squared deviations from `center` in one pass.
-            # `weight` is that of a ratio estimator. Without class weights, it is the number of
-            # samples, and `center` equals `mean`.
-            weight, deviation = batch.weight**2 / batch.count, gradient - center
-            squares += float(deviation.square().sum()) * weight * weight_sum / (weight_sum + weight)
-            weight_sum += weight
-            center.add_(deviation, alpha=weight / weight_sum)
+            mean.lerp_(gradient, batch.weight / total_weight)
+            precision, deviation = batch.weight**2 / batch.count, gradient - pivot
+            weighted_square = float(deviation.square().sum()) * precision
+            squared_deviations += weighted_square * total_precision / (total_precision + precision)
+            total_precision += precision
+            pivot.add_(deviation, alpha=precision / total_precision)
     if batch_count < 2:
         raise ValueError("the gradient noise scale needs at least 2 batches; use smaller batches")
-    # Shift the sum, so that the deviations are from `mean` instead of `center`.
-    squares += weight_sum * float((center - mean).square().sum())
-    variance = squares * (samples / denominator) ** 2 / (batch_count - 1)
+    # Shift the sum, so that the deviations are from `mean` instead of `pivot`.
+    squared_deviations += total_precision * float((pivot - mean).square().sum())
+    variance = squared_deviations * (samples / total_weight) ** 2 / (batch_count - 1)
     # Subtract the part of the mean's squared norm that is due to sampling noise.
     signal = max(float(mean.square().sum()) - (1 - fraction) * variance / samples, 0.0)
     scale = variance / signal if signal else math.inf

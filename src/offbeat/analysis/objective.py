@@ -64,17 +64,17 @@ class FiniteDifferenceWarning(AnalysisWarning):
 @contextmanager
 def noting(notes: list[str]) -> Generator[None]:
     """Append the first `AnalysisWarning` of each kind to `notes`. Other warnings pass through."""
-    seen, show = set[type](), warnings.showwarning
+    seen_categories, show_warning = set[type](), warnings.showwarning
 
-    def note(message: Warning | str, category: type[Warning], *place: Any) -> None:
+    def collect(message: Warning | str, category: type[Warning], *location: Any) -> None:
         if not issubclass(category, AnalysisWarning):
-            show(message, category, *place)
-        elif category not in seen and str(message) not in notes:
+            show_warning(message, category, *location)
+        elif category not in seen_categories and str(message) not in notes:
             notes.append(str(message))
-        seen.add(category)
+        seen_categories.add(category)
 
     reason = "Collect the warnings of an analysis for its report"
-    with warnings.catch_warnings(), replace(warnings, "showwarning", note, reason):
+    with warnings.catch_warnings(), replace(warnings, "showwarning", collect, reason):
         warnings.simplefilter("always", AnalysisWarning)
         yield
 
@@ -98,7 +98,8 @@ class Objective:
         self.center = torch.cat([p.detach().reshape(-1) for p in self.parameters.values()])
         self.size = self.center.numel()
         self.batches = [as_batch(batch) for batch in batches]
-        self._seed, self._gpus, self._is_checked = torch.initial_seed(), _gpus(model), False
+        self._seed, self._gpus = torch.initial_seed(), _gpu_indices(model)
+        self._is_hessian_checked = False
         self._failed_op: str | None = None
         """The name of an operator found to have no second derivative, or None."""
         self.center_loss = self.loss(self.center)
@@ -134,7 +135,7 @@ class Objective:
         for index, batch in enumerate(self.batches):
             inputs, targets = to_device(batch, str(point.device))
             # Seed each batch, so that a model that samples draws the same numbers at every point.
-            with _seeded(self._seed + 1 + index, self._gpus):
+            with _fork_rng_with_seed(self._seed + 1 + index, self._gpus):
                 outputs = call_model(self.model, inputs)
                 mean = batch_mean(self.loss_function, outputs, targets, sample_count(batch))
             if mean is None or not mean.weight:
@@ -155,14 +156,15 @@ class Objective:
             return combine(self.batch_means(point))["loss"]
 
     def loss_and_gradient(self, point: Tensor) -> tuple[float, Tensor]:
-        total, count, gradient = 0.0, 0.0, torch.zeros_like(point)
+        total_loss, total_weight, gradient = 0.0, 0.0, torch.zeros_like(point)
         for loss, weight in self.batch_losses(point):
             gradient.add_(self.differentiate(loss), alpha=weight)
-            total += weight * loss.item()
-            count += weight
-        return total / count, gradient.div_(count)
+            total_loss += weight * loss.item()
+            total_weight += weight
+        return total_loss / total_weight, gradient.div_(total_weight)
 
     def hessian_product(self, vector: Tensor) -> Tensor:
+        """Multiply by the Hessian at `center`. Once autograd has failed, use finite differences."""
         if self._failed_op is None:
             if (product := self._autograd_product(vector)) is not None:
                 return product
@@ -181,12 +183,12 @@ class Objective:
         total = torch.zeros_like(self.center)
         for index, weight in weights.items():
             batch = to_device(self.batches[index], str(self.center.device))
-            function = BatchLoss(self.model, self.loss_function, batch, torch.float64)
-            loss = partial(self._seeded_loss, function, self._seed + 1 + index)
+            batch_loss = BatchLoss(self.model, self.loss_function, batch, torch.float64)
+            loss = partial(self._seeded_loss, batch_loss, self._seed + 1 + index)
             product = difference_product(loss, self.center, vector)
-            if product is None or function.mode.has_rounded:
+            if product is None or batch_loss.mode.has_rounded:
                 reason = "the gradient is not continuous at these parameters"
-                if function.mode.has_rounded:
+                if batch_loss.mode.has_rounded:
                     reason = "the model casts to a dtype narrower than float64"
                 raise RuntimeError(
                     f"PyTorch cannot differentiate {self._failed_op}, and finite differences fail "
@@ -195,13 +197,13 @@ class Objective:
             total.add_(product, alpha=weight / sum(weights.values()))
         return total
 
-    def _seeded_loss(self, function: BatchLoss, seed: int, point: Tensor) -> Tensor:
-        with _seeded(seed, self._gpus):
-            return function.at(self.views(point))
+    def _seeded_loss(self, batch_loss: BatchLoss, seed: int, point: Tensor) -> Tensor:
+        with _fork_rng_with_seed(seed, self._gpus):
+            return batch_loss.at(self.views(point))
 
     def _autograd_product(self, vector: Tensor) -> Tensor | None:
         """Return the Hessian-vector product, or None if autograd has no second derivative."""
-        count, product = 0.0, torch.zeros_like(self.center)
+        total_weight, product = 0.0, torch.zeros_like(self.center)
         # Avoid fused attention and weight norm, whose second derivatives are missing or wrong.
         with sdpa_kernel(SDPBackend.MATH), ElementaryWeightNorm():
             for loss, weight in self.batch_losses(self.center):
@@ -216,17 +218,17 @@ class Objective:
                     match = re.search(r"derivative for '?([\w:]+)", first_line)
                     self._failed_op = match[1] if match else f"the gradient ({first_line})"
                     return None
-                count += weight
+                total_weight += weight
         if not product.isfinite().all():
             raise NotFinite("the Hessian is not finite; check that training did not diverge")
-        if not self._is_checked:
+        if not self._is_hessian_checked:
             self._check_hessian()
-            self._is_checked = True
-        return product.div_(count)
+            self._is_hessian_checked = True
+        return product.div_(total_weight)
 
     def _check_hessian(self) -> None:
         """Raise RuntimeError if the second derivative is not the derivative of the gradient."""
-        # Use the first conclusive check of two batches, each in float64 and the model's dtype.
+        # Try the first two batches in float64 and in the model's dtype, until one is conclusive.
         attempts = itertools.product(
             self.batches[:2], dict.fromkeys((torch.float64, self.center.dtype))
         )
@@ -249,14 +251,14 @@ class Objective:
     def _hessian_error(self, batch: Batch, dtype: torch.dtype) -> float | None:
         """Return autograd's relative error on part of a batch, or None if it is unmeasurable."""
         batch = first_samples(to_device(batch, str(self.center.device)))
-        # The model may not support float64, a smaller batch or substituted parameters.
+        # Return None if the model does not support float64, a smaller batch or other parameters.
         with (
             suppress(RuntimeError, TypeError, ValueError, IndexError),
             sdpa_kernel(SDPBackend.MATH),
             ElementaryWeightNorm(),
         ):
-            function = BatchLoss(self.model, self.loss_function, batch, dtype)
-            loss = partial(self._seeded_loss, function, self._seed)
+            batch_loss = BatchLoss(self.model, self.loss_function, batch, dtype)
+            loss = partial(self._seeded_loss, batch_loss, self._seed)
             return hessian_error(loss, self.center.to(dtype))
         return None
 
@@ -287,11 +289,11 @@ def objective(
             stack.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, value)
 
-        stack.enter_context(_seeded(seed, _gpus(model)))
+        stack.enter_context(_fork_rng_with_seed(seed, _gpu_indices(model)))
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.enable_grad())
         for parameter in model.parameters():
-            override(parameter, "data", parameter.data)  # Only registers the restoration.
+            override(parameter, "data", parameter.data)  # Restore it on exit.
         for buffer in model.buffers():
             override(buffer, "data", buffer.data.clone())
         for module in model.modules():
@@ -304,12 +306,12 @@ def objective(
         yield Objective(model, loss_function, batches)
 
 
-def _gpus(model: nn.Module) -> list[int]:
+def _gpu_indices(model: nn.Module) -> list[int]:
     return sorted({p.get_device() for p in model.parameters() if p.is_cuda})
 
 
 @contextmanager
-def _seeded(seed: int, gpus: list[int]) -> Generator[None]:
+def _fork_rng_with_seed(seed: int, gpus: list[int]) -> Generator[None]:
     with torch.random.fork_rng(devices=gpus):
         torch.default_generator.manual_seed(seed)
         for k in gpus:

@@ -37,6 +37,7 @@ Measure = Literal[
 SplitName = Literal["train", "validation", "test"]
 MEASURES: tuple[Measure, ...] = get_args(Measure)
 NOISE_BATCHES = 64
+"""The number of batches into which the samples are split for the gradient noise scale."""
 MAX_SAVED_BYTES = 16 << 20
 """The default batch size is raised until the tensors saved for backward reach this size."""
 
@@ -153,6 +154,7 @@ def analyze(
     notes: list[str] = []
 
     def measure(name: Measure, function: Callable[..., T], **options: Any) -> T | None:
+        """Compute a measure. Return None if it was not requested or it fails."""
         if name not in settings.measures:
             return None
         if progress:
@@ -189,8 +191,8 @@ def analyze(
 def path_between(first: Run, second: Run, settings: Settings | None = None) -> LossPath:
     """Evaluate the first run's loss function on the line between the two runs' final models."""
     settings = settings or Settings()
-    model, samples, size = _prepare(first, settings)
-    batches = _to_float32(model, _batches(samples, size, settings.seed))
+    model, samples, batch_size = _prepare(first, settings)
+    batches = _to_float32(model, _batches(samples, batch_size, settings.seed))
     return loss_path(model, first.experiment.problem.loss, batches, second.state_dict)
 
 
@@ -213,24 +215,24 @@ def _prepare(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
         if not samples.sequential:
             samples = samples.take(torch.randperm(len(samples)))
         samples = samples.to(settings.device)
-        return model, samples, settings.batch_size or _batch_size(problem, model, samples)
+        return model, samples, settings.batch_size or _default_batch_size(problem, model, samples)
 
 
-def _batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
+def _default_batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
     """Return the evaluation batch size, or more if activations are small and the loss is a mean."""
     size = evaluation_batch_size(problem, model, samples)
-    # Samples that need padding, or that come one at a time, may differ in shape.
+    # Keep that size if samples may differ in shape, because they are padded or come one at a time.
     is_uniform = isinstance(samples, DatasetSplit) and samples.collate_fn is None and size > 1
     if not is_uniform:
         return size
     nbytes = sum(n * itemsize for n, itemsize in saved_sizes(model, next(samples.batches(size))))
-    larger = min(MAX_BATCH, size * (MAX_SAVED_BYTES // nbytes)) if nbytes else size
-    if larger <= size:
+    larger_size = min(MAX_BATCH, size * (MAX_SAVED_BYTES // nbytes)) if nbytes else size
+    if larger_size <= size:
         return size
     # Larger batches must not change the loss, so check that it is a mean over samples.
-    checked = samples.sample(CHECKED_BATCHES * size).batches(size)
+    trial_batches = samples.sample(CHECKED_BATCHES * size).batches(size)
     with torch.no_grad():
-        return size if batch_dependence(model, problem.loss, checked) else larger
+        return size if batch_dependence(model, problem.loss, trial_batches) else larger_size
 
 
 def _to_float32(model: nn.Module, batches: list[Batch]) -> list[Batch]:
@@ -250,7 +252,8 @@ def _batches(samples: Samples, size: int, seed: int) -> list[Batch]:
 def sharpness(run: Run) -> dict[str, float]:
     """Return the scalar measures that studies use, or NaNs if the run missed its target loss.
 
-    "normalized" is the mean loss increase at step 0.25 along filter-normalized directions.
+    The keys are those of `Analysis.summary` listed in `names`, and "normalized", which is the mean
+    loss increase at steps of ±0.25 along 32 random filter-normalized directions.
     """
     settings = Settings(
         measures=("eigenvalues", "ball", "sensitivity"), eigenvalues=1, radii=(1.0,), directions=16
@@ -267,8 +270,8 @@ def sharpness(run: Run) -> dict[str, float]:
         return dict.fromkeys([*names, "normalized"], math.nan)
     analysis = analyze(run, settings)
     summary = analysis.summary()
-    model, samples, size = _prepare(run, settings)
-    arguments = model, run.experiment.problem.loss, _batches(samples, size, settings.seed)
+    model, samples, batch_size = _prepare(run, settings)
+    arguments = model, run.experiment.problem.loss, _batches(samples, batch_size, settings.seed)
     with noting(analysis.notes):
         slices = [loss_slice(*arguments, extent=0.25, points=3, seed=k).losses for k in range(32)]
     for note in analysis.notes:

@@ -73,13 +73,13 @@ def loss_slice(
     require_at_least(3, points=points)
     steps, losses = np.linspace(-extent, extent, points), np.zeros((points,) * dimensions)
     with objective(model, loss_function, batches, seed) as f:
-        directions = torch.stack([_filter_normalized(f) for _ in range(dimensions)])
+        directions = torch.stack([_filter_normalized_direction(f) for _ in range(dimensions)])
         for index in np.ndindex(losses.shape):
             losses[index] = f.loss(f.center + f.center.new_tensor(steps[list(index)]) @ directions)
     return LossSlice(steps, losses)
 
 
-def _filter_normalized(f: Objective) -> Tensor:
+def _filter_normalized_direction(f: Objective) -> Tensor:
     """Return a random direction in which each filter has the norm of the model's filter."""
     direction, weights = torch.randn_like(f.center), f.views(f.center)
     has_filters = any(weight.ndim > 1 for weight in weights.values())
@@ -87,7 +87,7 @@ def _filter_normalized(f: Objective) -> Tensor:
         if part.ndim > 1:
             rows = part.flatten(1)
             rows *= (weights[name].flatten(1).norm(dim=1) / rows.norm(dim=1))[:, None]
-        else:
+        else:  # Biases and normalization parameters move only if the model has nothing else.
             part *= 0.0 if has_filters else weights[name].norm() / part.norm()
     return direction
 
@@ -119,6 +119,7 @@ def loss_path(
     steps, losses = np.linspace(0, 1, points), np.zeros(points)
     with objective(model, loss_function, batches) as f:
         end = torch.cat([state[name].detach().reshape(-1) for name in f.parameters]).to(f.center)
+        # `f` moves only the trained parameters, so interpolate the other tensors here.
         untrained = [
             (tensor, tensor.data, state[name].detach().to(tensor))
             for name, tensor in tensors.items()
@@ -126,8 +127,8 @@ def loss_path(
             if not torch.equal(tensor, state[name].to(tensor))
         ]
         for k, step in enumerate(steps.tolist()):
-            for tensor, first, last in untrained:
-                tensor.data = first.lerp(last, step)
+            for tensor, start_value, end_value in untrained:
+                tensor.data = start_value.lerp(end_value, step)
             losses[k] = f.loss(f.center.lerp(end, step))
     with np.errstate(invalid="ignore"):
         barrier = (losses - np.linspace(losses[0], losses[-1], points)).max()
