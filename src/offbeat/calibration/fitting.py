@@ -24,8 +24,8 @@ Groups = Sequence[Sequence[int]]
 SPEED_TOLERANCE = 0.05
 BANDWIDTH_TOLERANCE = 0.2
 """Workers and links within these fractions of the median count as equal."""
-REGION_LATENCY = 2e-3
-REGION_RATIO = 4.0
+MIN_REGION_LATENCY = 2e-3
+MIN_REGION_LATENCY_RATIO = 4.0
 """The smallest latency between regions: in seconds, and as a multiple of the latency within one."""
 
 
@@ -39,19 +39,20 @@ def fit_compute(times: Mapping[int, Sequence[float]]) -> dict[str, Any]:
     """Fit the `Cluster` settings `compute` and `slow` to each worker's gradient times."""
     means = {rank: fmean(worker_times) for rank, worker_times in times.items()}
     median_seconds = median_low(means.values())
-    sigma = fmean(map(_sigma, times.values()))
+    sigma = fmean(map(_lognormal_sigma, times.values()))
 
     def is_typical(rank: int) -> bool:
-        noise = 3 * sigma * math.sqrt(2 / len(times[rank]))  # Three standard errors.
+        noise = 3 * sigma * math.sqrt(2 / len(times[rank]))  # Three standard errors of the log.
         return abs(math.log(means[rank] / median_seconds)) <= max(SPEED_TOLERANCE, noise)
 
-    typical = set(filter(is_typical, times))
-    seconds = fmean(means[rank] for rank in typical)
-    slow = {rank: mean / seconds for rank, mean in means.items() if rank not in typical}
+    typical_ranks = set(filter(is_typical, times))
+    seconds = fmean(means[rank] for rank in typical_ranks)
+    # `compute` describes the typical workers, and `slow` has a time factor for each other one.
+    slow = {rank: mean / seconds for rank, mean in means.items() if rank not in typical_ranks}
     return {"compute": Lognormal(seconds=seconds, sigma=sigma)} | ({"slow": slow} if slow else {})
 
 
-def _sigma(times: Sequence[float]) -> float:
+def _lognormal_sigma(times: Sequence[float]) -> float:
     """Return the sigma of the lognormal distribution with the same Gini coefficient as `times`.
 
     This preserves the expected wait for the slower of two workers.
@@ -65,18 +66,18 @@ def _sigma(times: Sequence[float]) -> float:
 
 def find_regions(machines: Groups, latencies: Mapping[Pair, float]) -> list[list[int]]:
     """Group the machines' first ranks into regions, split at the widest gap between latencies."""
-    leaders = [ranks[0] for ranks in machines]
-    delays = _within([leaders], latencies)
-    gaps = [
+    first_ranks = [ranks[0] for ranks in machines]
+    delays = _links_within([first_ranks], latencies)
+    gaps = [  # The ratio of two consecutive latencies, and the higher one.
         (high / low, high)
         for low, high in pairwise(sorted(delays.values()))
-        if high >= max(REGION_LATENCY, REGION_RATIO * low)
+        if high >= max(MIN_REGION_LATENCY, MIN_REGION_LATENCY_RATIO * low)
     ]
     if not gaps:
-        return [leaders]
+        return [first_ranks]
     _, threshold = max(gaps)
     graph = networkx.Graph([pair for pair, seconds in delays.items() if seconds < threshold])
-    graph.add_nodes_from(leaders)
+    graph.add_nodes_from(first_ranks)
     return sorted(sorted(region) for region in networkx.connected_components(graph))
 
 
@@ -100,8 +101,8 @@ def fit_network(
     has_shared_machine = any(len(ranks) > 1 for ranks in machines)
     by_machine = has_shared_machine and len(regions) == 1
     groups = machines if by_machine else regions
-    # Links are near if they stay within a site, and far if they cross the backbone.
-    near_latencies, near = _within(groups, latencies), _within(groups, bandwidths)
+    # `near` has the bandwidths of links within a site, and `far` those that cross the backbone.
+    near_latencies, near = _links_within(groups, latencies), _links_within(groups, bandwidths)
     latency = median(near_latencies.values())
     settings: dict[str, Any] = {"latency": latency}
     settings |= {"bandwidth": median(near.values())} if by_machine else _fit_access(machines, near)
@@ -124,42 +125,46 @@ def fit_network(
                 "Each worker gets an equal share of its machine's bandwidth. The faster links "
                 "within a machine are not modelled."
             )
-    far = _across(sites, bandwidths)
+    far = _values_across(sites, bandwidths)
     if min(far) < (1 - BANDWIDTH_TOLERANCE) * max(far):
         notes.append(
             f"Bandwidth between {kind}s ranges from {8e-6 * min(far):,.0f} to "
             f"{8e-6 * max(far):,.0f} Mbit/s; the backbone has the lowest."
         )
-    # Unlisted nodes form a site, so leaving out the first puts parameter servers next to rank 0.
+    # `Cluster` puts all unlisted nodes in one site. Omit the first site from the settings, so that
+    # parameter servers are in it too, next to rank 0.
     named_sites = [Site(name=f"{kind}-{k}", nodes=tuple(ranks)) for k, ranks in enumerate(sites)]
-    extra_latency = max(0.0, fmean(_across(sites, latencies)) - latency)
+    extra_latency = max(0.0, fmean(_values_across(sites, latencies)) - latency)
     backbone = Backbone(latency=extra_latency, bandwidth=min(far))
     return settings | {"sites": tuple(named_sites[1:]), "backbone": backbone}, notes
 
 
 def _fit_access(machines: Groups, bandwidths: Mapping[Pair, float]) -> dict[str, Any]:
-    """Return the settings `bandwidth` and `access`, from each link's fastest transfer."""
-    rates: dict[tuple[int, str], float] = {}
+    """Return the typical `bandwidth`, and `access` for the workers that differ from it.
+
+    A machine's workers equally share the speed of its fastest transfer in each direction.
+    """
+    speeds: dict[tuple[int, str], float] = {}
     for ranks in machines:
         # A machine uploads as the sender of a pair, and downloads as the receiver.
         for end, direction in enumerate(("up", "down")):
-            if measured := [rate for pair, rate in bandwidths.items() if pair[end] == ranks[0]]:
-                rates |= {(rank, direction): max(measured) / len(ranks) for rank in ranks}
-    typical = median_high(rates.values())
+            if measured := [speed for pair, speed in bandwidths.items() if pair[end] == ranks[0]]:
+                speeds |= {(rank, direction): max(measured) / len(ranks) for rank in ranks}
+    typical = median_high(speeds.values())
     unusual: dict[int, dict[str, float]] = {}
-    for (rank, direction), rate in rates.items():
-        if abs(rate / typical - 1) > BANDWIDTH_TOLERANCE:
-            unusual.setdefault(rank, {})[direction] = rate
+    for (rank, direction), speed in speeds.items():
+        if abs(speed / typical - 1) > BANDWIDTH_TOLERANCE:
+            unusual.setdefault(rank, {})[direction] = speed
     access = {rank: Access(**directions) for rank, directions in unusual.items()}
     return {"bandwidth": typical} | ({"access": access} if access else {})
 
 
-def _within(groups: Groups, links: Mapping[Pair, float]) -> dict[Pair, float]:
-    """Return the links whose two ranks are in the same group."""
+def _links_within(groups: Groups, links: Mapping[Pair, float]) -> dict[Pair, float]:
+    """Return the links whose two ranks are in the same group. A rank may be in no group."""
     group = {rank: index for index, ranks in enumerate(groups) for rank in ranks}
     return {(a, b): value for (a, b), value in links.items() if group.get(a, -1) == group.get(b)}
 
 
-def _across(groups: Groups, links: Mapping[Pair, float]) -> list[float]:
-    near = _within(groups, links)
+def _values_across(groups: Groups, links: Mapping[Pair, float]) -> list[float]:
+    near = _links_within(groups, links)
     return [value for pair, value in links.items() if pair not in near]

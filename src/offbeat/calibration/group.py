@@ -34,46 +34,46 @@ class Group:
         self.rank, self.size, self._store = rank.rank, rank.size, rank.store
         backends: Any = distributed
         gloo, interfaces = backends.ProcessGroupGloo, os.environ.get("GLOO_SOCKET_IFNAME")
-        with self._communicating():
+        with self._translate_errors():
             devices = (
                 [gloo.create_device(interface=name) for name in interfaces.split(",")]
                 if interfaces
                 else [gloo.create_device(hostname=address)]
             )
             options = gloo_options(devices, timedelta(seconds=timeout))
-            self._control = gloo(PrefixStore("gloo", rank.store), self.rank, self.size, options)
-        self._data = self._control
+            self._gloo = gloo(PrefixStore("gloo", rank.store), self.rank, self.size, options)
+        self._data = self._gloo
         gpus = self.all_gather("gpu", _gpu(device))
         self.uses_nccl = None not in gpus and len(set(gpus)) == self.size
         self.device = device if self.uses_nccl else torch.device("cpu")
         """The device of the tensors to send."""
         if self.uses_nccl:
-            with self._communicating():
+            with self._translate_errors():
                 store, limit = PrefixStore("nccl", rank.store), timedelta(seconds=timeout)
                 self._data = nccl_backend(store, self.rank, self.size, device, limit)
 
     def send(self, tensor: Tensor, to: int) -> None:
-        with self._communicating():
+        with self._translate_errors():
             self._data.send([tensor], to, 0).wait()
 
     def recv(self, tensor: Tensor, source: int) -> None:
-        with self._communicating():
+        with self._translate_errors():
             self._data.recv([tensor], source, 0).wait()
 
     @contextmanager
-    def reducing(self, tensor: Tensor) -> Generator[None]:
+    def all_reduce_in_background(self, tensor: Tensor) -> Generator[None]:
         """All-reduce `tensor` in the background, and wait for it after the `with` block."""
-        with self._communicating():
+        with self._translate_errors():
             work = self._data.allreduce([tensor])
         yield
-        with self._communicating():
+        with self._translate_errors():
             work.wait()
 
     def mean(self, value: float) -> float:
         """Return the mean over all ranks."""
         total = torch.tensor([value], dtype=torch.float64)
-        with self._communicating():
-            self._control.allreduce([total]).wait()
+        with self._translate_errors():
+            self._gloo.allreduce([total]).wait()
         return total.item() / self.size
 
     def barrier(self) -> None:
@@ -81,7 +81,7 @@ class Group:
 
     def all_gather(self, key: str, value: Any) -> list[Any]:
         """Return each rank's JSON-serializable value. Use each key only once."""
-        with self._communicating():
+        with self._translate_errors():
             self._store.set(f"{key}/{self.rank}", json.dumps(value))
             self.barrier()  # Wait here, because the store would not notice a rank that has exited.
             values = self._store.multi_get([f"{key}/{rank}" for rank in range(self.size)])
@@ -89,7 +89,8 @@ class Group:
         return [json.loads(text) for text in values]
 
     @contextmanager
-    def _communicating(self) -> Generator[None]:
+    def _translate_errors(self) -> Generator[None]:
+        """Turn a backend's RuntimeError into a RunError that says what to check."""
         try:
             yield
         except RuntimeError as error:

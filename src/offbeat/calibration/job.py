@@ -42,7 +42,7 @@ from .steps import measure_compression, measure_steps
 
 LINK_SHARE = 0.25
 """The fraction of `Options.seconds` that is spent measuring links."""
-FEW_STEPS = 10
+MIN_PRECISE_STEPS = 10
 MAX_SECONDS = 86_400
 LOOPBACK = "127.0.0.1"
 
@@ -82,7 +82,7 @@ def calibrate_launched(
     try:
         return _measure(experiment, options, rank, local_rank(), address)
     except Exception as error:
-        raise _failure(rank.rank, error) from error
+        raise _as_run_error(rank.rank, error) from error
 
 
 def calibrate_locally(experiment: Experiment, options: Options) -> Calibration:
@@ -106,7 +106,8 @@ def calibrate_locally(experiment: Experiment, options: Options) -> Calibration:
             stack.callback(remove_process_files, process.pid or 0)
             stack.callback(process.join)
             stack.callback(process.kill)
-        # Take the first reply. All ranks have the same result, and the first error causes the rest.
+        # Take the first reply. All ranks have the same result, and later errors follow from the
+        # first. Leaving the `with` block kills the processes.
         ready = wait(readers)
         outcomes = [_receive(k, reader) for k, reader in enumerate(readers) if reader in ready]
     if isinstance(outcomes[0], RunError):
@@ -133,7 +134,7 @@ def _run_local_rank(
     try:
         writer.send(_measure(experiment, options, this_rank, rank, LOOPBACK))
     except Exception as error:
-        writer.send(_failure(rank, error))
+        writer.send(_as_run_error(rank, error))
         _exit_with_parent()  # Stay alive, or closed connections would fail the other ranks too.
 
 
@@ -144,7 +145,7 @@ def _exit_with_parent() -> None:
     exit_immediately(1)
 
 
-def _failure(rank: int, error: Exception) -> RunError:
+def _as_run_error(rank: int, error: Exception) -> RunError:
     if isinstance(error, RunError):
         return RunError(str(error))
     return RunError(
@@ -153,17 +154,17 @@ def _failure(rank: int, error: Exception) -> RunError:
 
 
 def _measure(
-    experiment: Experiment, options: Options, rank: torchrun.Rank, local: int, address: str
+    experiment: Experiment, options: Options, rank: torchrun.Rank, local_index: int, address: str
 ) -> Calibration:
-    """Calibrate together with the other ranks. `local` is this rank's index on its machine."""
-    device = own_device(experiment.device, local)
+    """Calibrate with the other ranks. `local_index` is this rank's index on its machine."""
+    device = own_device(experiment.device, local_index)
     set_current_device(device)
     torch.set_num_threads(experiment.threads)
-    keep_freed_memory()  # As in real runs.
+    keep_freed_memory()  # Use the allocator settings of real runs, which affect the step time.
     group = Group(rank, address, torch.device(device), options.timeout)
     with closing(ExperimentSetup(replace(experiment, device=device))) as setup:
         _require_same_job(group, setup, options)
-        machines = _machines(group, address)
+        machines = _ranks_by_machine(group, address)
         latencies, bandwidths = measure_links(group, machines, LINK_SHARE * options.seconds)
         slowest = min(bandwidths.values(), default=0.0)
         times, costs = measure_steps(group, setup, slowest, (1 - LINK_SHARE) * options.seconds)
@@ -176,7 +177,7 @@ def _measure(
             "Links within a machine were measured over TCP, as Gloo uses them. offbeat's own "
             "transport uses shared memory there, which is faster."
         )
-    if len(times) < FEW_STEPS:
+    if len(times) < MIN_PRECISE_STEPS:
         notes.append(f"Only {len(times)} steps were timed; increase --seconds for more precision.")
     if options.compressor is not None:
         notes.append(f"Compression times are those of {label(options.compressor)}.")
@@ -198,6 +199,7 @@ def _measure(
 
 
 def _require_same_job(group: Group, setup: ExperimentSetup, options: Options) -> None:
+    """Raise RunError on all ranks if their models or options differ."""
     shapes = setup.layout.shapes
     digest = hashlib.sha256(repr((shapes, setup.initial.dtype)).encode()).hexdigest()[:8]
     settings = {
@@ -216,7 +218,7 @@ def _require_same_job(group: Group, setup: ExperimentSetup, options: Options) ->
                 )
 
 
-def _machines(group: Group, address: str) -> list[list[int]]:
+def _ranks_by_machine(group: Group, address: str) -> list[list[int]]:
     """Return the ranks on each machine. Containers may share a hostname but not an address."""
     ranks: dict[str, list[int]] = {}
     for rank, name in enumerate(group.all_gather("host", f"{socket.gethostname()} {address}")):

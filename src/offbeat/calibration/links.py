@@ -1,8 +1,9 @@
 """Measure latency and bandwidth between the ranks of a job, for `offbeat calibrate`.
 
-The pairs of ranks in one round are measured at once. One pair is measured within each machine, and
-its first rank represents it to the others. Latency is measured between all machines, but bandwidth
-only between neighbors in a region and between neighboring regions.
+A *round* is a list of (sender, receiver) pairs that are measured at the same time. One pair is
+measured within each machine, and links between machines are measured between their first ranks.
+Latency is measured between all machines, which groups them into *regions* of nearby ones. Bandwidth
+is measured only along rings: of the machines in each region, and of the regions.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ import torch
 from .fitting import Groups, Pair, find_regions
 from .group import Group, clock
 
-MIN_BYTES, MAX_BYTES = 64 << 10, 128 << 20
+MIN_TRANSFER_BYTES, MAX_TRANSFER_BYTES = 64 << 10, 128 << 20
 MIN_PINGS, MAX_PINGS = 3, 200
-REPEATS = 5
+TIMED_TRANSFERS = 5
 
 Fetch = Callable[[int], float]
 """Requests this many bytes from a peer and returns the seconds until they have arrived."""
@@ -35,8 +36,8 @@ def measure_links(
     latencies = _measure(group, "latency", rounds, probe_latency, 0.1 * seconds)
     regions = find_regions(machines, latencies)
     rings = [*regions, [region[0] for region in regions]]
-    # One transfer at a time, because pairs may share a link.
-    rounds = local_rounds + [[pair] for ring in rings for pair in neighbors(ring)]
+    # Give each pair of machines its own round, because pairs may share a link.
+    rounds = local_rounds + [[pair] for ring in rings for pair in ring_neighbor_pairs(ring)]
     return latencies, _measure(group, "bandwidth", rounds, probe_bandwidth, 0.9 * seconds)
 
 
@@ -50,7 +51,7 @@ def all_pairs(ranks: Sequence[int]) -> Rounds:
     return [pairs for pairs in rounds if pairs]
 
 
-def neighbors(ring: Sequence[int]) -> list[Pair]:
+def ring_neighbor_pairs(ring: Sequence[int]) -> list[Pair]:
     """Pair each rank with the next two, so that one slow peer cannot limit its measurement."""
     pairs = {(a, ring[(i + hop) % len(ring)]) for i, a in enumerate(ring) for hop in (1, 2)}
     return sorted((a, b) for a, b in pairs if a != b)
@@ -68,19 +69,24 @@ def probe_latency(fetch: Fetch, seconds: float) -> float:
 def probe_bandwidth(fetch: Fetch, seconds: float) -> float:
     """Return bytes per second, from transfers long enough to leave TCP's slow start."""
     round_trip = min(fetch(1) for _ in range(MIN_PINGS))
-    long_enough = max(seconds / (2 * REPEATS), 4 * round_trip)
-    size = MIN_BYTES
+    long_enough = max(seconds / (2 * TIMED_TRANSFERS), 4 * round_trip)
+    size = MIN_TRANSFER_BYTES
     # Double the size until two transfers take long enough, since one could be a mere stall.
-    while size < MAX_BYTES and any(fetch(size) < long_enough for _ in range(2)):
+    while size < MAX_TRANSFER_BYTES and any(fetch(size) < long_enough for _ in range(2)):
         size *= 2
-    elapsed = median(fetch(size) for _ in range(REPEATS))
+    elapsed = median(fetch(size) for _ in range(TIMED_TRANSFERS))
+    # Subtract the round trip of the request, unless that would leave mostly noise.
     return size / (elapsed - round_trip if elapsed > 1.1 * round_trip else elapsed)
 
 
 def _measure(
     group: Group, name: str, rounds: Rounds, probe: Callable[[Fetch, float], float], seconds: float
 ) -> dict[Pair, float]:
-    """Probe each pair. The receiver requests a number of bytes at a time, and 0 to finish."""
+    """Call `probe` on each pair's receiver, and return the results of all ranks.
+
+    The sender answers each request with that many bytes, until the receiver requests 0. `name` is
+    the key under which the ranks exchange their results.
+    """
     request = torch.zeros(1, dtype=torch.int64, device=group.device)
     buffer = torch.zeros(1, dtype=torch.uint8, device=group.device)
 

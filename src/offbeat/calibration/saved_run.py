@@ -13,9 +13,9 @@ from ..experiments.runs import Run
 from .fitting import fit_compute, model_settings
 from .result import Calibration
 
-WARM_UP = 3
+WARM_UP_GRADIENTS = 3
 """The number of initial gradients to discard per worker. At most half are discarded."""
-SMALL = 256
+MAX_SMALL_MESSAGE_BYTES = 256
 """Messages of up to this many bytes measure latency; larger ones measure bandwidth."""
 
 
@@ -38,7 +38,7 @@ def fit_run(run: Run) -> Calibration:
     times: dict[int, list[float]] = {}
     for rank in np.unique(gradients["node"]).tolist():
         rows = gradients[gradients["node"] == rank]
-        rows = rows[min(WARM_UP, len(rows) // 2) :]
+        rows = rows[min(WARM_UP_GRADIENTS, len(rows) // 2) :]
         times[rank] = ((rows["end_ns"] - rows["start_ns"]) / 1e9).tolist()
     link, notes = _fit_link(run)
     if absent := [str(rank) for rank in range(description.workers) if rank not in times]:
@@ -74,17 +74,17 @@ def _fit_optimizer(run: Run) -> dict[str, float]:
     seconds: dict[int, float] = {}
     for rank in np.unique(trace.steps["node"]).tolist():
         starts = trace.steps["at_ns"][trace.steps["node"] == rank]
-        tables = [rows["start_ns"][rows["node"] == rank] for rows in (trace.gradients, trace.waits)]
+        others = [rows["start_ns"][rows["node"] == rank] for rows in (trace.gradients, trace.waits)]
         sends = trace.messages["sent_ns"][trace.messages["source"] == rank]
-        events = np.sort(np.concatenate([*tables, sends]))
+        events = np.sort(np.concatenate([*others, sends]))
         starts = starts[starts < events.max(initial=0)]
         if len(starts):
             seconds[rank] = float(np.median(events[events.searchsorted(starts)] - starts)) / 1e9
     if not seconds:
         return {}
-    workers = [value for rank, value in seconds.items() if rank < description.workers]
-    # Each server steps one shard.
-    return {"optimizer_seconds": fmean(workers) if workers else sum(seconds.values())}
+    worker_seconds = [value for rank, value in seconds.items() if rank < description.workers]
+    # If only servers step, add up their times, because each of them steps one shard of the model.
+    return {"optimizer_seconds": fmean(worker_seconds) if worker_seconds else sum(seconds.values())}
 
 
 def _fit_link(run: Run) -> tuple[dict[str, Any], list[str]]:
@@ -93,26 +93,29 @@ def _fit_link(run: Run) -> tuple[dict[str, Any], list[str]]:
     Clocks differ between machines. Averaging over both directions cancels the offsets.
     """
     description, messages = run.description, run.trace.messages.copy()
-    # Address the messages by process instead of by node, since a server may share a worker's.
+    # Address the messages by process instead of by node, since a server may share a process.
     nodes = np.arange(description.workers + description.servers)
-    hosts = nodes % description.workers if description.colocated else nodes
+    process_of = nodes % description.workers if description.colocated else nodes
     for end in ("source", "to"):
-        messages[end] = hosts[messages[end]]
+        messages[end] = process_of[messages[end]]
     messages = messages[(messages["outcome"] == DELIVERED) & (messages["source"] != messages["to"])]
-    small, large = messages[messages["bytes"] <= SMALL], messages[messages["bytes"] > SMALL]
+    is_small = messages["bytes"] <= MAX_SMALL_MESSAGE_BYTES
+    small, large = messages[is_small], messages[~is_small]
     latency = _latency(small)
     # Measure at the servers if there are any. Workers wait for a server's link, so their own
     # transfers understate the bandwidth.
-    measured_hosts = hosts[description.workers :] if description.servers else hosts
-    directions = [large[large[end] == host] for host in measured_hosts for end in ("source", "to")]
+    measured = process_of[description.workers :] if description.servers else process_of
+    # Each process has two links to measure: its outgoing and its incoming transfers.
+    directions = [large[large[end] == process] for process in measured for end in ("source", "to")]
     periods = [_busy_periods(transfers) for transfers in directions if len(transfers)]
 
     def seconds_per_byte(delay: float) -> float:
+        """Return the inverse bandwidth, assuming that the latency is `delay` seconds."""
         return fmean(np.median((seconds - delay) / sizes) for seconds, sizes in periods)
 
     if not periods or seconds_per_byte(0.0) <= 0:
-        unknown = "bandwidth keeps its default" if latency else "the links keep their defaults"
-        note = f"The trace times no transfers of tensors between processes, so {unknown}."
+        consequence = "bandwidth keeps its default" if latency else "the links keep their defaults"
+        note = f"The trace times no transfers of tensors between processes, so {consequence}."
         return {"latency": latency} if latency else {}, [note]
     notes: list[str] = []
     # If the latency explains over three quarters of a transfer, the rest is too noisy to use.
@@ -130,8 +133,8 @@ def _latency(messages: NDArray[np.void]) -> float:
     if not len(messages):
         return 0.0
     messages = np.sort(messages, order=["source", "to"])
-    _, firsts = np.unique(messages[["source", "to"]], return_index=True)
-    delays = np.split((messages["end_ns"] - messages["sent_ns"]) / 1e9, firsts[1:])
+    _, pair_starts = np.unique(messages[["source", "to"]], return_index=True)
+    delays = np.split((messages["end_ns"] - messages["sent_ns"]) / 1e9, pair_starts[1:])
     # Use the first decile of each sender and receiver, because slower messages were queued.
     return max(0.0, fmean(np.quantile(pair_delays, 0.1) for pair_delays in delays))
 
@@ -141,6 +144,6 @@ def _busy_periods(messages: NDArray[np.void]) -> tuple[NDArray[np.float64], NDAr
     messages = messages[np.argsort(messages["sent_ns"])]
     sent, arrived = messages["sent_ns"], messages["end_ns"]
     # A period starts with a message that is sent after all earlier ones have arrived.
-    firsts = np.flatnonzero(np.r_[True, sent[1:] > np.maximum.accumulate(arrived)[:-1]])
-    seconds = (np.maximum.reduceat(arrived, firsts) - sent[firsts]) / 1e9
-    return seconds, np.add.reduceat(messages["bytes"], firsts)
+    period_starts = np.flatnonzero(np.r_[True, sent[1:] > np.maximum.accumulate(arrived)[:-1]])
+    seconds = (np.maximum.reduceat(arrived, period_starts) - sent[period_starts]) / 1e9
+    return seconds, np.add.reduceat(messages["bytes"], period_starts)

@@ -19,13 +19,13 @@ from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
 from .group import Group, clock
 
-WARM_UP = 2
+WARM_UP_STEPS = 2
 MIN_STEPS, MAX_STEPS = 3, 2000
 MAX_TRAFFIC = 256 << 20
 """The most bytes to all-reduce during a step."""
 
 
-class Step(NamedTuple):
+class StepTimes(NamedTuple):
     """Seconds per phase. `gradient` covers loading the batch, forward and backward."""
 
     gradient: float
@@ -40,27 +40,30 @@ class Trainer:
         self._setup, self._rank = setup, rank
         self._optimizer = setup.make_optimizer(trained_parameters(setup.module))
         self._parameters = list(setup.module.parameters())
-        self._node: Any = None  # Requests only select batches and are never awaited.
-        self._count = itertools.count()
+        self._node: Any = None  # The requests in `step` are never awaited, so they need no node.
+        self._step_numbers = itertools.count()
 
-    def step(self) -> Step:
+    def step(self) -> StepTimes:
         setup, device = self._setup, self._setup.initial.device
-        request = GradientRequest(self._node, setup.initial, None, None, next(self._count), (), 0)
+        # Build the request that a worker would make, only so that `setup.job` selects its batch.
+        number = next(self._step_numbers)
+        request = GradientRequest(self._node, setup.initial, None, None, number, (), 0)
         start = clock(device)
         job = setup.job(self._rank, request)
         inputs, targets = job.batch or setup.data.train.batch(job.indices)
         loss = setup.problem.loss(call_model(setup.module, inputs), targets)
-        forward = clock(device)
+        forward_end = clock(device)
         loss.backward()
         for parameter in self._parameters:
             if parameter.grad is not None and parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_dense()  # Runs use dense gradients too.
-        backward = clock(device)
+        backward_end = clock(device)
         self._optimizer.step()
         self._optimizer.zero_grad()
-        return Step(backward - start, backward - forward, clock(device) - backward)
+        end = clock(device)
+        return StepTimes(backward_end - start, backward_end - forward_end, end - backward_end)
 
-    def average(self) -> float:
+    def time_averaging(self) -> float:
         """Return the seconds to copy the model for sending and to average it with another."""
         vector = self._setup.initial
         start = clock(vector.device)
@@ -80,37 +83,37 @@ def measure_steps(
         bandwidth: the slowest link's bytes per second, or 0 for a single worker.
     """
     trainer = Trainer(setup, group.rank)
-    warm_step = [trainer.step() for _ in range(WARM_UP)][-1]
+    warm_step = [trainer.step() for _ in range(WARM_UP_STEPS)][-1]
     # The bytes that a rank receives in a ring all-reduce, per byte of the tensor.
     received_per_byte = 2 * (group.size - 1) / group.size
-    # The all-reduce should end within the gradient, so that all of its cost is observed.
+    # Size the all-reduce to take 80% of a gradient's time, so that all of its cost is observed.
     traffic_bytes = min(
         MAX_TRAFFIC, 0.8 * group.mean(warm_step.gradient) * bandwidth / (received_per_byte or 1)
     )
     traffic = torch.zeros(int(traffic_bytes) // 4, dtype=torch.float32, device=group.device)
-    steps: list[Step] = []
-    averages: list[float] = []
-    delays: list[float] = []
+    steps: list[StepTimes] = []
+    averaging_seconds: list[float] = []
+    traffic_delays: list[float] = []
     start = time.monotonic()
     # Compare the mean elapsed time, so that all ranks stop after the same step.
     while len(steps) < MAX_STEPS and (
         group.mean(time.monotonic() - start) < seconds or len(steps) < MIN_STEPS
     ):
         steps.append(trainer.step())
-        averages.append(trainer.average())  # Between steps, when the caches are cold.
+        averaging_seconds.append(trainer.time_averaging())  # Between steps, caches are cold.
         if len(traffic):
             group.barrier()
-            with group.reducing(traffic):
-                delays.append(trainer.step().gradient - steps[-1].gradient)
+            with group.all_reduce_in_background(traffic):
+                traffic_delays.append(trainer.step().gradient - steps[-1].gradient)
     times = [step.gradient for step in steps]
     costs = {
         "backward": sum(step.backward for step in steps) / sum(times),
         "optimizer_seconds": fmean(step.optimizer for step in steps),
-        "average_seconds": median(averages),
+        "average_seconds": median(averaging_seconds),
     }
-    if delays:
+    if traffic_delays:
         models_received = received_per_byte * traffic.nbytes / setup.initial.nbytes
-        costs["transfer_seconds"] = median(delays) / models_received
+        costs["transfer_seconds"] = median(traffic_delays) / models_received
     return times, costs
 
 
@@ -118,15 +121,15 @@ def measure_compression(setup: ExperimentSetup, compressor: Compressor) -> dict[
     """Return the seconds to compress and decompress the whole model, by `Cluster` field."""
     vector, layout, rng = torch.randn_like(setup.initial), setup.layout, random.Random(0)
 
-    def timed(work: Callable[[], object]) -> float:
-        marks = [clock(vector.device)]
-        for _ in range(WARM_UP + MIN_STEPS):
+    def median_seconds(work: Callable[[], object]) -> float:
+        timestamps = [clock(vector.device)]
+        for _ in range(WARM_UP_STEPS + MIN_STEPS):
             work()
-            marks.append(clock(vector.device))
-        return median(end - start for start, end in itertools.pairwise(marks))
+            timestamps.append(clock(vector.device))
+        return median(end - start for start, end in itertools.pairwise(timestamps))
 
     compressed = compressor.compress(vector, layout, rng)
     return {
-        "compress_seconds": timed(lambda: compressor.compress(vector, layout, rng)),
-        "decompress_seconds": timed(lambda: compressor.decompress(compressed, layout)),
+        "compress_seconds": median_seconds(lambda: compressor.compress(vector, layout, rng)),
+        "decompress_seconds": median_seconds(lambda: compressor.decompress(compressed, layout)),
     }
