@@ -16,56 +16,61 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, literal
-from .model import Chart, Panel, Series, axis_label, position_text
+from .model import Chart, Mark, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
 
-MISSING = "a seed diverged or missed the target"
-PARTIAL = "hollow: mean of the other seeds"
+MISSING_LEGEND = "a seed diverged or missed the target"
+PARTIAL_LEGEND = "hollow: mean of the other seeds"
 _CHARACTERS_PER_INCH = 16
-_NARROWEST_ENTRY = 0.6  # The minimum width of a legend entry, in inches.
+_MIN_LEGEND_ENTRY_INCHES = 0.6
+_EXISTING_AXES_CHARS = 44
+"""The number of characters that `draw_on` assumes to fit across the user's axes."""
 
 Handles = dict[str, Any]
-"""Legend handles by label: of the series, or of the symbols (`keys`) that mark failures."""
+"""Legend handles by label: of the series, or of `symbols` for failures, events and references."""
 
 
 def draw(chart: Chart, figure: Figure | None = None) -> Figure:
     """Return a figure with one pair of axes per panel and a common legend."""
-    panels, columns = _arranged(chart)
+    panels, columns = _arrange_panels(chart)
     rows = math.ceil(len(panels) / columns)
     is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_many_categories(chart))
-    default = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
-    width, height = chart.size or (default, 3 if is_crowded and len(panels) == 1 else 2.3 * rows)
+    default_width = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
+    default_height = 3 if is_crowded and len(panels) == 1 else 2.3 * rows
+    width, height = chart.size or (default_width, default_height)
     # The number of characters that fit across a panel, and along its vertical axis.
-    room = max(12, int(_CHARACTERS_PER_INCH * (width / columns - 0.6)))
-    tall = max(12, int(_CHARACTERS_PER_INCH * (height / rows - 0.4)))
+    x_chars = max(12, int(_CHARACTERS_PER_INCH * (width / columns - 0.6)))
+    y_chars = max(12, int(_CHARACTERS_PER_INCH * (height / rows - 0.4)))
     figure = figure or Figure()
     figure.set_layout_engine("constrained")
     legend: Handles = {}
-    keys: Handles = {}
+    symbols: Handles = {}
     first_axes: dict[tuple[str, str], Axes] = {}
     with mpl.rc_context(STYLE):
         for index, panel in enumerate(panels, 1):
             axes = figure.add_subplot(rows, columns, index)
             axes.tick_params(which="both", labelsize=FONT_SIZE - 1)
-            _label(axes, chart, panel, room, tall)
+            _set_labels(axes, chart, panel, x_chars, y_chars)
             if chart.is_map:
-                image = _map(axes, chart, panel, room)
-                if index == len(panels):
-                    label = _wrapped(chart.value, tall * rows)
+                image = _draw_map(axes, chart, panel, x_chars)
+                if index == len(panels):  # All panels share one color bar.
+                    label = _wrap(chart.value, y_chars * rows)
                     bar = figure.colorbar(image, ax=figure.axes, label=label, aspect=25 * rows)
                     bar.ax.tick_params(which="both", labelsize=FONT_SIZE - 1)
                 continue
-            legend |= _plot(axes, chart, panel, keys)
-            _scale(axes, chart, panel, room)
-            if (shared := first_axes.setdefault((panel.y, panel.group), axes)) is not axes:
+            legend |= _draw_panel(axes, chart, panel, symbols)
+            _set_scales(axes, chart, panel, x_chars)
+            # Share the vertical scale with the first panel of the same quantity and group.
+            shared = first_axes.setdefault((panel.y, panel.group), axes)
+            if shared is not axes:
                 axes.sharey(shared)
                 axes.autoscale(axis="y")
                 if panel.has_log_y and not (panel.percent or panel.limits):
                     axes.set_yscale("log")  # Drops the ticks that suited only the first panel.
-                    _log_ticks(axes.yaxis, *axes.get_ylim())
+                    _set_log_ticks(axes.yaxis, *axes.get_ylim())
             if limits := panel.limits or chart.limits:
                 axes.set_ylim(*limits)
-        legend_lines = _legend(figure, legend | keys, width)
+        legend_lines = _add_legend(figure, legend | symbols, width)
     slanted = any(text.get_rotation() for text in figure.axes[0].get_xticklabels()[:1])
     # Add height for the legend and for slanted tick labels, unless the user chose the size.
     extra = 0 if chart.size else 0.16 * legend_lines + 0.4 * rows * slanted
@@ -77,21 +82,22 @@ def draw_on(axes: Axes, chart: Chart) -> None:
     """Add a one-panel chart to existing axes, keeping their fonts and using unused styles."""
     (panel,) = chart.panels
     if chart.is_map:
-        axes.figure.colorbar(_map(axes, chart, panel, 44), ax=axes, label=literal(chart.value))
+        image = _draw_map(axes, chart, panel, _EXISTING_AXES_CHARS)
+        axes.figure.colorbar(image, ax=axes, label=literal(chart.value))
     else:
-        taken = sum(artist.get_gid() == "series" for artist in axes.get_children())
-        keys: Handles = {}
-        _plot(axes, chart, panel, keys, taken)
-        _scale(axes, chart, panel, 44)
+        styles_in_use = sum(artist.get_gid() == "series" for artist in axes.get_children())
+        symbols: Handles = {}
+        _draw_panel(axes, chart, panel, symbols, styles_in_use)
+        _set_scales(axes, chart, panel, _EXISTING_AXES_CHARS)
         if limits := panel.limits or chart.limits:
             axes.set_ylim(*limits)
         handles, names = axes.get_legend_handles_labels()
-        if names or keys:
-            axes.legend([*handles, *keys.values()], [*names, *keys])
-    _label(axes, chart, panel, 80, 60)
+        if names or symbols:
+            axes.legend([*handles, *symbols.values()], [*names, *symbols])
+    _set_labels(axes, chart, panel, x_chars=80, y_chars=60)
 
 
-def _arranged(chart: Chart) -> tuple[list[Panel], int]:
+def _arrange_panels(chart: Chart) -> tuple[list[Panel], int]:
     """Return the panels in reading order, and the number of columns."""
     panels = chart.panels
     if _has_many_categories(chart):
@@ -101,7 +107,8 @@ def _arranged(chart: Chart) -> tuple[list[Panel], int]:
     if 2 * len(first_group) == len(panels) and panels[: len(first_group)] == first_group:
         pairs = zip(first_group, panels[len(first_group) :], strict=True)
         return [panel for pair in pairs for panel in pair], 2
-    # Use three columns if they fill every row, except for pairs and for maps with an x label.
+    # Use three columns if they fill every row. Keep two for maps with an x label, and if exactly
+    # two panels show the first quantity.
     same_quantity = sum(panel.y == panels[0].y for panel in panels)
     is_triple = not (chart.is_map and chart.x) and len(panels) % 3 == 0 and same_quantity != 2
     return panels, 3 if is_triple else min(2, len(panels))
@@ -111,23 +118,24 @@ def _has_many_categories(chart: Chart) -> bool:
     return any(chart.is_categorical(p) and len(p.positions) > 9 for p in chart.panels)
 
 
-def _wrapped(text: str, width: int) -> str:
+def _wrap(text: str, width: int) -> str:
     return literal(textwrap.fill(text, width, break_long_words=False))
 
 
-def _label(axes: Axes, chart: Chart, panel: Panel, room: int, tall: int) -> None:
+def _set_labels(axes: Axes, chart: Chart, panel: Panel, x_chars: int, y_chars: int) -> None:
     if panel.title:
-        axes.title.set_text(_wrapped(panel.title, room))
-    axes.set_xlabel(_wrapped(axis_label(chart.x, log=chart.has_log_x(panel)), room))
-    axes.set_ylabel(_wrapped(axis_label(panel.y, log=panel.has_log_y and not chart.is_map), tall))
+        axes.title.set_text(_wrap(panel.title, x_chars))
+    axes.set_xlabel(_wrap(axis_label(chart.x, log=chart.has_log_x(panel)), x_chars))
+    axes.set_ylabel(_wrap(axis_label(panel.y, log=panel.has_log_y and not chart.is_map), y_chars))
 
 
-def _legend(figure: Figure, handles: Handles, width: float) -> int:
+def _add_legend(figure: Figure, handles: Handles, width: float) -> int:
     """Add a legend below the panels, and return its height in lines."""
-    if not (labels := [_wrapped(name, int(_CHARACTERS_PER_INCH * width) - 8) for name in handles]):
+    labels = [_wrap(name, int(_CHARACTERS_PER_INCH * width) - 8) for name in handles]
+    if not labels:
         return 0
-    columns = min(len(labels), int(width / _NARROWEST_ENTRY))
-    # Font hinting changes the width of text by several percent between resolutions.
+    columns = min(len(labels), int(width / _MIN_LEGEND_ENTRY_INCHES))
+    # Use the most columns that fit at every resolution, because font hinting changes text widths.
     renderers = [RendererAgg(1, 1, dpi) for dpi in (figure.dpi, SCREEN_DPI, PRINT_DPI)]
     while True:
         legend = figure.legend(handles.values(), labels, loc="outside lower center", ncols=columns)
@@ -136,38 +144,41 @@ def _legend(figure: Figure, handles: Handles, width: float) -> int:
             break
         legend.remove()
         columns -= 1
-    # Matplotlib fills each column before the next.
-    return max(map(sum, np.array_split([label.count("\n") + 1 for label in labels], columns)))
+    # Find the tallest column. Matplotlib fills each column before the next.
+    line_counts = [label.count("\n") + 1 for label in labels]
+    return max(map(sum, np.array_split(line_counts, columns)))
 
 
-def _range(panels: Iterable[Panel]) -> tuple[float, float]:
+def _range_of_means(panels: Iterable[Panel]) -> tuple[float, float]:
     means = [mark.mean for panel in panels for series in panel.series for mark in series.marks]
     finite = list(filter(math.isfinite, means))
     return min(finite, default=0), max(finite, default=1)
 
 
-def _categories(axes: Axes, values: list[Any], room: int) -> None:
-    """Label the x-axis with categories, slanted if they do not fit in `room` characters."""
+def _set_category_ticks(axes: Axes, values: list[Any], x_chars: int) -> None:
+    """Label the x-axis with categories, slanted if they do not fit in `x_chars` characters."""
     labels = list(map(position_text, values))
-    wrapped = [_wrapped(text, room // max(1, len(labels)) + 1) for text in labels]
+    wrapped = [_wrap(text, x_chars // max(1, len(labels)) + 1) for text in labels]
     longest = max((len(line) for text in wrapped for line in text.split("\n")), default=0)
-    slanted: Any = {"rotation": 35, "ha": "right"} if longest * len(labels) > room else {}
+    slanted: Any = {"rotation": 35, "ha": "right"} if longest * len(labels) > x_chars else {}
     axes.set_xticks(
         range(len(labels)), list(map(literal, labels)) if slanted else wrapped, **slanted
     )
 
 
-def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0) -> Handles:
-    """Draw a panel's series and return their legend handles.
+def _draw_panel(
+    axes: Axes, chart: Chart, panel: Panel, symbols: Handles, offset: int = 0
+) -> Handles:
+    """Draw a panel's series and return their legend handles. Other handles go into `symbols`.
 
-    Handles of other symbols are added to `keys`. `offset` is the index of the first style to use.
+    `offset` is the index of the first style to use.
     """
     positions, categorical = panel.positions, chart.is_categorical(panel)
-    low, high = _range(each for each in chart.panels if each.y == panel.y)
-    # Draw points instead of bars if the values are close, because bars must start at zero.
+    low, high = _range_of_means(other for other in chart.panels if other.y == panel.y)
+    # Bars must start at zero, so draw points instead if all means are within a factor of two.
     are_close = high / 2 > 0 and low > high / 2
-    bars = chart.kind == "bar" and not are_close
-    width = (0.8 if bars else 0.5) / max(1, len(panel.series))
+    uses_bars = chart.kind == "bar" and not are_close
+    slot_width = (0.8 if uses_bars else 0.5) / max(1, len(panel.series))
     handles: Handles = {}
     cross_rows = 0
     for slot, series in enumerate(panel.series):
@@ -178,43 +189,22 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
         # Prepend a space, because Matplotlib omits labels that start with an underscore.
         name = f" {series.label}" if series.label.startswith("_") else series.label
         x = np.array([positions.index(m.x) if categorical else m.x for m in marks], dtype=float)
-        y, band = np.array([m.mean for m in marks]), np.array([*map(panel.band, marks)]).T
-        error = np.nan_to_num(abs(band - y))
-        partial = np.array([mark.is_partial for mark in marks])
-        if chart.kind == "bar":
-            x += (slot - (len(panel.series) - 1) / 2) * width
+        if chart.kind == "bar":  # Put the series side by side within each category.
+            x += (slot - (len(panel.series) - 1) / 2) * slot_width
             axes.set_xlim(-0.5, len(positions) - 0.5)
-        handle: Any
-        if chart.kind == "curve":
-            # Staggered markers stay visible where curves overlap.
-            every = (0.04 * (index % 5 + 1), 0.22)
-            marker: Any = {"marker": style.marker, "markevery": every if len(x) > 3 else 1}
-            marker = marker if len(chart.names) > 2 or len(x) == 1 else {}
-            (handle,) = axes.plot(x, np.where(partial, np.nan, y), **_line(style), **marker)
-            axes.fill_between(x, band[0], band[1], ~partial, color=style.color, alpha=0.18, lw=0)
-        elif bars:
-            hatch = ("", "////", "....", "xxxx", "\\\\\\\\")[index % 5]
-            fill: Any = {"color": style.color, "edgecolor": "white", "hatch": hatch, "lw": 0}
-            handle = axes.bar(x, np.nan_to_num(y), width, yerr=error, error_kw={"lw": 0.8}, **fill)
-            for k in np.flatnonzero(partial):
-                handle[k].set(facecolor="white", edgecolor=style.color, linewidth=1)
-        else:
-            line: Any = _line(style) | ({} if chart.kind == "line" else {"linestyle": "none"})
-            spread = error if error.any() else None
-            complete = np.where(partial, np.nan, y)
-            handle = axes.errorbar(x, complete, spread, marker=style.marker, elinewidth=0.8, **line)
-            axes.plot(x[partial], y[partial], style.marker, color=style.color, mfc="white")
-        if partial.any() and chart.kind != "curve":
-            keys[PARTIAL] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
+        handle = _draw_marks(axes, chart, panel, marks, x, index, slot_width if uses_bars else None)
+        if any(mark.is_partial for mark in marks) and chart.kind != "curve":
+            symbols[PARTIAL_LEGEND] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
         handle.set_label(literal(name))
+        # Tag one artist per series, which `draw_on` counts to find the styles in use.
         (handle[0] if isinstance(handle, tuple) else handle).set_gid("series")
         if name:
             handles[name] = handle
-        places = dict(zip((mark.x for mark in marks), x, strict=True))
+        x_of = dict(zip((mark.x for mark in marks), x, strict=True))
         # Points and bars get rings around their events, since a marker would hide a cross.
-        _mark_events(axes, series, style, keys, places, rings=chart.kind != "curve")
+        _mark_events(axes, series, style, symbols, x_of, rings=chart.kind != "curve")
         # Put a cross above the axes wherever a seed has no value, in one row per series.
-        missing = x[np.isnan(y) | partial]
+        missing = x[np.array([math.isnan(mark.mean) or mark.is_partial for mark in marks])]
         if len(missing) and chart.kind != "curve":
             top = np.full(len(missing), 1.03 + 0.04 * cross_rows)
             above = axes.get_xaxis_transform()
@@ -222,78 +212,117 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
             if chart.kind != "bar":  # Bars are offset sideways, so their crosses share a row.
                 cross_rows += 1
             axes.set_title(axes.get_title(), pad=12 + 6 * cross_rows)
-            keys[MISSING] = Line2D([], [], ls="", marker="x", color=GREY)
+            symbols[MISSING_LEGEND] = Line2D([], [], ls="", marker="x", color=GREY)
     for name, height in panel.references.items():
-        keys[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
+        symbols[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
     return handles
 
 
-def _line(style: Style) -> dict[str, Any]:
+def _draw_marks(
+    axes: Axes,
+    chart: Chart,
+    panel: Panel,
+    marks: list[Mark],
+    x: Any,
+    index: int,
+    bar_width: float | None,
+) -> Any:
+    """Draw one series at `x` in the `index`-th style, and return its legend handle.
+
+    A mark for which only some seeds have a value is left out of a curve, and is otherwise hollow.
+    """
+    style = style_of(index)
+    y, band = np.array([m.mean for m in marks]), np.array([*map(panel.band, marks)]).T
+    error = np.nan_to_num(abs(band - y))
+    partial = np.array([mark.is_partial for mark in marks])
+    complete_y = np.where(partial, np.nan, y)
+    handle: Any
+    if chart.kind == "curve":
+        # Stagger the markers of the series, so that they stay visible where curves overlap.
+        every = (0.04 * (index % 5 + 1), 0.22)
+        marker: Any = {"marker": style.marker, "markevery": every if len(x) > 3 else 1}
+        marker = marker if len(chart.names) > 2 or len(x) == 1 else {}
+        (handle,) = axes.plot(x, complete_y, **_line_options(style), **marker)
+        axes.fill_between(x, band[0], band[1], ~partial, color=style.color, alpha=0.18, lw=0)
+    elif bar_width is not None:
+        hatch = ("", "////", "....", "xxxx", "\\\\\\\\")[index % 5]
+        fill: Any = {"color": style.color, "edgecolor": "white", "hatch": hatch, "lw": 0}
+        handle = axes.bar(x, np.nan_to_num(y), bar_width, yerr=error, error_kw={"lw": 0.8}, **fill)
+        for k in np.flatnonzero(partial):
+            handle[k].set(facecolor="white", edgecolor=style.color, linewidth=1)
+    else:
+        line: Any = _line_options(style) | ({} if chart.kind == "line" else {"linestyle": "none"})
+        spread = error if error.any() else None
+        handle = axes.errorbar(x, complete_y, spread, marker=style.marker, elinewidth=0.8, **line)
+        axes.plot(x[partial], y[partial], style.marker, color=style.color, mfc="white")
+    return handle
+
+
+def _line_options(style: Style) -> dict[str, Any]:
     return {"color": style.color, "linestyle": (0, style.dashes) if style.dashes else "-"}
 
 
 def _mark_events(
-    axes: Axes, series: Series, style: Style, keys: Handles, places: dict[Any, Any], *, rings: bool
+    axes: Axes, series: Series, style: Style, symbols: Handles, x_of: dict[Any, Any], *, rings: bool
 ) -> None:
+    """Draw a series' events. `x_of` maps each mark's position to its coordinate."""
     for event in series.events:
         look: Any = {"marker": "x", "ms": 6, "mew": 1.5, "ls": ""}
         look |= {"marker": "o", "ms": 9, "mew": 0.8, "mfc": "none"} if rings else {}
-        axes.plot(
-            places.get(event.x, event.x), event.mean, color=style.color, clip_on=False, **look
-        )
-        keys[event.note] = Line2D([], [], color=GREY, **look)
+        axes.plot(x_of.get(event.x, event.x), event.mean, color=style.color, clip_on=False, **look)
+        symbols[event.note] = Line2D([], [], color=GREY, **look)
 
 
-def _scale(axes: Axes, chart: Chart, panel: Panel, room: int) -> None:
+def _set_scales(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> None:
     """Set the scale, ticks and grid of both axes."""
     positions = panel.positions
     if panel.has_log_y:
         axes.set_yscale("log")
-        _log_ticks(axes.yaxis, *(panel.limits or (axes.dataLim.minposy, axes.dataLim.y1)))
+        _set_log_ticks(axes.yaxis, *(panel.limits or (axes.dataLim.minposy, axes.dataLim.y1)))
     if panel.percent:
         axes.yaxis.set_major_formatter(lambda value, _: f"{100 * value:.10g}%")
     if chart.is_categorical(panel):
-        _categories(axes, positions, room)
+        _set_category_ticks(axes, positions, x_chars)
     else:
         if chart.has_log_x(panel):
             positive = [x for x in positions if 0 < x < math.inf]
             if chart.kind == "curve" or not any(x <= 0 for x in positions):
                 axes.set_xscale("log")
-                _log_ticks(axes.xaxis, min(positive), max(positive))
+                _set_log_ticks(axes.xaxis, min(positive), max(positive))
             else:
                 # Show zero with a linear part that ends at the first tick, so that none overlap.
                 decade = 10.0 ** math.floor(math.log10(min(positive)))
                 linear = min(positive) if chart.discrete else decade
                 axes.set_xscale("symlog", linthresh=linear, linscale=0.3)
         else:
-            axes.locator_params(axis="x", nbins=max(3, room // 7))
+            axes.locator_params(axis="x", nbins=max(3, x_chars // 7))
             if max(filter(math.isfinite, positions), default=0) >= 1e4:
                 axes.xaxis.set_major_formatter(ticker.EngFormatter(sep=""))
         if chart.discrete and len(positions) <= 10:
             axes.set_xticks(positions, list(map(position_text, positions)))
             axes.xaxis.set_minor_locator(ticker.NullLocator())
-            if sum(len(position_text(x)) + 1 for x in positions) > room:
+            if sum(len(position_text(x)) + 1 for x in positions) > x_chars:
                 axes.tick_params(axis="x", labelrotation=45)
     alike = (each for each in chart.panels if each.y == panel.y)
     if all(math.isnan(m.mean) for each in alike for series in each.series for m in series.marks):
-        axes.set_yticks([])
+        axes.set_yticks([])  # No panel has a value of this quantity.
     axes.set_axisbelow(True)
     axes.grid(axis="y", alpha=0.3, linewidth=0.6)
 
 
-def _log_ticks(axis: Any, low: float, high: float) -> None:
+def _set_log_ticks(axis: Any, low: float, high: float) -> None:
     """Label a logarithmic axis with plain numbers, unless it spans many decades."""
     axis.set_minor_formatter(ticker.NullFormatter())
     if high < 100 * low or (low >= 1e-3 and high < 1e5):
         axis.set_major_formatter("{x:g}")
-    if high < 100 * low:
+    if high < 100 * low:  # Powers of ten would give too few ticks, so add some between them.
         steps = ticker.LogLocator(subs=(1, 3) if high > 20 * low else (1, 2, 5))
         axis.set_major_locator(steps if high > 5 * low else ticker.MaxNLocator(5))
 
 
-def _map(axes: Axes, chart: Chart, panel: Panel, room: int) -> Any:
+def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> Any:
     """Draw a heat map or contour plot, and return the artist to pass to `colorbar`."""
-    low, high = chart.limits or _range(chart.panels)
+    low, high = chart.limits or _range_of_means(chart.panels)
     rows, columns, cells = panel.grid()
     values = np.full((len(rows), len(columns)), math.nan)
     for cell, mark in cells.items():
@@ -308,7 +337,7 @@ def _map(axes: Axes, chart: Chart, panel: Panel, room: int) -> Any:
         text = literal(mark.note) if math.isnan(mean) else text.rstrip(".")
         color = "white" if mean < (low + high) / 2 else "black"
         axes.text(column, row, text, ha="center", va="center", color=color, fontsize="small")
-    _categories(axes, columns, room)
+    _set_category_ticks(axes, columns, x_chars)
     axes.set_yticks(range(len(rows)), [literal(position_text(row)) for row in rows])
     axes.set_facecolor("#dddddd")
     edges = [np.arange(count + 1) - 0.5 for count in (len(columns), len(rows))]

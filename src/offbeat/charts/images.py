@@ -30,7 +30,7 @@ STYLE: Any = {
     "legend.labelspacing": 0.4,
 }
 
-_OUTPUT: Any = {"pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "offbeat"}
+_SAVE_SETTINGS: Any = {"pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "offbeat"}
 """Settings that keep text editable in PDF and SVG files, and make the files reproducible."""
 
 
@@ -41,7 +41,7 @@ def literal(text: object) -> str:
 
 def save_figure(figure: Figure, path: Path, dpi: int = SCREEN_DPI) -> Path:
     """Write a figure atomically, in the format of the path's suffix."""
-    undated = {".pdf": {"CreationDate": None}, ".svg": {"Date": None}}.get(path.suffix)
-    with mpl.rc_context(_OUTPUT), atomic_write(path) as part:
-        figure.savefig(part, format=path.suffix[1:], dpi=dpi, metadata=undated)
+    no_date = {".pdf": {"CreationDate": None}, ".svg": {"Date": None}}.get(path.suffix)
+    with mpl.rc_context(_SAVE_SETTINGS), atomic_write(path) as temporary_path:
+        figure.savefig(temporary_path, format=path.suffix[1:], dpi=dpi, metadata=no_date)
     return path

@@ -12,7 +12,7 @@ import numpy as np
 from .model import Chart, Panel, Position, Series, axis_label
 from .palette import style_of
 
-INK, GRID = "#808891", "rgba(128, 136, 145, 0.25)"
+TEXT_COLOR, GRID_COLOR = "#808891", "rgba(128, 136, 145, 0.25)"
 """Colors of text and grid lines that are readable on both light and dark pages."""
 
 Spec = dict[str, Any]
@@ -21,42 +21,42 @@ Spec = dict[str, Any]
 def plotly_figure(chart: Chart) -> Spec:
     """Return the `data` and `layout` of lines, curves or a contour plot.
 
-    The `meta` of each trace is the index of its series.
+    The `meta` of each trace is the index of its series, by which the report highlights it.
     """
     (panel,) = chart.panels
-    x = _axis(chart.x, log=chart.has_log_x(panel), values=panel.positions)
+    x_axis = _axis(chart.x, log=chart.has_log_x(panel), values=panel.positions)
     means = [mark.mean for series in panel.series for mark in series.marks]
-    y = _axis(panel.y, log=panel.has_log_y, values=panel.limits or means)
+    y_axis = _axis(panel.y, log=panel.has_log_y, values=panel.limits or means)
     if chart.is_categorical(panel):
-        x |= {"type": "category"}
+        x_axis |= {"type": "category"}
     elif chart.discrete:
-        x |= {"tickvals": panel.positions, "tickformat": ".3~g"}
+        x_axis |= {"tickvals": panel.positions, "tickformat": ".3~g"}
     if panel.percent:
-        y |= {"tickformat": "~%", "hoverformat": ".2%"}
+        y_axis |= {"tickformat": "~%", "hoverformat": ".2%"}
     if limits := panel.limits:
-        y["range"] = list(map(math.log10, limits)) if panel.has_log_y else limits
+        y_axis["range"] = list(map(math.log10, limits)) if panel.has_log_y else limits
     if chart.is_map:
-        data = [_map(chart, panel)]
+        data = [_contour_trace(chart, panel)]
     else:
         data = [trace for series in panel.series for trace in _traces(chart, panel, series)]
     legend_entries = 0 if chart.is_map else sum(bool(series.marks) for series in panel.series)
     layout = {
-        "xaxis": x,
-        "yaxis": y,
-        "shapes": [_reference(*item) for item in panel.references.items()],
+        "xaxis": x_axis,
+        "yaxis": y_axis,
+        "shapes": [_reference_line(*item) for item in panel.references.items()],
         "height": 340 + 19 * legend_entries,
         "showlegend": legend_entries > 0,
         "legend": {"orientation": "h", "x": 0, "y": 1.02, "yanchor": "bottom", "maxheight": 0.6},
         "hoverlabel": {"namelength": -1},
         "paper_bgcolor": "rgba(0,0,0,0)",
         "plot_bgcolor": "rgba(0,0,0,0)",
-        "font": {"color": INK, "size": 12},
+        "font": {"color": TEXT_COLOR, "size": 12},
         "margin": {"l": 58, "r": 14, "t": 28, "b": 44},
     }
     return {"data": data, "layout": layout}
 
 
-def _plain(values: Iterable[Position]) -> list[str | float | None]:
+def _json_values(values: Iterable[Position]) -> list[str | float | None]:
     """Escape HTML in text, and replace NaN and infinity, which JSON lacks, with None."""
     return [
         escape(v, quote=False) if isinstance(v, str) else float(v) if math.isfinite(v) else None
@@ -65,7 +65,7 @@ def _plain(values: Iterable[Position]) -> list[str | float | None]:
 
 
 def _axis(title: str, *, log: bool, values: Iterable[Position]) -> Spec:
-    axis: Spec = {"gridcolor": GRID, "zeroline": False, "automargin": True}
+    axis: Spec = {"gridcolor": GRID_COLOR, "zeroline": False, "automargin": True}
     axis["title"] = {"text": escape(axis_label(title, log=log), quote=False)}
     if not log:
         return axis
@@ -76,8 +76,8 @@ def _axis(title: str, *, log: bool, values: Iterable[Position]) -> Spec:
     return axis | {"type": "log", "dtick": step, "tickformat": ".3~g"}
 
 
-def _reference(name: str, y: float) -> Spec:
-    line = {"color": INK, "width": 1, "dash": "dash"}
+def _reference_line(name: str, y: float) -> Spec:
+    line = {"color": TEXT_COLOR, "width": 1, "dash": "dash"}
     label = {"text": escape(name), "textposition": "start", "yanchor": "bottom"}
     ends = {"xref": "paper", "x0": 0, "x1": 1, "y0": y, "y1": y}
     return {"type": "line", "line": line, "label": label, **ends}
@@ -90,32 +90,34 @@ def _traces(chart: Chart, panel: Panel, series: Series) -> list[Spec]:
     index = chart.names.index(series.name)
     style = style_of(index)
     common = {"name": escape(series.label, quote=False), "meta": index, "legendgroup": str(index)}
-    x = _plain(mark.x for mark in marks)
+    x = _json_values(mark.x for mark in marks)
     y, low, high = np.array([[mark.mean, *panel.band(mark)] for mark in marks]).T
     traces: list[Spec] = []
     if (low < high).any():
+        # The band is the fill between two invisible lines. On a log axis, limit it to one decade
+        # below the mean, because its lower edge may be 0.
         edge = common | {"x": x, "mode": "lines", "line": {"width": 0}}
         edge |= {"showlegend": False, "hoverinfo": "skip"}
         lower = np.maximum(low, y / 10) if panel.has_log_y else low
-        fill = {"fill": "tonexty", "fillcolor": f"{style.color}2E"}
-        traces += [edge | {"y": _plain(lower)}, edge | fill | {"y": _plain(high)}]
+        fill = {"fill": "tonexty", "fillcolor": f"{style.color}2E"}  # 2E is 18% opacity.
+        traces += [edge | {"y": _json_values(lower)}, edge | fill | {"y": _json_values(high)}]
     dash = ",".join(f"{2 * length:g}px" for length in style.dashes) or "solid"
     mode = "lines" if chart.kind == "curve" and len(marks) > 3 else "lines+markers"
     line = {"color": style.color, "dash": dash, "width": 2}
-    traces.append(common | {"x": x, "y": _plain(y), "mode": mode, "line": line})
+    traces.append(common | {"x": x, "y": _json_values(y), "mode": mode, "line": line})
     if events := series.events:
-        places = {"x": _plain(e.x for e in events), "y": _plain(e.mean for e in events)}
+        places = {"x": _json_values(e.x for e in events), "y": _json_values(e.mean for e in events)}
         marker = {"symbol": "x", "size": 10, "color": style.color}
-        text = {"text": _plain(e.note for e in events), "hovertemplate": "%{text}"}
+        text = {"text": _json_values(e.note for e in events), "hovertemplate": "%{text}"}
         look = {"mode": "markers", "marker": marker, "showlegend": False, "cliponaxis": False}
         traces.append(common | places | text | look)
     return traces
 
 
-def _map(chart: Chart, panel: Panel) -> Spec:
+def _contour_trace(chart: Chart, panel: Panel) -> Spec:
     low, high = chart.limits or (0, 1)
     bar: Spec = {"title": {"text": escape(chart.value), "side": "right"}, "thickness": 12}
     rows, columns, cells = panel.grid()
-    z = [_plain(cells[r, c].mean for c in range(len(columns))) for r in range(len(rows))]
+    z = [_json_values(cells[r, c].mean for c in range(len(columns))) for r in range(len(rows))]
     look = {"type": "contour", "colorscale": "Viridis", "ncontours": 20, "zmin": low, "zmax": high}
-    return look | {"x": _plain(columns), "y": _plain(rows), "z": z, "colorbar": bar}
+    return look | {"x": _json_values(columns), "y": _json_values(rows), "z": z, "colorbar": bar}

@@ -50,19 +50,26 @@ class Look:
 
 
 def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
-    """Return the new name of each series. Raises ValueError if `labels` does not fit them."""
+    """Map each series name to its new name. Raises ValueError if `labels` does not fit them.
+
+    For the names "LARS, batch size 32" and "LARS, batch size 64", `labels` may have these forms:
+
+    - `["A", "B"]` has one label per name.
+    - `["A"]` or `"A"` has one per prefix (the text before a comma), giving "A, batch size 32".
+    - `{"LARS, batch size 64": "B"}` renames only the series that it lists.
+    - `{"problem.batch_size=64": "B"}` renames the first series whose name ends in that value.
+    """
     labels = [labels] if isinstance(labels, str) else labels or {}
     if not isinstance(labels, Mapping):
-        prefixes = list(dict.fromkeys(name.partition(", ")[0] for name in names))
-        # Also accept one label per prefix, such as LARS and LAMB.
+        prefixes = list(dict.fromkeys(map(_prefix, names)))
         if len(labels) == len(prefixes) and len(prefixes) < len(names):
-            new = dict(zip(prefixes, labels, strict=True))
-            labels = [_renamed(name, new) for name in names]
+            new_prefixes = dict(zip(prefixes, labels, strict=True))
+            labels = [_rename_text(name, new_prefixes) for name in names]
         if len(labels) != len(names):
             listed = "; ".join(names) or "the only series"
             raise ValueError(f"expected {len(names)} labels, for {listed}; got {len(labels)}")
         labels = dict(zip(names, labels, strict=True))
-    # A sweep's series can also be given as a setting, such as "cluster.workers=4".
+    # Replace each key of the form SETTING=VALUE with the name of its series.
     for setting in labels.keys() - set(names):
         if "=" in setting:
             value = setting.partition("=")[2]
@@ -78,47 +85,57 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
 
 
 def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
-    """Rename the series of the first chart, or its categories, in every chart and table."""
+    """Return a report's charts and tables with its series renamed wherever they appear.
+
+    `labels` has a form that `renaming` accepts, and refers to the series of the first chart that is
+    not a heat map or contour plot. If that chart has only one unnamed series, a single label names
+    it, and other `labels` rename the categories on its horizontal axis.
+    """
     first = next((chart for chart in exhibits.charts.values() if not chart.is_map), None)
     if not labels or first is None:
         return exhibits
-    old = list(map(position_text, first.names))
+    old_names = list(map(position_text, first.names))
     is_single = isinstance(labels, str) or (isinstance(labels, Sequence) and len(labels) == 1)
-    # With one unnamed series, several labels rename its categories and a single label names it.
-    if old == [""] and not is_single:
-        old = [x for x in first.panels[0].positions if isinstance(x, str)] or old
-    names = renaming(old, labels)
-    # Charts against a numeric setting shorten a name such as "LARS, batch size 32" to "LARS".
-    names = {o.partition(", ")[0]: n.partition(", ")[0] for o, n in names.items()} | names
+    if old_names == [""] and not is_single:
+        old_names = [x for x in first.panels[0].positions if isinstance(x, str)] or old_names
+    new_names = renaming(old_names, labels)
+    # Rename the prefixes too, because a chart against the batch size shortens a name such as
+    # "LARS, batch size 32" to "LARS".
+    new_names = {_prefix(old): _prefix(new) for old, new in new_names.items()} | new_names
 
-    def text(value: str) -> str:
-        return _renamed(value, names) if value else value
+    def rename(text: str) -> str:
+        return _rename_text(text, new_names) if text else text
 
-    def marks(found: list[Mark]) -> list[Mark]:
-        return [replace(m, x=text(m.x)) if isinstance(m.x, str) else m for m in found]
+    def relabel_marks(marks: list[Mark]) -> list[Mark]:
+        return [replace(m, x=rename(m.x)) if isinstance(m.x, str) else m for m in marks]
 
-    def series(one: Series) -> Series:
-        name = names.get(position_text(one.name), one.name)
-        return replace(one, name=name, marks=marks(one.marks), events=marks(one.events))
+    def relabel_series(series: Series) -> Series:
+        name = new_names.get(position_text(series.name), series.name)
+        marks, events = relabel_marks(series.marks), relabel_marks(series.events)
+        return replace(series, name=name, marks=marks, events=events)
 
-    def chart(one: Chart) -> Chart:
-        panels = [replace(panel, series=list(map(series, panel.series))) for panel in one.panels]
-        title = text(one.title) if one.is_map else one.title
-        # An analysis has titles such as "From NAME (0) to each run (1)".
-        title = re.sub(r"(?<=^From ).*(?= \(0\))", lambda start: text(start[0]), title)
-        return replace(one, title=title, panels=one.panels if one.is_map else panels)
+    def relabel_chart(chart: Chart) -> Chart:
+        panels = [replace(p, series=list(map(relabel_series, p.series))) for p in chart.panels]
+        # The series of a map are its rows, so the name appears only in its title.
+        title = rename(chart.title) if chart.is_map else chart.title
+        # Rename NAME in the titles of an analysis, such as "From NAME (0) to each run (1)".
+        title = re.sub(r"(?<=^From ).*(?= \(0\))", lambda match: rename(match[0]), title)
+        return replace(chart, title=title, panels=chart.panels if chart.is_map else panels)
 
-    def table(one: Table) -> Table:
-        rows = [[*map(text, row[: one.stub]), *row[one.stub :]] for row in one.rows]
-        return replace(one, head=list(map(text, one.head)), rows=rows)
+    def relabel_table(table: Table) -> Table:
+        rows = [[*map(rename, row[: table.stub]), *row[table.stub :]] for row in table.rows]
+        return replace(table, head=list(map(rename, table.head)), rows=rows)
 
-    charts = {name: chart(one) for name, one in exhibits.charts.items()}
-    return replace(
-        exhibits, charts=charts, tables={k: table(t) for k, t in exhibits.tables.items()}
-    )
+    charts = {name: relabel_chart(chart) for name, chart in exhibits.charts.items()}
+    tables = {name: relabel_table(table) for name, table in exhibits.tables.items()}
+    return replace(exhibits, charts=charts, tables=tables)
 
 
-def _renamed(text: str, names: Mapping[str, str]) -> str:
+def _prefix(name: str) -> str:
+    return name.partition(", ")[0]
+
+
+def _rename_text(text: str, names: Mapping[str, str]) -> str:
     """Rename the whole text, or else the part before its first comma."""
     head, comma, rest = text.partition(", ")
     return names.get(text, names.get(head, head) + comma + rest)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from .model import Exhibits, Table
 
-_LATEX = str.maketrans(
+_LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "#$%&_{}"}
     | {
         "\\": r"\textbackslash{}",
@@ -19,7 +19,7 @@ _LATEX = str.maketrans(
         ">": r"\textgreater{}",
         "|": r"\textbar{}",
         '"': "''",
-        # At the start of a row, these would be options of the preceding line break.
+        # Brace these, or at the start of a row LaTeX reads them as options of the line break.
         "[": "{[}",
         "]": "{]}",
         "*": "{*}",
@@ -37,32 +37,32 @@ _LATEX = str.maketrans(
         "\u2192": r"$\to$",
         "\u00b2": r"\textsuperscript{2}",
     }
-    | {
+    | {  # Greek letters become commands such as \alpha. Unicode spells lambda "lamda".
         letter: f"$\\{unicodedata.name(letter).split()[-1].lower().replace('lamda', 'lambda')}$"
         for letter in "αβγδεζηθικλμνξπρστυφχψω"
     }
 )
-_PAGE_ROWS = 36
-_WRAPPED = 30
+_ROWS_PER_PAGE = 36
+_MAX_UNWRAPPED_CHARS = 30
 """Columns with more characters than this are set as paragraphs."""
 _NUMBER = re.compile(r"(-?[\d,]+)(\.\d+)?([%*\u00d7\u2020]*(?: ± [\d.,]+\u2020?)?)")
-"""Matches a numeric cell: its integer part, its decimals and the rest."""
+"""Splits a numeric cell such as "97.2% ± 0.8" into its parts "97", ".2" and "% ± 0.8"."""
 
 
 def latex_text(text: str) -> str:
     """Escape text for LaTeX."""
     # Turn the sign of a number into a minus, and keep LaTeX from joining "--" into a dash.
     text = re.sub(r"(?<![^\s(=])-(?=\d)", "\u2212", " ".join(text.split()))
-    return re.sub("-(?=-)", "-{}", text.translate(_LATEX))
+    return re.sub("-(?=-)", "-{}", text.translate(_LATEX_ESCAPES))
 
 
 def latex_table(table: Table, label: str = "results") -> str:
     """Return `table` environments that fit a page. The first has the label `tab:LABEL`."""
-    caption = rf"\caption{{{_caption(table.title, table.note)}}}\label{{tab:{_key(label)}}}"
+    caption = rf"\caption{{{_caption(table.title, table.note)}}}\label{{tab:{_label_key(label)}}}"
     continued = rf"\caption{{{_caption(f'{table.title} (continued)', '')}}}"
     return "\\clearpage\n".join(
-        _latex_page(table, table.rows[k : k + _PAGE_ROWS], continued if k else caption)
-        for k in range(0, len(table.rows) or 1, _PAGE_ROWS)
+        _latex_page(table, table.rows[k : k + _ROWS_PER_PAGE], continued if k else caption)
+        for k in range(0, len(table.rows) or 1, _ROWS_PER_PAGE)
     )
 
 
@@ -87,7 +87,7 @@ def latex_document(
             rf"\includegraphics[{fit}]{{{name}.pdf}}",
         ]
         lines += [
-            rf"\caption{{{_caption(caption, '')}}}\label{{fig:{_key(name)}}}",
+            rf"\caption{{{_caption(caption, '')}}}\label{{fig:{_label_key(name)}}}",
             r"\end{figure}",
         ]
         if count % 12 == 0:  # Flush the floats, because LaTeX limits how many can wait.
@@ -95,17 +95,19 @@ def latex_document(
     return "\n".join([*lines, r"\end{document}"]) + "\n"
 
 
-def _key(name: str) -> str:
+def _label_key(name: str) -> str:
     return re.sub(r"[^A-Za-z0-9]+", "-", name).strip("-")
 
 
 def _caption(title: str, note: str) -> str:
+    """Join the title and the note, adding a period unless the title ends in "." or "?"."""
     return latex_text(re.sub(r"(?<=[^.?])$", ".", title.strip()) + f" {note}")
 
 
 def _latex_page(table: Table, body: list[list[str]], caption: str) -> str:
     columns = [_latex_column(title, cells) for title, *cells in zip(table.head, *body, strict=True)]
-    layout, *lines = zip(*columns, strict=True)
+    # Transpose the columns. Each starts with its alignment, followed by its title and its cells.
+    alignments, *lines = zip(*columns, strict=True)
     head, *rows = (f"  {' & '.join(line)} \\\\" for line in lines)
     text = [
         r"% Load graphicx and booktabs. Without booktabs, the rules are plain lines.",
@@ -115,7 +117,7 @@ def _latex_page(table: Table, body: list[list[str]], caption: str) -> str:
         caption,
         r"\smallskip",
         r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
-        rf"\begin{{tabular}}{{{''.join(layout)}}}",
+        rf"\begin{{tabular}}{{{''.join(alignments)}}}",
         *(r"  \toprule", head, r"  \midrule", *rows, r"  \bottomrule"),
         r"\end{tabular}}",
         r"\end{table}",
@@ -125,32 +127,40 @@ def _latex_page(table: Table, body: list[list[str]], caption: str) -> str:
 
 def _latex_column(title: str, cells: list[str]) -> list[str]:
     """Return a column's alignment, title and cells. Numbers are aligned at the decimal point."""
-    numbers = {cell: match.groups("") for cell in cells if (match := _NUMBER.fullmatch(cell))}
+    number_parts = {cell: match.groups("") for cell in cells if (match := _NUMBER.fullmatch(cell))}
     width = max(map(len, cells), default=0)
-    side = "r" if numbers else "l"
+    alignment = "r" if number_parts else "l"
+    # Capitalize the first word if it is a plain lowercase word, and not a name such as top_k.
     title = re.sub(r"^[a-z](?=[a-z-]*( |$))", lambda first: first[0].upper(), title)
     lines = textwrap.wrap(title, max(width, 12), break_long_words=False)
     head = r"\\".join(map(latex_text, lines))
     if len(lines) > 1:
-        head = rf"\begin{{tabular}}[b]{{@{{}}{side}@{{}}}}{head}\end{{tabular}}"
-    if width > _WRAPPED and not numbers:
+        head = rf"\begin{{tabular}}[b]{{@{{}}{alignment}@{{}}}}{head}\end{{tabular}}"
+    if width > _MAX_UNWRAPPED_CHARS and not number_parts:
         box = r"\parbox[t]{5.5cm}{\raggedright %s\strut\smallskip}"
-        return [side, head, *(box % latex_text(cell) for cell in cells)]
+        return [alignment, head, *(box % latex_text(cell) for cell in cells)]
 
-    def padded(cell: str, part: int) -> str:
+    def pad_part(cell: str, part: int) -> str:
         """Return one part of a number, padded invisibly to the longest such part in the column."""
-        text, longest = numbers[cell][part], max((n[part] for n in numbers.values()), key=len)
-        shown, hidden = (each.translate(_LATEX) for each in (text, longest[len(text) :]))
-        return rf"{shown}\phantom{{{hidden}}}" if hidden else shown
+        text = number_parts[cell][part]
+        longest = max((n[part] for n in number_parts.values()), key=len)
+        visible, padding = (each.translate(_LATEX_ESCAPES) for each in (text, longest[len(text) :]))
+        return rf"{visible}\phantom{{{padding}}}" if padding else visible
 
-    texts = [
-        latex_text(numbers[c][0]) + padded(c, 1) + padded(c, 2) if c in numbers else latex_text(c)
-        for c in cells
-    ]
-    return [side, head, *texts]
+    def format_cell(cell: str) -> str:
+        if cell not in number_parts:
+            return latex_text(cell)
+        return latex_text(number_parts[cell][0]) + pad_part(cell, 1) + pad_part(cell, 2)
+
+    return [alignment, head, *map(format_cell, cells)]
 
 
 def markdown_text(text: object) -> str:
     """Escape the characters that Markdown would read as markup, HTML or a formula."""
-    special = r"[\\`*$|~]|<(?=\S)|&(?=#?\w+;)|\](?=[(\[])|(?<![^\W_])_|_(?![^\W_])"
+    special = (
+        r"[\\`*$|~]"
+        r"|<(?=\S)|&(?=#?\w+;)"  # The start of an HTML tag or entity.
+        r"|\](?=[(\[])"  # The middle of a link.
+        r"|(?<![^\W_])_|_(?![^\W_])"  # An underscore, unless it is inside a word.
+    )
     return re.sub(special, r"\\\g<0>", " ".join(str(text).split()))

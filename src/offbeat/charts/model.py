@@ -41,14 +41,15 @@ def axis_label(text: str, *, log: bool) -> str:
     return f"{text[:-1]}, log scale)" if text.endswith(")") else f"{text} (log scale)".strip()
 
 
-def _ordered(values: Iterable[Any]) -> list[Any]:
+def _unique_positions(values: Iterable[Any]) -> list[Any]:
+    """Remove duplicates. Numbers are sorted, and categories keep their order."""
     unique = list(dict.fromkeys(values))
     return unique if any(isinstance(value, str) for value in unique) else sorted(unique)
 
 
 @dataclass(frozen=True)
 class Mark:
-    """The values of all seeds at one position. A heat map shows `note` if one is missing."""
+    """One value per seed at the position `x`. A heat map shows `note` if a value is not finite."""
 
     x: Position
     values: list[float]
@@ -103,6 +104,8 @@ class Panel:
     """One pair of axes. Panels with the same `y` and `group` share their vertical scale.
 
     Args:
+        y: the label of the vertical axis.
+        log: whether the vertical axis is logarithmic.
         percent: whether the values are fractions that are labeled as percentages.
         ceiling: the largest value that the quantity can have, which bands do not exceed.
         references: the heights of dashed horizontal lines, by name.
@@ -120,7 +123,7 @@ class Panel:
 
     @cached_property
     def positions(self) -> list[Any]:
-        return _ordered(mark.x for series in self.series for mark in series.marks)
+        return _unique_positions(mark.x for series in self.series for mark in series.marks)
 
     @cached_property
     def has_log_y(self) -> bool:
@@ -140,7 +143,7 @@ class Panel:
 
     def grid(self) -> tuple[list[Any], list[Any], dict[tuple[int, int], Mark]]:
         """Return a heat map's rows and columns, and its marks keyed by (row, column) index."""
-        rows = _ordered(series.name for series in self.series)
+        rows = _unique_positions(series.name for series in self.series)
         cells = {
             (rows.index(series.name), self.positions.index(mark.x)): mark
             for series in self.series
@@ -154,6 +157,7 @@ class Chart:
     """A figure.
 
     Args:
+        kind: "line" joins a few marks that have error bars. "curve" joins many, with a band.
         x: the label of the horizontal axes.
         value: the label of the color scale.
         log: whether the horizontal axes are logarithmic.
@@ -217,16 +221,16 @@ class Table:
 
     @property
     def keys(self) -> list[str]:
-        """The names of the columns after the stub, as `select` accepts them."""
+        """The names of the columns after the stub, such as "test_loss" for "Test loss"."""
         return [re.sub(r"\W+", "_", text.lower()).strip("_") for text in self.head[self.stub :]]
 
     def select(self, keys: Sequence[str] | None = None) -> Table:
-        """Keep the stub and these columns. By default, keep the columns that are not empty."""
-        others = range(self.stub, len(self.head))
+        """Keep the stub and the columns in `keys`, or by default those that are not empty."""
+        columns = range(self.stub, len(self.head))
         if keys is None:
-            kept = [k for k in others if any(row[k] not in ("", "-", NONE) for row in self.rows)]
+            kept = [k for k in columns if any(row[k] not in ("", "-", NONE) for row in self.rows)]
         else:
-            kept = [others[self.keys.index(key)] for key in keys if key in self.keys]
+            kept = [columns[self.keys.index(key)] for key in keys if key in self.keys]
         head, *rows = (
             [*row[: self.stub], *(row[k] for k in kept)] for row in (self.head, *self.rows)
         )
@@ -267,7 +271,7 @@ class Exhibits:
     @staticmethod
     def load(directory: Path) -> Exhibits:
         """Read what `save` wrote. Raises ValueError if it is invalid."""
-        # Imported here: every run imports this module.
+        # Imported here, because every run imports this module and few need pydantic.
         from pydantic import TypeAdapter
 
         text = read_text(directory / EXHIBITS)
