@@ -25,7 +25,7 @@ from ..errors import UsageError, one_line, usage_error
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 
-RUNS_PER_TABLE = 4
+COLUMNS_PER_TABLE = 4
 
 
 def analyze(options: Sequence[str]) -> int:
@@ -46,21 +46,7 @@ def analyze(options: Sequence[str]) -> int:
     with claimed_output(parsed.out, "analysis") as out:
         fields = dataclasses.fields(analysis.Settings)
         results = Results(analysis.Settings(**{field.name: parsed[field.name] for field in fields}))
-        entries = named_runs(find_runs(parsed.directories))
-        counts = Counter(entry.name for entry in entries)
-        runs: dict[str, Run] = {}
-        for entry in entries:
-            name = entry.name if counts[entry.name] == 1 else f"{entry.name} ({entry.directory})"
-            runs[name], results.directories[name] = entry.run, str(entry.directory)
-            # Runs that differ only in the seed form a group, and share a column of the table.
-            group = entry.group.name if counts[entry.name] == 1 else name
-            # A shortfall says how a run fell short, for example by missing its target.
-            shortfall = entry.run.shortfall.label if entry.run.shortfall else ""
-            results.members[name] = Member(group, dict(entry.group.values), shortfall)
-        descriptions = [(run.description, run.mode) for run in runs.values()]
-        results.setup = setup_text(
-            descriptions, labels=[member.group for member in results.members.values()]
-        )
+        runs = _load_runs(parsed.directories, results)
         _measure(runs, results)
         if not results.analyses:
             raise UsageError("; ".join(results.notes))
@@ -72,26 +58,48 @@ def analyze(options: Sequence[str]) -> int:
     return 0 if len(results.analyses) == len(runs) else 1
 
 
-def _measure(runs: dict[str, Run], results: Results) -> None:
-    """Analyze each run, and the loss along the paths to it from up to two earlier runs.
+def _load_runs(directories: Sequence[str], results: Results) -> dict[str, Run]:
+    """Return the runs by unique name, and record their directories and groups in `results`."""
+    entries = named_runs(find_runs(directories))
+    name_counts = Counter(entry.name for entry in entries)
+    runs: dict[str, Run] = {}
+    for entry in entries:
+        is_unique = name_counts[entry.name] == 1
+        name = entry.name if is_unique else f"{entry.name} ({entry.directory})"
+        runs[name], results.directories[name] = entry.run, str(entry.directory)
+        # Runs that differ only in the seed form a group, and share a column of the table.
+        group = entry.group.name if is_unique else name
+        # A shortfall says how a run fell short, for example by missing its target.
+        shortfall = entry.run.shortfall.label if entry.run.shortfall else ""
+        results.members[name] = Member(group, dict(entry.group.values), shortfall)
+    descriptions = [(run.description, run.mode) for run in runs.values()]
+    results.setup = setup_text(
+        descriptions, labels=[member.group for member in results.members.values()]
+    )
+    return runs
 
-    These are the first run with the same problem, and the first with the same problem and seed.
+
+def _measure(runs: dict[str, Run], results: Results) -> None:
+    """Analyze each run into `results`. A run that cannot be analyzed gets a note instead.
+
+    The "path" measure is the loss on the line between two final models. Each run gets a path from
+    the first run with the same problem, and from the first with the same problem and seed.
     """
     settings = results.settings
     first_by_problem, first_by_seed = dict[str, str](), dict[object, str]()
     with progress_bar("analyze", transient=True) as bar:
 
-        def show(measure: str) -> None:
+        def show_progress(measure: str) -> None:
             if bar:
                 bar(len(results.analyses) / len(runs), measure)
 
         for name, run in runs.items():
             try:
-                result = results.analyses[name] = analysis.analyze(run, settings, show)
-                key = problem_key(run)
-                first = first_by_problem.setdefault(key, name)
-                paired = first_by_seed.setdefault((key, run.description.seed), name)
-                for origin in dict.fromkeys([first, paired]):
+                result = results.analyses[name] = analysis.analyze(run, settings, show_progress)
+                problem = problem_key(run)
+                same_problem = first_by_problem.setdefault(problem, name)
+                same_seed = first_by_seed.setdefault((problem, run.description.seed), name)
+                for origin in dict.fromkeys([same_problem, same_seed]):
                     if origin != name and "path" in settings.measures:
                         with noting(results.notes):
                             path = analysis.path_between(runs[origin], run, settings)
@@ -109,8 +117,8 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
 
 def _print(results: Results) -> None:
     names, rows = list(results.groups), results.table()
-    for start in range(0, len(names), RUNS_PER_TABLE):
-        columns = slice(start, start + RUNS_PER_TABLE)
+    for start in range(0, len(names), COLUMNS_PER_TABLE):
+        columns = slice(start, start + COLUMNS_PER_TABLE)
         table = Table(box=None, pad_edge=False)
         table.add_column(no_wrap=True)
         for name in names[columns]:

@@ -34,12 +34,13 @@ from ..parsers import HelpFormatter
 from ..spec import spec_of
 from ..training import checked
 
-USED = ("problem", "optimizer", "seed", "threads", "device")
+USED_FIELDS = ("problem", "optimizer", "seed", "threads", "device")
 """The fields of an experiment that affect the measurements."""
-HIDDEN = ("cluster", "budget")
-"""Options that the help omits. Calibration uses only the number of workers from them."""
-SKIPPED = [name for name in FIELDS if name not in (*USED, *HIDDEN)]
-COSTS = {
+HIDDEN_FIELDS = ("cluster", "budget")
+"""Fields that a config file may set but options may not. Only the number of workers is used."""
+SKIPPED = [name for name in FIELDS if name not in (*USED_FIELDS, *HIDDEN_FIELDS)]
+"""The remaining fields, which have no options and are ignored in a config file."""
+COST_UNITS = {
     "optimizer": "per step",
     "average": "per model averaged",
     "transfer": "of compute lost per model exchanged",
@@ -57,20 +58,21 @@ def calibrate(options: Sequence[str]) -> int:
     with usage_errors():
         arguments = read_arguments(parser, options, ignored)
         parsed = resolve(parser, arguments, DEFAULTS | {"cluster": {"workers": 2}}, ignored)
+    # `--workers` is read as `cluster.workers`. Change it back, so that the checks below allow it.
     given = ["workers" if name == "cluster.workers" else name for name, _ in arguments.options]
-    for name in ["config"] * len(arguments.files) + given:
+    for name in ["config", *given] if arguments.files else given:
         if parsed.run is not None and name not in ("run", "out", "overwrite"):
             raise UsageError(f"--{name} does not apply to a saved run; remove it or {parsed.run}")
-        if name.startswith(HIDDEN):
+        if name.startswith(HIDDEN_FIELDS):
             raise UsageError(f"--{name} does not apply to calibration; use --workers and --seconds")
     try:
-        result = _measure(parser, parsed, given) if parsed.run is None else _fit(parsed)
+        result = _measure(parser, parsed, given) if parsed.run is None else _fit_saved(parsed)
     except RunError as error:
         say(one_line(error))
         return 1
     if result is not None:
         out = Path(parsed.out).expanduser()
-        _print(_summary(result))
+        _print(_summary_rows(result))
         out.parent.mkdir(parents=True, exist_ok=True)
         result.save(out)
         _print(
@@ -88,10 +90,10 @@ def _parser() -> ArgumentParser:
     parser = experiment_parser("offbeat calibrate", formatter_class=HelpFormatter, skip=SKIPPED)
     parser.description = "Under torchrun, srun or mpirun, each rank is one worker."
     for action in actions_of(parser):
-        if action.dest.startswith(HIDDEN):
+        if action.dest.startswith(HIDDEN_FIELDS):
             action.help = argparse.SUPPRESS
     for name, group in (parser.groups or {}).items():
-        if name.startswith(HIDDEN):
+        if name.startswith(HIDDEN_FIELDS):
             group.description = None  # The help omits a group that has nothing to show.
     add = parser.add_argument
     add("run", nargs="?", metavar="DIR", help="Fit to this real run instead of measuring.")
@@ -116,7 +118,7 @@ def _require_writable(parsed: Namespace) -> None:
         raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
 
 
-def _fit(parsed: Namespace) -> Calibration:
+def _fit_saved(parsed: Namespace) -> Calibration:
     _require_writable(parsed)
     with usage_errors():
         return fit_run(load_run(parsed.run))
@@ -145,6 +147,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
             timeout=parse_seconds(parsed.timeout, "--timeout"),
             compressor=spec_of(parsed.compressor, Compressor) if parsed.compressor else None,
         )
+        # An experiment needs a method and a budget, which are placeholders here.
         cluster, budget = Cluster(workers=parsed.cluster.workers), Budget(seconds=options.seconds)
         experiment = build(parser, parsed, method=AllReduceSGD(), cluster=cluster, budget=budget)
         require_device(own_device(experiment.device, local_rank()))
@@ -153,7 +156,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
             require_fits_one_machine(experiment)
             require_sendable(experiment)
 
-    def announce() -> None:
+    def check_output_and_announce() -> None:
         _require_writable(parsed)
         say(f"calibrating for up to about {options.seconds:g} s")
 
@@ -165,18 +168,20 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
                 "remove --workers"
             )
         if rank.rank == 0:
-            announce()  # After the rendezvous, so that the other ranks notice if this fails.
+            # Check only after the rendezvous, so that the other ranks notice if this fails.
+            check_output_and_announce()
         result = calibrate_launched(experiment, options, rank)
         return result if rank.rank == 0 else None
     if is_safe_to_fork():
         start_fork_server_early(experiment.device, experiment.problem.imports)
-    if experiment.device == "cpu":  # On an accelerator, the check would keep holding memory.
+    # Build the model once to report errors early, unless that would hold an accelerator's memory.
+    if experiment.device == "cpu":
         checked(experiment)
-    announce()
+    check_output_and_announce()
     return calibrate_locally(experiment, options)
 
 
-def _summary(result: Calibration) -> list[tuple[str, str]]:
+def _summary_rows(result: Calibration) -> list[tuple[str, str]]:
     cluster, settings = result.cluster, result.settings
     compute = settings["compute"]
     backward = f", {cluster.backward:.0%} in backward" if cluster.backward else ""
@@ -188,7 +193,7 @@ def _summary(result: Calibration) -> list[tuple[str, str]]:
     ]
     for rank, factor in cluster.slow.items():
         lines.append(("", f"{_time_text(factor * compute.seconds)} on worker {rank}"))
-    for name, unit in COSTS.items():
+    for name, unit in COST_UNITS.items():
         if (seconds := settings.get(f"{name}_seconds")) is not None:
             lines.append((name, f"{_time_text(seconds)} {unit}"))
     if "latency" in settings:

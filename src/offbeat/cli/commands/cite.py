@@ -17,11 +17,11 @@ from ...util.userfile import import_path, is_reference
 from ..errors import UsageError, usage_errors
 from ..parsers import add_names, command_parser, parse_command
 
-OTHERS: dict[str, type] = {
-    name: made
+OTHER_CITED_CLASSES: dict[str, type] = {
+    name: member
     for module in (optim, compression, schedule)
-    for name, made in vars(module).items()
-    if inspect.isclass(made) and citations(made)
+    for name, member in vars(module).items()
+    if inspect.isclass(member) and citations(member)
 }
 """The optimizers, compressors and schedules that cite a paper."""
 
@@ -39,7 +39,7 @@ def cite(options: Sequence[str]) -> int:
     names: list[str] = parsed.names or list(METHODS)
     papers = {name: citations(_class_named(name)) for name in names}
     if parsed.bibtex:
-        entries = {c.key: c.bibtex() for found in papers.values() for c in found}
+        entries = {c.key: c.bibtex() for cited in papers.values() for c in cited}
         print("\n\n".join(entries.values()))
         return 0
     width = max(map(len, names))
@@ -56,9 +56,9 @@ def _class_named(name: str) -> type:
         with usage_errors():
             module, _, attribute = import_path(name).rpartition(".")
         return getattr(importlib.import_module(module), attribute)
-    known: dict[str, type] = {**METHODS, **TOPOLOGIES, **PROBLEMS, **OTHERS}
+    known: dict[str, type] = {**METHODS, **TOPOLOGIES, **PROBLEMS, **OTHER_CITED_CLASSES}
     name = name if name in known else class_name_of(name)
     if name not in known:
-        listed = f"; choose from {', '.join(known)}"
-        raise UsageError(f"cannot cite unknown name {name}{nearest(name, known, listed)}")
+        choices = f"; choose from {', '.join(known)}"
+        raise UsageError(f"cannot cite unknown name {name}{nearest(name, known, choices)}")
     return known[name]

@@ -57,45 +57,34 @@ from ..spec import labeled_method, spec_of
 from ..training import prepare_jobs
 from . import compare_script
 
-OWN = ("method", "evaluate_on", "seed")
+FIXED_FIELDS = ("method", "evaluate_on", "seed")
 """The fields of an experiment that a comparison sets itself."""
-_IGNORED = (*OWN, "methods")
+_IGNORED_KEYS = (*FIXED_FIELDS, "methods")
 
-OF_SAVED = ("target", "at", "varying", "out")
+SAVED_RUN_OPTIONS = ("target", "at", "varying", "out")
 """The options that apply to a comparison of saved runs."""
 
-_TUNING = {"optimizer.lr": ("none",), "rates": ("grid", "optuna"), "trials": ("optuna",)}
-"""Options that only some values of --tune use."""
+_TUNE_MODES = {"optimizer.lr": ("none",), "rates": ("grid", "optuna"), "trials": ("optuna",)}
+"""Maps an option to the values of --tune with which it has an effect."""
 
 
 def compare(options: Sequence[str]) -> int:
     """Run `offbeat compare` and return its exit code."""
     parser = _parser()
     with usage_errors():
-        arguments = read_arguments(parser, options, _IGNORED)
-        parsed = resolve(parser, arguments, ignored=_IGNORED)
-    settings: Config = functools.reduce(merged, arguments.files, {})
-    given = arguments.given - {"methods"}
-    in_file = settings.pop("methods", None) or []
-    if in_file and settings.get("method"):
-        raise UsageError("the config file sets both method and methods; remove one of them")
-    in_file = in_file or settings.get("method") or []
-    chosen: list[Any] = parsed.methods or (in_file if isinstance(in_file, list) else [in_file])
-    directories = [text for text in chosen if isinstance(text, str) and names_directory(text)]
+        arguments = read_arguments(parser, options, _IGNORED_KEYS)
+        parsed = resolve(parser, arguments, ignored=_IGNORED_KEYS)
+    file_settings: Config = functools.reduce(merged, arguments.files, {})
+    given = arguments.given - {"methods"}  # The names that the options and config files set.
+    chosen = _methods_or_directories(parsed, file_settings)
+    directories = [text for text in chosen if isinstance(text, str) and _names_saved_runs(text)]
     if not directories:  # The arguments are methods.
-        if settings.get("evaluate_on", "test") != "test":
+        if file_settings.get("evaluate_on", "test") != "test":
             raise UsageError(
                 "a comparison tunes on the validation set and reports on the test set; remove "
                 "evaluate_on from the config file"
             )
-        if parsed.num_seeds is not None:
-            if parsed.num_seeds < 1:
-                raise UsageError(f"--num_seeds is {parsed.num_seeds}; it must be at least 1")
-            if "seeds" in given:
-                raise UsageError("--seeds and --num_seeds are both given; remove one of them")
-            parsed.seeds = ",".join(map(str, range(parsed.num_seeds)))
-        elif "seed" in settings and "seeds" not in given:
-            parsed.seeds = str(settings["seed"])
+        _set_seeds(parsed, file_settings, given)
         if parsed.script is not None:
             return _compare_script(parser, parsed, chosen, arguments)
         if unused := given.intersection(compare_script.OWN):
@@ -107,16 +96,37 @@ def compare(options: Sequence[str]) -> int:
             f"{others[0]} is a method but {directories[0]} is a directory; compare either methods "
             "or saved runs"
         )
-    if unused := given.difference(OF_SAVED):
+    if unused := given.difference(SAVED_RUN_OPTIONS):
         raise UsageError(
             f"--{min(unused)} does not apply to saved runs; the supported options are "
-            f"--{', --'.join(OF_SAVED)}"
+            f"--{', --'.join(SAVED_RUN_OPTIONS)}"
         )
     return _compare_saved(directories, parsed)
 
 
+def _methods_or_directories(parsed: Namespace, file_settings: Config) -> list[Any]:
+    """Return the positional arguments, or else the config file's `methods` or `method`."""
+    in_file = file_settings.get("methods") or []
+    if in_file and file_settings.get("method"):
+        raise UsageError("the config file sets both method and methods; remove one of them")
+    in_file = in_file or file_settings.get("method") or []
+    return parsed.methods or (in_file if isinstance(in_file, list) else [in_file])
+
+
+def _set_seeds(parsed: Namespace, file_settings: Config, given: set[str]) -> None:
+    """Set `parsed.seeds` from `--num_seeds` or the config file's `seed`, if either applies."""
+    if parsed.num_seeds is not None:
+        if parsed.num_seeds < 1:
+            raise UsageError(f"--num_seeds is {parsed.num_seeds}; it must be at least 1")
+        if "seeds" in given:
+            raise UsageError("--seeds and --num_seeds are both given; remove one of them")
+        parsed.seeds = ",".join(map(str, range(parsed.num_seeds)))
+    elif "seed" in file_settings and "seeds" not in given:
+        parsed.seeds = str(file_settings["seed"])
+
+
 def _parser() -> ArgumentParser:
-    parser = experiment_parser("offbeat compare", formatter_class=HelpFormatter, skip=OWN)
+    parser = experiment_parser("offbeat compare", formatter_class=HelpFormatter, skip=FIXED_FIELDS)
     add_names(
         parser,
         "methods",
@@ -199,7 +209,7 @@ def _parser() -> ArgumentParser:
     return parser
 
 
-def names_directory(text: str) -> bool:
+def _names_saved_runs(text: str) -> bool:
     """Return whether an argument names a directory of saved runs rather than a method."""
     if text in METHODS or "(" in text or is_reference(text):
         return False
@@ -219,26 +229,26 @@ def _compare_methods(
     with usage_errors():
         # The first method is a placeholder. A resumed comparison keeps its data version.
         experiment = with_data_version_of(build(parser, parsed, method=first), parsed.out)
-        cells: list[Cell] = []
+        cells: list[Cell] = []  # One experiment for each combination of the `--varying` values.
         if parsed.varying:
             values = listed_values("--varying", parsed.varying)
             check_varied(values)
-            cells = cells_of("--varying", values, parser, arguments, _IGNORED, method=first)
+            cells = cells_of("--varying", values, parser, arguments, _IGNORED_KEYS, method=first)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], experiment)
-    for each in [cell.experiment for cell in cells] or [experiment]:
-        check_experiment(each, parsed.backend)
-    for name, modes in _TUNING.items():
+    for variant in [cell.experiment for cell in cells] or [experiment]:
+        check_experiment(variant, parsed.backend)
+    for name, modes in _TUNE_MODES.items():
         if arguments.sets(name) and parsed.tune not in modes:
             say(f"--{name} has no effect with --tune {parsed.tune}; it needs --tune {modes[0]}")
-    over = dict(_tuned_setting(text, methods.values()) for text in parsed.over)
-    grid = math.prod(map(len, over.values()))
-    count = len(methods) * (len(cells) or 1)
-    total = run_count(count, rates, parsed.tune, parsed.trials, seeds, grid)
+    over = dict(_parse_over(text, methods.values()) for text in parsed.over)
+    over_combinations = math.prod(map(len, over.values()))
+    entries = len(methods) * (len(cells) or 1)
+    total_runs = run_count(entries, rates, parsed.tune, parsed.trials, seeds, over_combinations)
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
-        resume = f"rerun the command with --out {directory} to resume"
+        resume_hint = f"rerun the command with --out {directory} to resume"
         try:
-            with counting("compare", total, log=True) as advance:
+            with counting("compare", total_runs, log=True) as advance:
                 result = compare_methods(
                     methods,
                     experiment,
@@ -257,10 +267,10 @@ def _compare_methods(
                     **execution,
                 )
         except BACKEND_ERRORS as error:
-            say(one_line(error) + (f"; {resume}" if has_comparison(directory) else ""))
+            say(one_line(error) + (f"; {resume_hint}" if has_comparison(directory) else ""))
             return 1
         if result.interrupted:
-            say(f"interrupted: {resume}" if has_comparison(directory) else "interrupted")
+            say(f"interrupted: {resume_hint}" if has_comparison(directory) else "interrupted")
             if not result.runs:
                 return INTERRUPTED
         page = _write_report(result, directory)
@@ -271,10 +281,11 @@ def _compare_methods(
     return INTERRUPTED if result.interrupted else 0
 
 
-def _tuned_setting(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]]:
+def _parse_over(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]]:
     """Parse `--over NAME=VALUE,VALUE`.
 
-    If the setting holds an object, such as a topology, the values name classes with the same base.
+    Values are YAML, as in `method.local_steps=4,16`. If the setting holds an object, they name
+    classes with the same base class, as in `method.topology=Ring,Complete`.
     """
     name, values = named_values("--over", text)
     current_values = (current(method, name) for method in methods if name.startswith("method."))
@@ -295,11 +306,12 @@ def _compare_script(
         )
     with usage_errors():
         # Without the parser's defaults, this has only the settings that the user gave.
-        explicit = resolve(parser, arguments, ignored=_IGNORED, complete=False)
+        explicit = resolve(parser, arguments, ignored=_IGNORED_KEYS, complete=False)
         if "cluster.workers" not in explicit:
             raise UsageError("--script needs the number of ranks to start; pass --workers")
         cluster = build(parser, parsed, method=ADPSGD()).cluster  # The method is a placeholder.
     if "cluster.compute" not in explicit:
+        # Restore the class's default object, by which planning detects that none was given.
         cluster = dataclasses.replace(cluster, compute=Cluster.compute)
     given = arguments.given - {"methods"}
     return compare_script.compare_script(dict(map(labeled_method, chosen)), parsed, given, cluster)
@@ -328,9 +340,9 @@ def _write_report(result: Comparison, directory: Path) -> Path | None:
     plot_comparison(result, directory)
     page = directory / "report.html"
     names = (
-        run_label(e.key or e.label, r.experiment.seed, result.seeds)
-        for e in result.entries
-        for r in e.runs
+        run_label(entry.key or entry.label, run.experiment.seed, result.seeds)
+        for entry in result.entries
+        for run in entry.runs
     )
     write_report([directory / file_name(name) for name in names], page)
     return page

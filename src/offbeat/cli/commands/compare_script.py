@@ -39,8 +39,9 @@ from ..parsers import numbers
 
 OWN = ("script", "step_seconds", "metric", "share_batches", "balance_batches")
 """The options of `offbeat compare` that apply only with `--script`."""
-MEASURED = "this-machine"
+MEASURED_FOLDER = "this-machine"
 """The folder for a report of measured times, written if only some methods have predicted times."""
+# The options that ask for predicted times, that need {lr} in the command, and that need {seed}.
 _CLUSTER = ("cluster", "step_seconds")
 _TUNING = ("rates", "tune", "trials", "extend")
 _SEEDS = ("seeds", "num_seeds")
@@ -91,12 +92,12 @@ def compare_script(
     methods: Mapping[str, Method], parsed: Namespace, given: set[str], cluster: Cluster
 ) -> int:
     """Run the comparison. `given` has the names of the options that the user set."""
-    _check(methods, parsed, given)
-    sharing = [label for label, method in methods.items() if method.can_share_batches]
-    if parsed.share_batches and not sharing:
+    _check_options(methods, parsed, given)
+    asynchronous = [label for label, method in methods.items() if method.can_share_batches]
+    if parsed.share_batches and not asynchronous:
         raise UsageError("--share-batches needs an asynchronous method; add AsyncSGD or ADPSGD")
     if parsed.balance_batches:
-        if len(sharing) == len(methods):  # Every method is asynchronous.
+        if len(asynchronous) == len(methods):
             raise UsageError("--balance-batches needs a synchronous method; add AllReduceSGD")
         methods = comparison.with_balanced(methods)
     seeds, rates = numbers("--seeds", parsed.seeds, int), numbers("--rates", parsed.rates, float)
@@ -108,7 +109,8 @@ def compare_script(
         claimed(directory),
     ):
         goal = Target.parse("loss" if parsed.target is None else parsed.target)
-        if goal.metric not in ("loss", *(each.partition("=")[0] for each in parsed.metric)):
+        metrics = [name_and_regex.partition("=")[0] for name_and_regex in parsed.metric]
+        if goal.metric not in ("loss", *metrics):
             raise UsageError(f"a script records no {goal.metric}; use loss, or add --metric")
         searches = [rate_search(label, tune, sorted(set(rates)), **settings) for label in methods]
         jobs = Jobs(
@@ -116,7 +118,7 @@ def compare_script(
             workers=cluster.workers,
             metrics=parsed.metric,
             directory=directory,
-            sharing=sharing if parsed.share_batches else (),
+            sharing=asynchronous if parsed.share_batches else (),
         )
         trials = searches[0].size * len(comparison.trial_seeds(jobs, seeds))
         try:
@@ -134,25 +136,15 @@ def compare_script(
         if given.intersection(_CLUSTER):
             results = comparison.with_predicted_times(measured, cluster, parsed.step_seconds)
         goal = comparison.resolved(goal, results)
-        metrics = [each.partition("=")[0] for each in parsed.metric]
         rows = _rows(results, goal, metrics)
         _write_summary(rows, goal, directory)
         _print(rows, _notes(results, parsed.script, goal))
         print(f"saved in {directory}")
-        # Delete the runs of an earlier report, which may be for another cluster.
-        for earlier in (*run_directories(directory), directory / MEASURED):
-            shutil.rmtree(earlier, ignore_errors=True)
-        # A report ranks by time, so it must not mix predicted times with this machine's.
-        predicted = [result for result in results if result.is_predicted]
-        _write_report(predicted or measured, seeds, goal, directory)
-        methods_with_runs = sum(bool(result.runs) for result in results)
-        if predicted and len(predicted) < methods_with_runs:
-            _write_report(measured, seeds, goal, directory / MEASURED)
-            _write_summary(_rows(measured, goal, metrics), goal, directory / MEASURED)
+        _write_reports(results, measured, seeds, goal, metrics, directory)
     return int(any(result.error for result in results))
 
 
-def _check(methods: Mapping[str, Method], parsed: Namespace, given: set[str]) -> None:
+def _check_options(methods: Mapping[str, Method], parsed: Namespace, given: set[str]) -> None:
     """Reject options that do not fit `--script` or its `{lr}` and `{seed}` placeholders."""
     if not methods:
         raise UsageError("--script needs methods: offbeat compare AllReduceSGD DiLoCo --script ...")
@@ -233,6 +225,30 @@ def _print(rows: Sequence[Mapping[str, Any]], notes: Sequence[str]) -> None:
         table.add_row(*map(escape, cells))
     console().print(table)
     print(*notes, sep="\n")
+
+
+def _write_reports(
+    results: Sequence[Result],
+    measured: Sequence[Result],
+    seeds: Sequence[int],
+    goal: Target,
+    metrics: Sequence[str],
+    directory: Path,
+) -> None:
+    """Report those `results` that have predicted times, or else the `measured` ones.
+
+    A report ranks by time, so it must not mix the two. If only some methods have predicted times,
+    a second report in a subfolder has the measured times of all.
+    """
+    # Delete the runs of an earlier report, which may be for another cluster.
+    for earlier in (*run_directories(directory), directory / MEASURED_FOLDER):
+        shutil.rmtree(earlier, ignore_errors=True)
+    predicted = [result for result in results if result.is_predicted]
+    _write_report(predicted or measured, seeds, goal, directory)
+    methods_with_runs = sum(bool(result.runs) for result in results)
+    if predicted and len(predicted) < methods_with_runs:
+        _write_report(measured, seeds, goal, directory / MEASURED_FOLDER)
+        _write_summary(_rows(measured, goal, metrics), goal, directory / MEASURED_FOLDER)
 
 
 def _write_report(

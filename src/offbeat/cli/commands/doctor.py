@@ -39,8 +39,8 @@ PRIVATE_NAMES = {
     "ray": "offbeat.grid.ray_cluster",
     "transformers": "offbeat.integrations.transformers",
 }
-"""The module that declares the private names of each library other than PyTorch."""
-LIMIT = 180
+"""Maps a library to the module whose `LIBRARY` lists the private names that offbeat uses in it."""
+TIMEOUT = 180
 """Seconds after which a check prints the stacks of all threads and exits."""
 Report = Callable[[str, str], None]
 """A function that prints a name and a text, and keeps them for the final report."""
@@ -67,10 +67,11 @@ def doctor(options: Sequence[str]) -> int:
     with usage_errors():
         require_device(parsed.device)
     device = torch.device(parsed.device)
-    report("device", _describe(device))
+    report("device", _describe_device(device))
     ranks: int | None = parsed.ranks
     if ranks is None:
         ranks = 0 if device.type == "cpu" else min(4, max(2, torch.accelerator.device_count()))
+    # Use `&` instead of `and`, so that every check runs.
     passes = _check_private_names(report) & _check_methods(parsed.device, report)
     if ranks and sys.platform == "linux":
         passes &= _check_jobs(device.type, ranks, report)
@@ -105,7 +106,7 @@ def _check_methods(device: str, report: Report) -> bool:
         families[method.family].append(name)
     passes = True
     for family, names in families.items():
-        failures = [f"{name}: {text}" for name in names if (text := _failure(name, device))]
+        failures = [f"{name}: {text}" for name in names if (text := _method_error(name, device))]
         passed = f"{len(names) - len(failures)} of {len(names)} methods match"
         report(family, f"{'FAILED' if failures else 'ok'}, {passed}")
         for failure in failures:
@@ -114,9 +115,9 @@ def _check_methods(device: str, report: Report) -> bool:
     return passes
 
 
-def _failure(name: str, device: str) -> str | None:
+def _method_error(name: str, device: str) -> str | None:
     """Check one method on the device. Return the error message, or None if it passes."""
-    faulthandler.dump_traceback_later(LIMIT, exit=True, file=2)
+    faulthandler.dump_traceback_later(TIMEOUT, exit=True, file=2)
     try:
         check_device(METHODS[name](), device)
     except (AssertionError, RuntimeError, TypeError, ValueError) as error:
@@ -135,7 +136,7 @@ def _check_jobs(device_type: str, ranks: int, report: Report) -> bool:
     for method in JOB_METHODS:
         for command in ("launch", "distribute"):
             try:
-                check_job(method, device_type, ranks, launches=command == "launch", limit=LIMIT)
+                check_job(method, device_type, ranks, launches=command == "launch", limit=TIMEOUT)
                 report(command, f"ok, {method}")
             except AssertionError as error:
                 report(command, f"FAILED, {method}: {error}")
@@ -162,7 +163,7 @@ def _is_built(extension: str) -> bool:
         return False
 
 
-def _describe(device: torch.device) -> str:
+def _describe_device(device: torch.device) -> str:
     if device.type == "cpu":
         return f"cpu ({torch.backends.cpu.get_cpu_capability()})"
     if device.type != "cuda":

@@ -15,7 +15,7 @@ from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 
 _OTHER_FORMATS = "--format pdf, svg, png, latex or document"
-_OPTIONS: dict[str, tuple[Any, str]] = {
+_FIGURE_OPTIONS: dict[str, tuple[Any, str]] = {
     "metrics": (
         str,
         "Comma-separated metrics, one figure each; train_loss+loss puts two in one figure. For a "
@@ -60,56 +60,56 @@ def export(options: Sequence[str]) -> int:
         help="Output directory, or file for perfetto. Defaults to DIR/trace.json, DIR/trace for "
         "csv, and otherwise DIR/export.",
     )
-    for name, (kind, text) in _OPTIONS.items():
-        several: Any = {"action": "append"} if name == "labels" else {}
-        parser.add_argument(f"--{name}", type=kind, help=text, **several)
+    for name, (option_type, help_text) in _FIGURE_OPTIONS.items():
+        repeatable: Any = {"action": "append"} if name == "labels" else {}
+        parser.add_argument(f"--{name}", type=option_type, help=help_text, **repeatable)
     parsed = parse_command(parser, options)
     if not parsed.directories:
         raise UsageError("nothing to export; specify a directory of results")
     directory = Path(parsed.directories[0])
-    given = {name: parsed[name] for name in _OPTIONS if parsed[name] is not None}
+    values = {name: parsed[name] for name in _FIGURE_OPTIONS if parsed[name] is not None}
     if parsed.format not in ("perfetto", "csv"):
         out = Path(parsed.out or directory / "export")
-        return _export_results(parsed.directories, parsed.format, out, given)
-    if given or len(parsed.directories) > 1:
-        what = f"--{next(iter(given))}" if given else "a second directory"
-        raise UsageError(f"{what} does not apply to a trace; choose {_OTHER_FORMATS}")
-    csv = parsed.format == "csv"
-    out = Path(parsed.out or directory / ("trace" if csv else "trace.json"))
+        return _export_results(parsed.directories, parsed.format, out, values)
+    if values or len(parsed.directories) > 1:
+        culprit = f"--{next(iter(values))}" if values else "a second directory"
+        raise UsageError(f"{culprit} does not apply to a trace; choose {_OTHER_FORMATS}")
+    is_csv = parsed.format == "csv"
+    out = Path(parsed.out or directory / ("trace" if is_csv else "trace.json"))
     try:
         run = load_run(directory)
     except ValueError as error:
-        kinds = (".study", "comparison.csv", "sweep.yaml", "analysis.json")
-        if any((directory / name).is_file() for name in kinds):
+        multi_run_files = (".study", "comparison.csv", "sweep.yaml", "analysis.json")
+        if any((directory / name).is_file() for name in multi_run_files):
             raise UsageError(f"{directory} is not a single run; choose {_OTHER_FORMATS}") from error
         raise UsageError(one_line(error)) from error
     try:
-        if csv:
+        if is_csv:
             write_csv_tables(run, out)
         else:
             write_perfetto(run, out)
     except OSError as error:
         raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
-    where = f"CSV tables to {out}" if csv else f"{out}; open it in https://ui.perfetto.dev"
-    console().print(f"wrote {where}", markup=False, highlight=False, soft_wrap=True)
+    destination = f"CSV tables to {out}" if is_csv else f"{out}; open it in https://ui.perfetto.dev"
+    console().print(f"wrote {destination}", markup=False, highlight=False, soft_wrap=True)
     return 0
 
 
-def _export_results(directories: list[str], kind: Any, out: Path, given: dict[str, Any]) -> int:
-    """Parse the text of the `given` options, and write figures or tables in the format `kind`."""
+def _export_results(directories: list[str], kind: Any, out: Path, values: dict[str, Any]) -> int:
+    """Parse the lists and the size in the option `values`, and export in the format `kind`."""
     # Imported here: traces do not need Matplotlib.
     from ...report.publication import export_results
 
-    for name in given.keys() & {"metrics", "columns"}:
-        given[name] = [part.strip() for part in given[name].split(",")]
-    if len(given.get("labels", ())) == 1:
-        given["labels"] = [part.strip() for part in given["labels"][0].split(",")]
-    if "size" in given:
-        if not (size := re.fullmatch(r"(\d*\.?\d+)[x,](\d*\.?\d+)", given["size"])):
-            raise UsageError(f"--size {given['size']}: expected inches, such as 3.3x2.5")
-        given["size"] = tuple(map(float, size.groups()))
+    for name in values.keys() & {"metrics", "columns"}:
+        values[name] = [part.strip() for part in values[name].split(",")]
+    if len(values.get("labels", ())) == 1:  # Repeated `--labels` may contain commas.
+        values["labels"] = [part.strip() for part in values["labels"][0].split(",")]
+    if "size" in values:
+        if not (size := re.fullmatch(r"(\d*\.?\d+)[x,](\d*\.?\d+)", values["size"])):
+            raise UsageError(f"--size {values['size']}: expected inches, such as 3.3x2.5")
+        values["size"] = tuple(map(float, size.groups()))
     try:
-        paths = export_results(directories, kind, out, **given)
+        paths = export_results(directories, kind, out, **values)
     except ValueError as error:
         raise UsageError(one_line(error)) from error
     except OSError as error:

@@ -40,11 +40,11 @@ from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 from ..spec import spec_of
 
-ALL = "all"
+ALL_SCHEMES = "all"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asked:
+class RequestedRun:
     """One run that the options request."""
 
     problem: SparseProblem
@@ -60,7 +60,7 @@ def hogwild(options: Sequence[str]) -> int:
             f"no problem was given; specify one of {', '.join(PROBLEMS)} before options that take "
             "several values, such as --scheme"
         )
-    problems = [_problem(text) for text in parsed.problems]
+    problems = [_parse_problem(text) for text in parsed.problems]
     runs = list(_requested_runs(problems, parsed))
     if not runs:  # `--watch` has excluded every scheme.
         raise UsageError(
@@ -102,7 +102,7 @@ def _parse_options(options: Sequence[str]) -> Any:
         type=str,
         nargs="+",
         default=["serial", "hogwild"],
-        help=f"One or more update schemes, or {ALL}. {scheme_help}",
+        help=f"One or more update schemes, or {ALL_SCHEMES}. {scheme_help}",
     )
     add(
         "--threads",
@@ -175,7 +175,7 @@ def _parse_options(options: Sequence[str]) -> Any:
         return parser.instantiate(parse_command(parser, options))
 
 
-def _problem(text: str) -> SparseProblem:
+def _parse_problem(text: str) -> SparseProblem:
     name = text.partition("(")[0]
     if "." not in name and name not in PROBLEMS:
         known = f"; choose from {', '.join(PROBLEMS)}"
@@ -183,21 +183,22 @@ def _problem(text: str) -> SparseProblem:
     return spec_of(text, SparseProblem)
 
 
-def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
+def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[RequestedRun]:
     """Yield a run for each combination of the options, skipping equivalent ones."""
     schemes = list(dict.fromkeys(parsed.scheme))
-    if ALL in schemes:
+    if ALL_SCHEMES in schemes:
         schemes = list(SCHEMES)
     for scheme in schemes:
         if scheme not in SCHEMES:
-            known = f"; choose from {', '.join((*SCHEMES, ALL))}"
-            raise UsageError(f"unknown scheme {scheme}{nearest(scheme, SCHEMES, known)}")
+            choices = f"; choose from {', '.join((*SCHEMES, ALL_SCHEMES))}"
+            raise UsageError(f"unknown scheme {scheme}{nearest(scheme, SCHEMES, choices)}")
     threads = parsed.threads or ([] if parsed.workers else [min(2, available_cores())])
+    # Pair each number of workers with whether they are simulated.
     counts = [(count, False) for count in dict.fromkeys(threads)]
     counts += [(count, True) for count in dict.fromkeys(parsed.workers)]
     seen = set[tuple[int, Any, bool]]()
     grid = itertools.product(enumerate(problems), dict.fromkeys(parsed.delay), counts, schemes)
-    for (index, problem), delay, (count, simulated), scheme in grid:
+    for (problem_index, problem), delay, (count, simulated), scheme in grid:
         if parsed.watch and scheme in UNWATCHED and not simulated:
             continue
         with usage_errors():
@@ -205,7 +206,7 @@ def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[
                 require_threads(count)
             settings = Settings(
                 scheme=scheme,
-                # An invalid count is kept, so that `Settings` rejects it.
+                # The serial scheme has one worker. Keep an invalid count, for `Settings` to reject.
                 workers=1 if scheme == "serial" and count > 0 else count,
                 epochs=parsed.epochs,
                 step=parsed.step,
@@ -219,17 +220,17 @@ def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[
                 seed=parsed.seed,
                 watch=parsed.watch and not simulated,
             )
-        if (index, settings, simulated) not in seen:
-            seen.add((index, settings, simulated))
-            yield Asked(problem=problem, settings=settings, simulated=simulated)
+        if (problem_index, settings, simulated) not in seen:
+            seen.add((problem_index, settings, simulated))
+            yield RequestedRun(problem=problem, settings=settings, simulated=simulated)
 
 
-def _train_all(runs: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list[str]]:
+def _train_all(runs: Sequence[RequestedRun], parsed: Any) -> tuple[list[Outcome], list[str]]:
     """Train each run. Return the outcomes, and an error message for each run that diverged."""
     outcomes, failures = list[Outcome](), list[str]()
     for run in runs:
         # Build every problem first, so that invalid settings are reported before training.
-        with _memory_errors(run.problem):
+        with _translate_memory_errors(run.problem):
             instance_for(run.problem, run.settings)
     total = sum(run.settings.epochs for run in runs)
     with counting("hogwild", total, "epoch") as advance:
@@ -239,7 +240,7 @@ def _train_all(runs: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list[
                 advance(f"{settings.scheme}, objective {state.objective:.4g}")
 
             try:
-                with _memory_errors(run.problem):
+                with _translate_memory_errors(run.problem):
                     if run.simulated:
                         outcomes.append(simulate(run.problem, run.settings, parsed.times, report))
                     else:
@@ -250,7 +251,7 @@ def _train_all(runs: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list[
 
 
 @contextmanager
-def _memory_errors(problem: SparseProblem) -> Generator[None]:
+def _translate_memory_errors(problem: SparseProblem) -> Generator[None]:
     """Turn a MemoryError into a UsageError that names the problem."""
     try:
         yield

@@ -124,7 +124,7 @@ class _Parser(argparse.ArgumentParser):
         raise UsageError(message.replace("training_script, training_script_args", "SCRIPT"))
 
     def print_help(self, file: Any = None) -> None:
-        parser = _with_own_options(command_parser("launch"))
+        parser = _add_offbeat_options(command_parser("launch"))
         parser.description = (
             "Options of torchrun, such as --nproc-per-node and -m, may precede SCRIPT. Without "
             "them, the script runs in this process, as one rank of srun or mpirun or to spawn its "
@@ -133,7 +133,7 @@ class _Parser(argparse.ArgumentParser):
         parser.print_help(file)
 
 
-def _with_own_options(parser: Any) -> Any:
+def _add_offbeat_options(parser: Any) -> Any:
     for names, settings in _OPTIONS.items():
         parser.add_argument(*names, **settings)
     return parser
@@ -142,15 +142,30 @@ def _with_own_options(parser: Any) -> Any:
 def launch(options: Sequence[str]) -> int:
     """Run `offbeat launch`. Without torchrun options, the script replaces this process."""
     parser = _Parser(parents=[torchrun.get_args_parser()], add_help=False, allow_abbrev=False)
-    parsed, unknown = _with_own_options(parser).parse_known_args(options)
+    parsed, unknown = _add_offbeat_options(parser).parse_known_args(options)
     if unknown:
         option = unknown[0].partition("=")[0]
         known = {name.replace("_", "-") for name in options_of(parser)}
         hint = nearest(option, sorted(known), "; see `offbeat launch --help`")
         raise UsageError(f"unknown option {option}{hint}")
     script, arguments = parsed.training_script, parsed.training_script_args
-    known_paths = set(sys.path)
-    settings = _settings(parsed)
+    original_sys_path = set(sys.path)
+    settings = _parse_settings(parsed)
+    _require_python_script(parsed)
+    credentials.export(**{name: getattr(parsed, name) for name in credentials.HELP})
+    settings = dataclasses.replace(settings, keeps_ddp=_keeps_ddp(settings))
+    # Importing a method from the user's file extends `sys.path`, and the ranks need those paths.
+    settings.export([path for path in sys.path if path not in original_sys_path])
+    command = ["-m", script, *arguments] if parsed.module else [script, *arguments]
+    words_before_script = options[: len(options) - len(arguments) - 1]
+    if not _has_torchrun_options(words_before_script, script):
+        os.environ.update(torchrun_variables())
+        os.execv(sys.executable, [sys.executable, "-m", ddp.__name__, *command])
+    return _start_ranks(parsed, command)
+
+
+def _require_python_script(parsed: argparse.Namespace) -> None:
+    script = parsed.training_script
     if parsed.no_python or parsed.run_path:
         raise UsageError("--no-python and --run-path are not supported; name a Python script")
     if parsed.module:
@@ -159,24 +174,19 @@ def launch(options: Sequence[str]) -> int:
             raise UsageError(f"module {script} does not exist")
     elif not os.path.exists(script):
         raise UsageError(f"script {script} does not exist{examples_hint(Path(script))}")
-    credentials.export(**{name: getattr(parsed, name) for name in credentials.HELP})
-    settings = dataclasses.replace(settings, keeps_ddp=_keeps_ddp(settings))
-    # Importing a method from the user's file extends `sys.path`, and the ranks need those paths.
-    settings.export([path for path in sys.path if path not in known_paths])
-    command = ["-m", script, *arguments] if parsed.module else [script, *arguments]
-    # Parse the words before the script again without torchrun's options, to see if any were given.
-    offbeat_parser = _with_own_options(_Parser(add_help=False, allow_abbrev=False))
-    _, other_words = offbeat_parser.parse_known_args(options[: len(options) - len(arguments) - 1])
+
+
+def _has_torchrun_options(words: Sequence[str], script: str) -> bool:
+    """Return whether `words` or the environment set an option of torchrun, other than `-m`."""
+    offbeat_parser = _add_offbeat_options(_Parser(add_help=False, allow_abbrev=False))
+    _, other_words = offbeat_parser.parse_known_args(words)
+    # torchrun also reads options from PET_* variables. Ignore them in a rank, which inherits them.
     is_rank = "LOCAL_RANK" in os.environ
-    # torchrun also reads its options from PET_* variables, which its ranks inherit.
-    is_configured = not is_rank and any(name.startswith("PET_") for name in os.environ)
-    if set(other_words) <= {"-m", "--module", "--", script} and not is_configured:
-        os.environ.update(torchrun_variables())
-        os.execv(sys.executable, [sys.executable, "-m", ddp.__name__, *command])
-    return _start_ranks(parsed, command)
+    has_variables = not is_rank and any(name.startswith("PET_") for name in os.environ)
+    return bool(set(other_words) - {"-m", "--module", "--", script}) or has_variables
 
 
-def _settings(parsed: argparse.Namespace) -> Settings:
+def _parse_settings(parsed: argparse.Namespace) -> Settings:
     """Validate offbeat's own options, and return the settings that the ranks inherit."""
     if parsed.method is None and not parsed.balance_batches:
         raise UsageError("--method is required before the script; see `offbeat methods`")
@@ -189,15 +199,15 @@ def _settings(parsed: argparse.Namespace) -> Settings:
     if method.chooses_samples or method.unequal_rounds or method.shares_parameters:
         raise UsageError(f"{type(method).__name__} cannot run in a script; use `offbeat run`")
     names = ("all_reduce", "seed", "timeout", "patience", "ranks_per_worker", "offload_outer")
-    given = {name: getattr(parsed, name) for name in names}
-    options = {name: value for name, value in given.items() if value is not None}
+    values = {name: getattr(parsed, name) for name in names}
+    options = {name: value for name, value in values.items() if value is not None}
     try:
         require_linux("offbeat launch")
-        if (ranks := options.get("ranks_per_worker", 1)) < 1:
-            raise ValueError(f"--ranks-per-worker is {ranks}; it must be positive")
+        if (ranks_per_worker := options.get("ranks_per_worker", 1)) < 1:
+            raise ValueError(f"--ranks-per-worker is {ranks_per_worker}; it must be positive")
         if "offload_outer" in options:
             require_offloadable(method)
-        balance = _balance(parsed, method)
+        balance = _parse_balance(parsed, method)
         if parsed.share_batches:
             require_shareable(method)
         if "timeout" in options:
@@ -207,10 +217,10 @@ def _settings(parsed: argparse.Namespace) -> Settings:
         if "patience" in options:
             options["patience"] = parse_seconds(options["patience"], "--patience")
             require_patience(method, options["patience"])
-        output = _output(parsed)
+        output = _parse_output(parsed)
     except (ValueError, RunError) as error:
         raise UsageError(str(error)) from error
-    path = None if parsed.save_consensus is None else _writable(parsed.save_consensus)
+    path = None if parsed.save_consensus is None else _writable_path(parsed.save_consensus)
     return Settings(
         method=method,
         options=options,
@@ -221,7 +231,7 @@ def _settings(parsed: argparse.Namespace) -> Settings:
     )
 
 
-def _balance(parsed: argparse.Namespace, method: Method) -> Balance | None:
+def _parse_balance(parsed: argparse.Namespace, method: Method) -> Balance | None:
     names = ("speeds", "max_batch_size", "loss")
     values = {name: getattr(parsed, f"balance_{name}") for name in names}
     given = {name: value for name, value in values.items() if value is not None}
@@ -239,7 +249,7 @@ def _balance(parsed: argparse.Namespace, method: Method) -> Balance | None:
     return Balance(**given, is_launched=True)
 
 
-def _output(parsed: argparse.Namespace) -> Output | None:
+def _parse_output(parsed: argparse.Namespace) -> Output | None:
     if parsed.out is None:
         if parsed.log or parsed.metric:
             raise UsageError(f"--{'log' if parsed.log else 'metric'} needs a directory; add --out")
@@ -266,7 +276,7 @@ def _keeps_ddp(settings: Settings) -> bool:
     return type(settings.method) is AllReduceSGD and not needs_runtime
 
 
-def _writable(name: str) -> Path:
+def _writable_path(name: str) -> Path:
     path = Path(name).expanduser().absolute()
     if name.endswith("/") or (path.exists() and not path.is_file()):
         raise UsageError(
@@ -282,10 +292,12 @@ def _writable(name: str) -> Path:
 
 def _describe_failure(error: ChildFailedError) -> str:
     """Return a message about the rank that failed first."""
-    # Timestamps are whole seconds, so break a tie for a killed rank, which made the others fail.
-    rank, failure = min(
-        error.failures.items(), key=lambda f: (f[1].timestamp, f[1].exitcode != -signal.SIGKILL)
+    # Timestamps are whole seconds. In a tie, prefer a killed rank, which made the others fail.
+    failures = error.failures
+    rank = min(
+        failures, key=lambda k: (failures[k].timestamp, failures[k].exitcode != -signal.SIGKILL)
     )
+    failure = failures[rank]
     if failure.exitcode >= 0:
         return f"rank {rank} failed with exit code {failure.exitcode}; see the first error above"
     hint = ", which often means that memory ran out" if failure.exitcode == -signal.SIGKILL else ""
@@ -293,17 +305,21 @@ def _describe_failure(error: ChildFailedError) -> str:
 
 
 def _is_not_about_signal(record: logging.LogRecord) -> bool:
-    """Filter out the messages that torchrun logs while it forwards a signal to the ranks."""
+    """Filter out the messages that torchrun logs while it forwards a signal to the ranks.
+
+    Keep the warning that it is "Unable" to shut a rank down.
+    """
     return not isinstance(sys.exception(), SignalException) or "Unable" in str(record.msg)
 
 
 def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
     """Call torchrun in this process to run `command` on each rank, and return the exit code."""
+    # Have torchrun start `python -m offbeat.integrations.ddp COMMAND` instead of the script.
     parsed.module, parsed.training_script, parsed.training_script_args = True, ddp.__name__, command
     os.environ[HAS_LAUNCHER] = "1"
     is_elastic = len(set(str(parsed.nnodes).split(":"))) > 1  # As in `--nnodes 1:4`.
     if parsed.max_restarts or is_elastic:
-        # Otherwise torchrun tells only the first attempt's machines where the store is.
+        # Do not share torchrun's store, whose address only the first attempt's machines learn.
         os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     for name in ("agent.server.api", "multiprocessing.api"):
         logging.getLogger(f"torch.distributed.elastic.{name}").addFilter(_is_not_about_signal)

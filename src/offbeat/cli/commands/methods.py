@@ -23,15 +23,16 @@ from ..spec import spec_of
 
 FAMILIES = list(dict.fromkeys(method.family for method in METHODS.values()))
 
-WORKERS = 4
+EXAMPLE_WORKERS = 4
+"""The number of workers for which staleness and traffic are shown."""
 WIDE = 124
 """The terminal width from which the table includes roles and paper titles."""
 LEGEND = f"""\
 Synchronous: each step waits for every worker.
-Stale: maximum staleness of an applied gradient, in steps, with {WORKERS} workers.
+Stale: maximum staleness of an applied gradient, in steps, with {EXAMPLE_WORKERS} workers.
 Tolerant: training continues when a worker fails; opt-in requires min_workers.
 All values are for the default settings."""
-SENT = "Sent: total traffic per gradient, as a multiple of the model size."
+SENT_LEGEND = "Sent: total traffic per gradient, as a multiple of the model size."
 
 
 def methods(options: Sequence[str]) -> int:
@@ -47,27 +48,27 @@ def methods(options: Sequence[str]) -> int:
         "--sent", action="store_true", help="Simulate each method and add its traffic to the table."
     )
     parsed = parse_command(parser, options)
-    if named := [spec_of(text, Method) for text in parsed.names]:
-        print("\n\n".join(map(explanation, named)))
+    if named_methods := [spec_of(text, Method) for text in parsed.names]:
+        print("\n\n".join(map(describe_method, named_methods)))
         return 0
     out = console()
     wide = out.width >= WIDE
-    sent = measured_traffic() if parsed.sent else None
+    sent = measure_traffic() if parsed.sent else None
     out.print(methods_table(wide, sent))
     out.print(f"\n{LEGEND}")
     if sent is not None:
-        out.print(SENT)
+        out.print(SENT_LEGEND)
     if not wide:
         out.print("See `offbeat methods NAME` for roles and `offbeat cite` for paper titles.")
     return 0
 
 
-def measured_traffic() -> dict[str, float]:
-    """Simulate each method, which takes seconds. Return its traffic per gradient, in models."""
+def measure_traffic() -> dict[str, float]:
+    """Simulate each method, and return its traffic per gradient, in model sizes."""
     sent = dict[str, float]()
     with counting("simulating", len(METHODS), "method") as advance:
         for name, method in METHODS.items():
-            sent[name] = models_sent(method(), WORKERS)
+            sent[name] = models_sent(method(), EXAMPLE_WORKERS)
             advance(name)
     return sent
 
@@ -109,21 +110,21 @@ def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
     return table
 
 
-def explanation(method: Method) -> str:
+def describe_method(method: Method) -> str:
     """Describe a method: its docstring, properties, settings and source file."""
     cls = type(method)
     try:
-        sent = models_sent(method, WORKERS)
+        sent = models_sent(method, EXAMPLE_WORKERS)
     except ValueError as error:
         raise UsageError(one_line(error)) from error
-    bound = method.staleness_bound(WORKERS)
+    bound = method.staleness_bound(EXAMPLE_WORKERS)
     settings = {f.name: label(getattr(method, f.name)) for f in dataclasses.fields(method)}
-    if getattr(method, "min_workers", 0) is None:  # Hide it unless it is set.
+    if getattr(method, "min_workers", 0) is None:  # Hide `min_workers` unless it is set.
         settings.pop("min_workers", None)
     facts = {
         "roles": _roles(method),
         "synchronous": "yes" if method.synchronous else "no",
-        "sent": f"{sent:.3g} models per gradient, with {WORKERS} workers",
+        "sent": f"{sent:.3g} models per gradient, with {EXAMPLE_WORKERS} workers",
         "stale": "unbounded" if bound is None else f"at most {bound} steps",
         "failures": "tolerates worker failure" if method.survives_loss else "not fault tolerant",
         "settings": ", ".join(f"{name}={value}" for name, value in settings.items()) or "none",
@@ -137,7 +138,7 @@ def explanation(method: Method) -> str:
 
 
 def _staleness(method: Method) -> str:
-    bound = method.staleness_bound(WORKERS)
+    bound = method.staleness_bound(EXAMPLE_WORKERS)
     return "any" if bound is None else str(bound)
 
 

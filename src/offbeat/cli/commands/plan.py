@@ -37,50 +37,53 @@ from ..parsers import HelpFormatter, add_names, numbers
 from ..spec import labeled_method
 from ..training import checked, prepare_jobs
 
-_USED = ("problem", "cluster", "optimizer", "budget", "schedule", "partition", "seed")
+_USED_FIELDS = ("problem", "cluster", "optimizer", "budget", "schedule", "partition", "seed")
 """The fields of an experiment that are options of this command."""
-_METHODS = ("method", "methods")
-_FOR_PROBLEM = ("target", "rates", "tune", "budget", "schedule", "partition")
+_METHOD_KEYS = ("method", "methods")
+_PROXY_OPTIONS = ("target", "rates", "tune", "budget", "schedule", "partition")
 
 
 def plan(options: Sequence[str]) -> int:
     """Run `offbeat plan` and return its exit code."""
     command = shlex.join(["offbeat", "plan", *options])
+    # Reject `--method`, `--method=NAME` and `--method.SETTING`.
     if any(option.partition("=")[0].partition(".")[0] == "--method" for option in options):
         raise UsageError("give methods as arguments: offbeat plan ADPSGD 'DiLoCo(local_steps=100)'")
     parser = _parser()
-    unused = [name for name in FIELDS if name not in _USED]
+    unused = [name for name in FIELDS if name not in _USED_FIELDS]
     with usage_errors():
-        arguments = read_arguments(parser, options, _METHODS)
+        arguments = read_arguments(parser, options, _METHOD_KEYS)
         renamed = [("workers" if k == "machines" else k, value) for k, value in arguments.options]
         arguments = replace(arguments, options=renamed)
-        parsed = resolve(parser, arguments, ignored=(*_METHODS, *unused))
+        parsed = resolve(parser, arguments, ignored=(*_METHOD_KEYS, *unused))
         # Without the parser's defaults, this has only the settings that the user gave.
-        explicit = resolve(parser, arguments, ignored=(*_METHODS, *unused), complete=False)
-    settings: Config = functools.reduce(merged, arguments.files, {})
-    if ignored := [name for name in unused if name in settings and name not in _METHODS]:
+        explicit = resolve(parser, arguments, ignored=(*_METHOD_KEYS, *unused), complete=False)
+    file_settings: Config = functools.reduce(merged, arguments.files, {})
+    if ignored := [name for name in unused if name in file_settings and name not in _METHOD_KEYS]:
         say(f"`offbeat plan` does not use {', '.join(ignored)} from the config file")
     given = arguments.given
-    listed = parsed.methods or settings.get("methods") or settings.get("method") or []
-    methods = dict(map(labeled_method, listed if isinstance(listed, list) else [listed]))
+    specs = parsed.methods or file_settings.get("methods") or file_settings.get("method") or []
+    methods = dict(map(labeled_method, specs if isinstance(specs, list) else [specs]))
 
     with usage_errors():
-        # Build the cluster apart from the experiment, whose method and cluster are placeholders.
-        # It may refer to servers or have faults, so it is validated for each method later.
-        parts = instantiate(parser, Namespace(cluster=parsed.cluster, budget=parsed.budget))
-        cluster: Cluster = replace(parts.cluster, dtype=parsed.dtype or parts.cluster.dtype)
+        # The cluster's servers and faults may not suit every method, so build it on its own, to be
+        # validated later. The experiment only carries the other settings, and gets placeholders.
+        instances = instantiate(parser, Namespace(cluster=parsed.cluster, budget=parsed.budget))
+        cluster: Cluster = replace(instances.cluster, dtype=parsed.dtype or instances.cluster.dtype)
         experiment = build(parser, parsed, method=ADPSGD(), cluster=Cluster(workers=1))
     if "cluster.compute" not in explicit:
+        # Restore the class's default object, by which planning detects that none was given.
         cluster = replace(cluster, compute=Cluster.compute)
     prepare_jobs(parsed.jobs, experiment)
-    proxy = _proxy_settings(parsed, experiment, given)
-    total = len(methods or planning.default_methods())
+    proxy_settings = _proxy_settings(parsed, experiment, given)
+    progress_total = len(methods or planning.default_methods())
     if not methods and parsed.utilization is not None:
-        total += 1  # The progress bar also counts the search for settings.
-    total *= 2 if proxy else 1
+        progress_total += 1  # The progress bar also counts the search for settings.
+    if proxy_settings:
+        progress_total *= 2  # Training on the proxy problem counts as a second pass.
     try:
         with claimed_output(parsed.out, "plan") as directory:
-            with counting("plan", total, "method", log=True) as advance:
+            with counting("plan", progress_total, "method", log=True) as advance:
                 result = planning.plan(
                     methods or None,
                     cluster=cluster,
@@ -100,7 +103,7 @@ def plan(options: Sequence[str]) -> int:
                     seed=experiment.seed,
                     jobs=parsed.jobs,
                     progress=advance,
-                    **proxy,
+                    **proxy_settings,
                 )
             result.save(directory)
             page = write_page(result, directory / "report.html", command)
@@ -116,7 +119,7 @@ def plan(options: Sequence[str]) -> int:
 
 
 def _parser() -> ArgumentParser:
-    skip = set(FIELDS) - set(_USED)
+    skip = set(FIELDS) - set(_USED_FIELDS)
     parser = experiment_parser("offbeat plan", formatter_class=HelpFormatter, skip=skip)
     parser.description = (
         "Nothing is trained unless --problem is given. The default optimizer is AdamW, or SGD "
@@ -195,7 +198,7 @@ def _parser() -> ArgumentParser:
 def _proxy_settings(parsed: Namespace, experiment: Experiment, given: set[str]) -> dict[str, Any]:
     """Return the arguments of `planning.plan` for training `--problem`, if it is given."""
     if "problem" not in given:
-        for name in _FOR_PROBLEM:
+        for name in _PROXY_OPTIONS:
             if name in given:
                 raise UsageError(f"--{name} applies to a proxy problem; add --problem or remove it")
         return {}
@@ -212,14 +215,14 @@ def _proxy_settings(parsed: Namespace, experiment: Experiment, given: set[str]) 
 
 def _print(result: planning.Plan) -> None:
     print(f"{text.title(result)}\n{text.setup(result)}\n")
-    lines = text.table(result)
+    rows = text.table(result)
     head, *columns = (
         Column(
             title=title,
-            cells=[escape(line[title]) for line in lines],
+            cells=[escape(row[title]) for row in rows],
             justify="left" if title == "bottleneck" else "right",
         )
-        for title in lines[0]
+        for title in rows[0]
     )
     out = console()
     for table in fitted([head], columns, out.width):

@@ -40,7 +40,7 @@ def problems_tables(width: int) -> list[Table]:
         else:
             problem = cls()
             available = "yes" if problem.available() else "no"
-            sizes = [(network, f"{size:,}") for network, size in networks(problem)]
+            sizes = [(network, f"{size:,}") for network, size in network_sizes(problem)]
         table_rows.append(
             (
                 name,
@@ -60,14 +60,14 @@ def problems_tables(width: int) -> list[Table]:
     return fitted([head], columns, width)
 
 
-def networks(problem: Any) -> list[tuple[str, int]]:
+def network_sizes(problem: Any) -> list[tuple[str, int]]:
     """Return the name and parameter count of each of a problem's networks, the default first.
 
     If the problem has only one network, its name is "-".
     """
-    if not (ordered := network_names(type(problem))):
-        return [("-", parameters(problem))]
-    return [(name, parameters(dataclasses.replace(problem, network=name))) for name in ordered]
+    if not (names := network_names(type(problem))):
+        return [("-", count_parameters(problem))]
+    return [(name, count_parameters(dataclasses.replace(problem, network=name))) for name in names]
 
 
 def network_names(problem: type) -> list[str]:
@@ -78,7 +78,7 @@ def network_names(problem: type) -> list[str]:
     return [default, *(name for name in choices if name != default)]
 
 
-def parameters(problem: Problem) -> int:
+def count_parameters(problem: Problem) -> int:
     """Return the number of parameters of the problem's model."""
-    with torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]):  # Building the model draws random numbers.
         return sum(parameter.numel() for parameter in problem.model().parameters())

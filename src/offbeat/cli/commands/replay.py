@@ -32,7 +32,7 @@ def replay(options: Sequence[str]) -> int:
         mode = json.loads((directory / "run.json").read_text(encoding="utf-8"))["mode"]
     except (OSError, ValueError, KeyError, TypeError):
         raise UsageError(f"{directory / 'run.json'} is corrupt: the run mode is missing") from None
-    if mode in ("loop", "predicted"):
+    if mode in ("loop", "predicted"):  # These modes record a user's script, without its model.
         raise UsageError(NO_MODEL.format(directory))
     if mode != "processes":
         raise UsageError(
@@ -50,9 +50,9 @@ def replay(options: Sequence[str]) -> int:
     if torch.equal(stored, replayed.vector):
         print(f"replayed {directory}: all {stored.numel():,} parameters are bitwise identical")
         return 0
-    apart = (stored - replayed.vector).abs()
+    differences = (stored - replayed.vector).abs()
     say(
-        f"replayed {directory}: {int((apart != 0).sum()):,} of {stored.numel():,} parameters "
-        f"differ, by up to {apart.max().item():.3g}"
+        f"replayed {directory}: {int((differences != 0).sum()):,} of {stored.numel():,} parameters "
+        f"differ, by up to {differences.max().item():.3g}"
     )
     return 1

@@ -55,9 +55,10 @@ def report(options: Sequence[str]) -> int:
 def _write(
     directories: Sequence[Path], out: Path, target: float | str | None, baseline: str | None
 ) -> None:
-    # Imported here: other commands need neither Plotly nor Jinja.
+    """Write the report. Results of `offbeat hogwild` have a page of their own."""
     hogwild = [directory for directory in directories if (directory / "hogwild.json").is_file()]
     if not hogwild:
+        # Imported here: other commands need neither Plotly nor Jinja.
         from ...report.html import find_runs, write_report
 
         write_report(find_runs(directories), out, target=target, baseline=baseline)

@@ -55,8 +55,8 @@ def run(options: Sequence[str]) -> int:
         require_device(own_device(experiment.device, local_rank()))
         if parsed.nodes is None and not machine_options.awaits_agents(parsed):
             require_fits_one_machine(experiment)
+    # If the resumed run has no training left, exit now, unless agents are waiting to be told so.
     ended = resumed.over(parsed.resume or parsed.out, experiment)
-    # If the run has already ended, exit now, unless other machines are waiting to be told so.
     if ended is not None and not machine_options.awaits_agents(parsed):
         say(ended.line)
         return ended.code
@@ -110,7 +110,7 @@ def _coordinate(
 
 def _directory(parsed: Namespace, name: str) -> AbstractContextManager[Path]:
     """Open the directory of the resumed or restarted run, or else create a new one."""
-    # An attempt that failed before training has removed its directory, so it is created again.
+    # If an earlier attempt failed before training, it removed its directory, so none exists.
     existing = parsed.get("resume") or resuming.restart_directory(parsed.out)
     if existing is not None:
         return existing_directory(Path(existing))

@@ -52,16 +52,16 @@ def simulate(options: Sequence[str]) -> int:
 
 
 def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointing | None) -> int:
+    """Train and save. `resumed` holds the checkpoint to start from, if any."""
     checkpoint = None if resumed is None else resumed.resumed
     parsed, experiment = parse_experiment(parser, with_saved_settings(checkpoint, arguments))
     interval = checkpoint_interval(parsed.checkpoint, checkpoint)
     if checkpoint is not None:
         checkpoint.require_same(experiment)
     checked(experiment)
-    if checkpoint is None and not _sets_rate(arguments):
-        experiment = with_stable_learning_rate(
-            experiment
-        )  # Lower the default learning rate if it fails.
+    if checkpoint is None and not _sets_optimizer_or_rate(arguments):
+        # Lower the default learning rate if a CSV problem diverges with it.
+        experiment = with_stable_learning_rate(experiment)
     with ExitStack() as stack:
         if resumed is not None:
             directory, checkpointing = resumed.directory, resumed
@@ -82,7 +82,7 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
     return code
 
 
-def _sets_rate(arguments: Arguments) -> bool:
+def _sets_optimizer_or_rate(arguments: Arguments) -> bool:
     """Return whether the user chose the optimizer or its learning rate."""
     chosen = map(arguments.value, ("optimizer", "optimizer.class_path", "optimizer.lr"))
     return any(chosen) or any("optimizer" in settings for settings in arguments.files)

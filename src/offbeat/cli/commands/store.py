@@ -1,4 +1,7 @@
-"""`offbeat store HOST:PORT`: serve the key-value store of a job in which any rank may fail."""
+"""`offbeat store HOST:PORT`: serve the key-value store of a job in which any rank may fail.
+
+The ranks find each other through this store. If rank 0 hosted it, it would fail with that rank.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def store(options: Sequence[str]) -> int:
     parsed = parse_command(parser, options)
     address: str = parsed.address
     host, _, port = address.rpartition(":")
-    if not host or not port.isdecimal() or int(port) >= 1 << 16:
+    if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"the address is {address!r}; it must be HOST:PORT, such as node0:29500")
     access = access_of(secret=parsed.secret, tls=parsed.tls)
     try:

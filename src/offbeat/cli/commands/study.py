@@ -64,23 +64,9 @@ def study(options: Sequence[str]) -> int:
     if parsed.seeds is not None and parsed.num_seeds is not None:
         raise UsageError("--seeds and --num_seeds are both given; remove one of them")
     overrides = _parse_overrides(other_words[1:])
-    entry = _take_entry(parsed, overrides)
-    seeds = [] if parsed.seeds is None else numbers("--seeds", parsed.seeds, int)
+    entry = _pop_entry_settings(parsed, overrides)
     try:
-        chosen = load_study(
-            other_words[0],
-            parsed.scale,
-            overrides=overrides,
-            # This is the number of seeds, which `--seeds 3` and `--seeds 0,1,2` both set to 3.
-            seeds=seeds[0] if len(seeds) == 1 else len(seeds) or parsed.num_seeds,
-            variables=dict(map(_parse_set, parsed.set)),
-            parts=[name for names in parsed.part for name in names.split(",")] or None,
-        )
-        if len(seeds) > 1 and sorted(seeds) != [chosen.first_seed + k for k in range(len(seeds))]:
-            raise UsageError(
-                f"--seeds {parsed.seeds}: this study uses consecutive seeds from "
-                f"{chosen.first_seed}; use --num_seeds {len(seeds)}"
-            )
+        chosen = _load(other_words[0], parsed, overrides)
         device = (chosen.settings | chosen.overrides).get("device", "cpu")
         execution = execution_arguments(parsed, str(device))
         if parsed.print:
@@ -97,7 +83,9 @@ def study(options: Sequence[str]) -> int:
             chosen = with_entry(saved.study, entry, tune)
             train = partial(run_entry, saved, entry, directory, tune=tune, **execution)
         else:
-            chosen = for_own_problem(with_fallback(as_saved(chosen, directory)))
+            chosen = as_saved(chosen, directory)  # Keep the scale of an older release's directory.
+            # Replace a problem that is not installed, and skip parts that do not fit `--problem`.
+            chosen = for_own_problem(with_fallback(chosen))
             train = partial(run_study, chosen, directory, **execution)
         for change in chosen.changes:
             print(change)
@@ -112,9 +100,31 @@ def study(options: Sequence[str]) -> int:
         if chosen.scale in ("laptop", "paper") and not entry:
             _warn_if_long(chosen, execution)
         show = _print_ranking if entry else _print_verdicts
-        return _run(chosen, directory, sum(map(sum, counts.values())), train, show)
+        total_runs = sum(map(sum, counts.values()))
+        return _run(chosen, directory, total_runs, train, show)
     except StudyError as error:
         raise UsageError(str(error)) from error
+
+
+def _load(name_or_file: str, parsed: Any, overrides: dict[str, str]) -> Study:
+    """Load the study with the scale, seeds, variables and parts that the options select."""
+    seeds = [] if parsed.seeds is None else numbers("--seeds", parsed.seeds, int)
+    # `--seeds 3`, `--seeds 0,1,2` and `--num_seeds 3` all ask for three seeds.
+    seed_count = seeds[0] if len(seeds) == 1 else len(seeds) or parsed.num_seeds
+    chosen = load_study(
+        name_or_file,
+        parsed.scale,
+        overrides=overrides,
+        seeds=seed_count,
+        variables=dict(map(_parse_set, parsed.set)),
+        parts=[name for names in parsed.part for name in names.split(",")] or None,
+    )
+    if len(seeds) > 1 and sorted(seeds) != [chosen.first_seed + k for k in range(len(seeds))]:
+        raise UsageError(
+            f"--seeds {parsed.seeds}: this study uses consecutive seeds from "
+            f"{chosen.first_seed}; use --num_seeds {len(seeds)}"
+        )
+    return chosen
 
 
 def _add_options(parser: Any) -> Any:
@@ -169,8 +179,11 @@ def _add_options(parser: Any) -> Any:
     return parser
 
 
-def _take_entry(parsed: Any, overrides: dict[str, str]) -> dict[str, str]:
-    """Remove the settings of the entry, if there is one, from the overrides and return them."""
+def _pop_entry_settings(parsed: Any, overrides: dict[str, str]) -> dict[str, str]:
+    """Move the entry's method and optimizer settings from `overrides` into the result.
+
+    The result is empty without `--enter`.
+    """
     if parsed.enter is None:
         if parsed.tune or parsed.against:
             raise UsageError("--tune and --against apply to an entry; add --enter METHOD")
@@ -194,14 +207,15 @@ def _parse_set(text: str) -> tuple[str, str]:
 
 
 def _print_cost(chosen: Study, execution: dict[str, Any], names: Iterable[str]) -> None:
+    """Print the variables, and the estimated time and memory of the parts in `names`."""
     if variables := constants(chosen) | chosen.variables:
         print(f"variables for --set: {', '.join(f'{k}={v}' for k, v in variables.items())}")
     sys.stdout.flush()
     check_study(chosen, load_data=True)
     costs = estimate_cost(chosen, replicas=execution["replicas"])
     costs = {name: costs[name] for name in names}
-    parts = ", ".join(f"{name} {_duration(cost.seconds)}" for name, cost in costs.items())
-    total = _duration(sum(cost.seconds for cost in costs.values()))
+    parts = ", ".join(f"{name} {_format_duration(cost.seconds)}" for name, cost in costs.items())
+    total = _format_duration(sum(cost.seconds for cost in costs.values()))
     print(f"time: about {total} in one job" + (f" ({parts})" if len(costs) > 1 else ""))
     if not math.isnan(memory := max(cost.memory for cost in costs.values())):
         print(f"memory: about {memory / 1e9:.1f} GB per job")
@@ -223,16 +237,17 @@ def _warn_if_long(chosen: Study, execution: dict[str, Any]) -> None:
                 costs = estimate_cost(chosen, replicas=execution["replicas"])
                 seconds = sum(cost.seconds for cost in costs.values())
     if seconds > 3600:
-        advice = "; --scale quick keeps the controls and takes minutes"
-        advice = advice if chosen.path.parent == CATALOG else ""  # It is for built-in studies.
-        say(f"{chosen.name} needs about {_duration(seconds)} of CPU time in all{advice}")
+        is_built_in = chosen.path.parent == CATALOG
+        advice = "; --scale quick keeps the controls and takes minutes" if is_built_in else ""
+        say(f"{chosen.name} needs about {_format_duration(seconds)} of CPU time in all{advice}")
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     """Format seconds with two significant digits, in the largest unit that fits at least twice."""
     units = (("days", 86400), ("h", 3600), ("min", 60))
-    name, size = next((unit for unit in units if seconds >= 2 * unit[1]), ("s", 1))
-    return f"{float(f'{seconds / size:.2g}'):,g} {name}"
+    name, size = next(((name, size) for name, size in units if seconds >= 2 * size), ("s", 1))
+    rounded = float(f"{seconds / size:.2g}")
+    return f"{rounded:,g} {name}"
 
 
 def _parse_overrides(options: list[str]) -> dict[str, str]:
@@ -262,12 +277,13 @@ def _print_studies() -> None:
 def _run(
     chosen: Study,
     directory: Path,
-    total: int,
+    total_runs: int,
     train: Callable[..., StudyResult],
     show: Callable[[StudyResult], None],
 ) -> int:
+    """Call `train` with a progress bar, `show` its result, and return the exit code."""
     try:
-        with counting(chosen.name, total, log=chosen.scale != "smoke") as advance:
+        with counting(chosen.name, total_runs, log=chosen.scale != "smoke") as advance:
             result = train(progress=advance)
     except BACKEND_ERRORS as error:
         say(one_line(error))
