@@ -1,4 +1,7 @@
-"""The learning rate search of a comparison, and how its trials are scored."""
+"""The learning rate search of a comparison, and how its trials are scored.
+
+A *trial* is one tuning run of a method, with one learning rate and one seed.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +26,12 @@ class RateSearch(Search):
 
     @property
     def edges(self) -> list[str]:
-        """The settings to extend: only the learning rate, as others may be invalid off the list."""
+        """The grids to extend: only the learning rate's, since other values may be invalid."""
         return [name for name in super().edges if name == "rate"]
 
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:
-    """Return tuning seeds that differ from the final `seeds`: as many, and at least three."""
+    """Return one tuning seed per final seed, but at least three. None of them is in `seeds`."""
     first = max(seeds) + FIRST_SEED
     return list(range(first, first + max(SEEDS, len(seeds))))
 
@@ -43,7 +46,11 @@ def rate_search(
     seed: int,
     others: Space | None = None,
 ) -> RateSearch:
-    """Return a method's search. The first third of Optuna's trials is the same for all methods."""
+    """Return the search for one method's learning rate.
+
+    A grid tries `rates`, and may grow past its edge `extend` times. Optuna tries `trials` points in
+    the range of `rates`, the first third at random from `seed`. `others` are tuned along with it.
+    """
     others = others or {}
     if tune == "none":
         return RateSearch(label=label, space={})
@@ -59,14 +66,16 @@ def rate_search(
 
 
 def score_rate(trials: Sequence[Trial]) -> Score:
-    """Score a learning rate by time to target, then metric and loss. Ties favor the lower one."""
+    """Score a learning rate's trials by time to target, metric, loss, and then the lowest rate."""
     times = [math.inf if t.seconds_to_target is None else t.seconds_to_target for t in trials]
     failed = sum(not math.isfinite(trial.score[0]) for trial in trials)
     # `Trial.score` is (metric, -loss), where higher is better. Negate both to get costs.
-    value, loss = (-statistics.fmean(trial.score[k] for trial in trials) for k in range(2))
-    if trials[0].value is None and not value:  # The problem has no accuracy.
-        value = loss
-    return Score.of(times, failed, (value, loss, trials[0].rate))
+    metric_cost = -statistics.fmean(trial.score[0] for trial in trials)
+    loss = -statistics.fmean(trial.score[1] for trial in trials)
+    if trials[0].value is None and not metric_cost:
+        # The problem has no accuracy. Put the loss first, because Optuna sees only the first cost.
+        metric_cost = loss
+    return Score.of(times, failed, (metric_cost, loss, trials[0].rate))
 
 
 def best_rate(trials: Iterable[Trial]) -> float | None:
@@ -83,8 +92,9 @@ def best_trial(trials: Iterable[Trial]) -> Trial | None:
     # Optuna may propose the same values twice, which must not count their seeds twice.
     groups: dict[object, dict[int, Trial]] = {}
     for trial in trials:
-        groups.setdefault((trial.rate, *shown(trial.settings).items()), {})[trial.seed] = trial
+        point = (trial.rate, *shown(trial.settings).items())
+        groups.setdefault(point, {})[trial.seed] = trial
     by_point = [list(by_seed.values()) for by_seed in groups.values()]
-    scored = [(score_rate(seeds), seeds[0]) for seeds in by_point]
+    scored = [(score_rate(group), group[0]) for group in by_point]
     usable = [(score, trial) for score, trial in scored if not score.failed]
     return min(usable, key=lambda pair: pair[0])[1] if usable else None

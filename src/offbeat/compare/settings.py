@@ -24,8 +24,9 @@ from ..util.labels import label, optimizer_class
 Settings = tuple[tuple[str, Any], ...]
 """Names such as "method.local_steps" or "optimizer.momentum", and their values."""
 Space = dict[str, list[Any]]
+"""The values to try for each tuned setting."""
 MISSING = object()
-_FIXED = {
+_NOT_VARIABLE = {
     "method": "list each variant as a method, such as 'DPSGD(topology=Complete)'",
     RATE: "it is tuned, so list its values as rates",
     "seed": "results are averaged over the seeds, so list its values as seeds",
@@ -44,6 +45,7 @@ class Variant(Protocol):
 
 
 Varying = Mapping[str, Sequence[Any]] | Sequence[Variant]
+"""The values of each varied setting, or the combinations that the command line has built."""
 
 
 class Candidate(NamedTuple):
@@ -74,19 +76,18 @@ def candidates(
         ]
     else:
         variants = [(variant.values, variant.experiment) for variant in varying]
-    return {
-        ", ".join([name, *starmap(value_label, values.items())]): Candidate(
-            name, method, values, varied
-        )
-        for name, method in methods.items()
-        for values, varied in variants
-    }
+    by_key: dict[str, Candidate] = {}
+    for name, method in methods.items():
+        for value_texts, varied_experiment in variants:
+            key = ", ".join([name, *starmap(value_label, value_texts.items())])
+            by_key[key] = Candidate(name, method, value_texts, varied_experiment)
+    return by_key
 
 
 def check_varied(names: Iterable[str]) -> None:
     """Raise ValueError for a setting that a comparison sets itself."""
     for name in names:
-        if advice := _FIXED.get(name) or _FIXED.get(name.partition(".")[0]):
+        if advice := _NOT_VARIABLE.get(name) or _NOT_VARIABLE.get(name.partition(".")[0]):
             raise ValueError(f"a comparison cannot vary {name}; {advice}")
 
 
@@ -113,28 +114,30 @@ def changed(value: Any, path: str, new: Any) -> Any:
 
 
 def shown(settings: Settings) -> dict[str, str]:
+    """Return each setting's value as text."""
     return {name: label(value) for name, value in settings}
 
 
 def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) -> dict[str, Space]:
-    """Return the settings in `over` that apply to each entry.
+    """Return each candidate's search space: the tuned settings (`over`) that it has.
 
     Raises:
-        ValueError: if one applies to none, is also varied, or has no values.
+        ValueError: if a setting belongs to no candidate, is also varied, or lacks distinct values.
     """
 
-    def has(entry: Candidate, setting: str) -> bool:
-        head, _, rest = setting.partition(".")
-        if head == "method" and rest:
+    def has_setting(entry: Candidate, setting: str) -> bool:
+        owner, _, path = setting.partition(".")
+        if owner == "method" and path:
             return current(entry.method, setting) is not MISSING
         arguments = inspect.signature(optimizer_class(entry.experiment.optimizer)).parameters
-        return head == "optimizer" and rest in arguments.keys() - {"lr", "params"}
+        return owner == "optimizer" and path in arguments.keys() - {"lr", "params"}
 
     by_entry: dict[str, Space] = {name: {} for name in entries}
     for setting, values in over.items():
         if any(setting in entry.values for entry in entries.values()):
             raise ValueError(f"{setting} is both tuned and varied; remove one of them")
-        if not (applies_to := [name for name, entry in entries.items() if has(entry, setting)]):
+        applies_to = [name for name, entry in entries.items() if has_setting(entry, setting)]
+        if not applies_to:
             raise ValueError(
                 f"cannot tune {setting}; name a setting of a method or the optimizer, such as "
                 "method.local_steps or optimizer.momentum, and give learning rates as rates"
@@ -145,21 +148,22 @@ def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) 
     return by_entry
 
 
-def equal_grids(rates: Sequence[float], found: Mapping[str, Space]) -> dict[str, list[float]]:
+def equal_grids(rates: Sequence[float], space_of: Mapping[str, Space]) -> dict[str, list[float]]:
     """Return each method's learning rate grid, such that all methods have equally many trials.
 
-    A method with fewer combinations of other settings gets a finer grid.
+    A method with fewer combinations of other settings gets a finer grid. If one method tunes three
+    values of `local_steps` and another tunes nothing else, the second gets three times the rates.
     """
-    sizes = {name: math.prod(map(len, space.values())) for name, space in found.items()}
-    common = math.lcm(*sizes.values())
+    sizes = {name: math.prod(map(len, space.values())) for name, space in space_of.items()}
+    common_multiple = math.lcm(*sizes.values())
     if len(rates) < 2 and len({*sizes.values()}) > 1:
         raise ValueError(
             "the methods would get different numbers of trials; give at least two learning rates, "
             "or tune only settings that all methods have"
         )
 
-    def finer(factor: int) -> list[float]:
+    def finer_grid(factor: int) -> list[float]:
         spaced = np.geomspace(rates[0], rates[-1], len(rates) * factor)
         return [float(f"{rate:.4g}") for rate in spaced] if factor > 1 else list(rates)
 
-    return {name: finer(common // size) for name, size in sizes.items()}
+    return {name: finer_grid(common_multiple // size) for name, size in sizes.items()}

@@ -36,7 +36,7 @@ class Column:
 
 
 class ResultsTable:
-    """One row per entry, with means over seeds.
+    """One row per entry (a method with its final runs), with means over seeds.
 
     Args:
         measure: the metric that the entries are compared on.
@@ -64,16 +64,12 @@ class ResultsTable:
         self.goal, self.seconds = goal, seconds
         self.runs = [run for entry in entries for run in entry.runs]
         self._summaries = [entry.summaries() for entry in entries]
-        methods = [(e, run.description.method) for e in entries for run in e.runs[:1]]
-        preferred = [e for name in BASELINES for e, method in methods if method == name]
-        requested = [entry for entry in entries if entry.label == baseline]
-        with_runs = [entry for entry, _ in methods]
-        self.baseline = next(iter([*requested, *preferred, *with_runs, *entries]))
-        finals = [final_metrics(run) for run in self.runs if run.metrics]
-        self.own = [name for name in own_metrics(finals) if name != measure]
-        names = dict.fromkeys([measure, "loss", "accuracy", *recorded(finals)])
-        self.columns = {name: self._metric(name) for name in names if name not in AXES}
-        self.columns |= self._costs() | self._to_target() | self._at_common_time()
+        self.baseline = _choose_baseline(entries, baseline)
+        last_rows = [final_metrics(run) for run in self.runs if run.metrics]
+        self.own = [name for name in own_metrics(last_rows) if name != measure]
+        metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded(last_rows)])
+        self.columns = {name: self._metric_column(name) for name in metrics if name not in AXES}
+        self.columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
         for name in self.varying:
             self.columns[name] = Column(
@@ -94,37 +90,45 @@ class ResultsTable:
         if unknown := set(columns or ()) - self.columns.keys():
             name = next(iter(unknown))
             raise ValueError(f"unknown column {name!r}; choose from {', '.join(self.columns)}")
-        names = ["lr", self.measure, "loss", *self.own]
+        main_columns = ["lr", self.measure, "loss", *self.own]
         if any(entry.reached for entry in self.entries):
-            names.append("seconds_to_target")
+            main_columns.append("seconds_to_target")
             if len(self.entries) > 1:
-                names.append("speedup")
-        is_ambiguous = len({entry.label for entry in self.entries}) < len(self.entries)
-        stub = self.varying if is_ambiguous or not columns else []  # These columns identify a row.
-        names = self.filled(*stub, *(columns or [*names, "sent"]))
+                main_columns.append("speedup")
+        # The varied settings follow the method's label, and identify a row together with it.
+        key_columns = self.varying if self._has_repeated_labels or not columns else []
+        names = self.filled(*key_columns, *(columns or [*main_columns, "sent"]))
         rows = [
             [entry.label, *(self.columns[name].cells[k][0] for name in names)]
             for k, entry in enumerate(self.entries)
         ]
         head = ["method", *(self.columns[name].title for name in names)]
-        text = " ".join(cell for row in rows for cell in row[1:])
+        cell_text = " ".join(cell for row in rows for cell in row[1:])
+        caption = self._caption(names, cell_text, notes)
+        return Table("Final results", head, rows, caption, 1 + len(key_columns))
+
+    def _caption(self, names: Sequence[str], cell_text: str, target_notes: Sequence[str]) -> str:
+        """Explain the setup, the columns in `names`, and the marks in `cell_text`."""
         sentences = [self.setup, self.seeds_note, *(f"{note}." for note in self.shortfall_notes)]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
-            sentences += [f"Target: {self.goal.describe(self.split)}.", *notes]
+            sentences += [f"Target: {self.goal.describe(self.split)}.", *target_notes]
         if "speedup" in names:
             sentences.append(f"Speedups refer to {self.baseline.label}.")
-        if "*" in text:
+        if "*" in cell_text:
             sentences.append(f"{EDGE}.")
-        if "†" in text:
+        if "†" in cell_text:
             sentences.append(f"{self.ended_note}.")
-        note = " ".join(filter(None, sentences))
-        return Table("Final results", head, rows, note, 1 + len(stub))
+        return " ".join(filter(None, sentences))
+
+    @property
+    def _has_repeated_labels(self) -> bool:
+        return len({entry.label for entry in self.entries}) < len(self.entries)
 
     @property
     def setup(self) -> str:
         """The problem, cluster, partition and budget, in sentences."""
-        about = [(run.description, run.mode) for run in self.runs]
-        return setup_text(about, labels=[entry.label for entry in self.entries])
+        descriptions = [(run.description, run.mode) for run in self.runs]
+        return setup_text(descriptions, labels=[entry.label for entry in self.entries])
 
     @property
     def seeds_note(self) -> str:
@@ -135,12 +139,11 @@ class ResultsTable:
     @property
     def shortfall_notes(self) -> list[str]:
         """A note for each entry with a run that fell short of its budget or target."""
-        is_ambiguous = len({entry.label for entry in self.entries}) < len(self.entries)
-        names = entry_names(self.entries) if is_ambiguous else [e.label for e in self.entries]
-        named = zip(names, self.entries, strict=True)
+        labels = [entry.label for entry in self.entries]
+        names = entry_names(self.entries) if self._has_repeated_labels else labels
         return [
             note
-            for name, entry in named
+            for name, entry in zip(names, self.entries, strict=True)
             if not entry.error
             for note in shortfall_note(name, [run.shortfall for run in entry.runs])
         ]
@@ -148,49 +151,53 @@ class ResultsTable:
     @property
     def ended_note(self) -> str:
         """The note that explains †."""
-        return f"† finished before {_seconds(self.seconds or 0)} s; the final evaluation is shown"
+        seconds = _format_seconds(self.seconds or 0)
+        return f"† finished before {seconds} s; the final evaluation is shown"
 
     def summary(self, entry: Entry, key: str) -> Summary:
         """Return an entry's statistics over seeds for a column of `Entry.row` or a metric."""
         by_key = next(s for e, s in zip(self.entries, self._summaries, strict=True) if e is entry)
-        finals = (row.get(key) for run in entry.runs for row in run.metrics[-1:])
-        return by_key[key] if key in by_key else Summary(finals)
+        last_values = (row.get(key) for run in entry.runs for row in run.metrics[-1:])
+        return by_key[key] if key in by_key else Summary(last_values)
 
     def _column(self, title: str, cell: Callable[[Entry], Cell]) -> Column:
         return Column(title, [cell(entry) if entry.runs else _BLANK for entry in self.entries])
 
-    def _metric(self, name: str) -> Column:
+    def _metric_column(self, name: str) -> Column:
         """Return a metric's column. The main metric and the loss also show how runs failed."""
         cells = _metric_cells(name, [self.summary(entry, name) for entry in self.entries])
         for k, entry in enumerate(self.entries):
-            ending = "interrupted" if entry.error == "interrupted" else failure(entry.runs)
-            if ending.endswith("diverged") and name in (self.measure, "loss"):
-                cells[k] = (ending, math.nan)
-            elif (entry.error or ending) and entry.runs and name == self.measure:
-                text = f"{cells[k][0]}, {ending or 'failed'}".removeprefix(f"{NONE}, ")
-                cells[k] = (text, cells[k][1])
+            problem = "interrupted" if entry.error == "interrupted" else failure(entry.runs)
+            if problem.endswith("diverged") and name in (self.measure, "loss"):
+                cells[k] = (problem, math.nan)
+            elif (entry.error or problem) and entry.runs and name == self.measure:
+                # Append the problem to the value, as in "91.0%, interrupted", or replace a blank.
+                text, value = cells[k]
+                cells[k] = (f"{text}, {problem or 'failed'}".removeprefix(f"{NONE}, "), value)
         return Column(metric_label(name, self.split), cells)
 
-    def _costs(self) -> dict[str, Column]:
+    def _cost_columns(self) -> dict[str, Column]:
         """Return the columns of the learning rate, time, traffic, staleness and consensus."""
 
         def column(
             title: str,
             key: str,
-            text: Callable[[float], str],
+            format_value: Callable[[float], str],
             applies: Callable[[Run], bool] = bool,
         ) -> Column:
+            """Tabulate `key`. A cell is blank unless `applies` (default: always) to some run."""
+
             def cell(entry: Entry) -> Cell:
                 summary = self.summary(entry, key)
                 value = max(summary.values) if key == "staleness_max" else summary.mean
                 is_shown = math.isfinite(value) and any(map(applies, entry.runs))
-                return (text(value), value) if is_shown else _BLANK
+                return (format_value(value), value) if is_shown else _BLANK
 
             return self._column(title, cell)
 
         def is_stale(run: Run) -> bool:
-            stale = run.staleness
-            return len(stale) > 0 and has_staleness(run.description.family, stale.max())
+            staleness = run.staleness
+            return len(staleness) > 0 and has_staleness(run.description.family, staleness.max())
 
         def has_samples(run: Run) -> bool:
             return not run.description.is_script
@@ -200,11 +207,11 @@ class ResultsTable:
             return run.seconds > 0 and run.mode != "replay" and len(run.trace.gradients) > 0
 
         return {
-            "lr": Column("learning rate", list(map(_rate, self.entries))),
+            "lr": Column("learning rate", list(map(_rate_cell, self.entries))),
             "seconds": column("seconds", "seconds", "{:,.3f}".format),
             "samples": column("samples", "samples", "{:,.0f}".format, has_samples),
             "steps": column(metric_label("steps", self.split), "steps", "{:,.0f}".format),
-            "sent": column("sent (MB)", "bytes", _megabytes),
+            "sent": column("sent (MB)", "bytes", _format_megabytes),
             "staleness_mean": column("staleness mean", "staleness_mean", "{:.1f}".format, is_stale),
             "staleness_max": column("staleness max", "staleness_max", "{:.0f}".format, is_stale),
             "idle": column("idle share", "idle_share", "{:.0%}".format, is_timed),
@@ -217,7 +224,7 @@ class ResultsTable:
             ),
         }
 
-    def _to_target(self) -> dict[str, Column]:
+    def _target_columns(self) -> dict[str, Column]:
         if self.goal is None:
             return {}
 
@@ -243,7 +250,8 @@ class ResultsTable:
             "speedup": self._column("speedup", speedup),
         }
 
-    def _at_common_time(self) -> dict[str, Column]:
+    def _common_time_column(self) -> dict[str, Column]:
+        """Return the column "at": the main metric after `self.seconds`, if that is set."""
         if (seconds := self.seconds) is None:
             return {}
         summaries = [
@@ -255,7 +263,16 @@ class ResultsTable:
             if any(run.metrics[-1].seconds < seconds for run in entry.runs):
                 text, value = cells[k]
                 cells[k] = (text + "†", value)
-        return {"at": Column(f"{metric_label(self.measure)} at {_seconds(seconds)} s", cells)}
+        title = f"{metric_label(self.measure)} at {_format_seconds(seconds)} s"
+        return {"at": Column(title, cells)}
+
+
+def _choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
+    """Return the entry with this label, else one in `BASELINES`, else preferably one with runs."""
+    with_runs = [entry for entry in entries if entry.runs]
+    preferred = [e for name in BASELINES for e in with_runs if e.runs[0].description.method == name]
+    requested = [entry for entry in entries if entry.label == label]
+    return next(iter([*requested, *preferred, *with_runs, *entries]))
 
 
 def duration(seconds: Summary) -> str:
@@ -273,23 +290,25 @@ def _metric_cells(metric: str, column: Sequence[Summary]) -> list[Cell]:
             return stats.text(".1%")
         if stats.mean and not 1e-4 <= abs(stats.mean) < 1e6:
             return stats.text(".3g")
-        # Show four digits of the column's median, unless this value is over 100 times off.
-        size = min(max(typical, abs(stats.mean) / 100), 100 * abs(stats.mean) or typical)
-        return stats.text(f",.{max(0, 3 - math.floor(math.log10(size)))}f")
+        # Use the decimals that give the column's median four digits, after clamping that median
+        # to within a factor of 100 of this value.
+        reference = min(max(typical, abs(stats.mean) / 100), 100 * abs(stats.mean) or typical)
+        decimals = max(0, 3 - math.floor(math.log10(reference)))
+        return stats.text(f",.{decimals}f")
 
     return [_BLANK if math.isnan(stats.mean) else (text(stats), stats.mean) for stats in column]
 
 
-def _rate(entry: Entry) -> Cell:
+def _rate_cell(entry: Entry) -> Cell:
     if entry.rate is None or not entry.runs:
         return "interrupted" if entry.error == "interrupted" else "failed", math.nan
     star = "*" if entry.at_edge else ""
     return _BLANK if math.isnan(entry.rate) else (f"{entry.rate:g}{star}", entry.rate)
 
 
-def _megabytes(count: float) -> str:
+def _format_megabytes(count: float) -> str:
     return format(count / 1e6, ".2g" if 0 < count < 1e6 else ",.1f")
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds:.2f}" if seconds >= 0.1 else f"{seconds:.2g}"

@@ -18,6 +18,7 @@ from ..experiments.runs import Metrics, Run
 Mode = Literal["min", "max"]
 
 DEFAULT_TARGET = 0.93
+"""The accuracy to reach if no target is given."""
 
 MODES: dict[str, Mode] = {
     "accuracy": "max",
@@ -60,6 +61,7 @@ class Target:
             text = f"accuracy={float(given)}"
         except ValueError:
             text = str(given)
+        # "f1>=0.8" splits into "f1", ">=" and "0.8". A bare metric has no relation and no value.
         metric, *rest = (part.strip() for part in re.split(r"(<=|>=|=|<|>)", text, maxsplit=1))
         relation, number = rest or ("", "nan")
         try:
@@ -113,35 +115,39 @@ class Target:
         return f"{name} {self.threshold}"
 
     def first(self, run: Run) -> Metrics | None:
-        """Return the first of three consecutive evaluations that meet the target, if any."""
+        """Return the first evaluation from which the run holds the target, or None.
+
+        It must hold for three evaluations in a row, or until a run without an error ends.
+        """
         rows, scores = self._scores(run)
         index = time_to_target(range(len(scores)), scores, self.sign * self.value)
         return None if index is None else rows[int(index)]
 
     def resolve(self, runs: Sequence[Run]) -> Target:
-        """Fill in a missing value with the best one that every run reaches, to four digits.
+        """Return the target, replacing a NaN value with the best one that every run reaches.
 
         Runs that failed, were interrupted or never improved do not count.
         """
         if not math.isnan(self.value):
             return self
-        bests: list[float] = []
+        best_scores: list[float] = []
         for run in runs:
-            scores = self._scores(run)[1]
-            # Count a value only if it lasts for three evaluations, as `first` does.
-            held = list(filter(math.isfinite, sustained(scores)))
-            if held and max(held) > scores[0] and not incomplete(run):
-                bests.append(max(held))
-        if not bests:
+            _, scores = self._scores(run)
+            # Count a score only if the run holds it for as long as `first` requires.
+            held_scores = list(filter(math.isfinite, sustained(scores)))
+            if held_scores and max(held_scores) > scores[0] and not incomplete(run):
+                best_scores.append(max(held_scores))
+        if not best_scores:
             return self
-        down = decimal.Context(prec=4, rounding=decimal.ROUND_FLOOR)
-        value = self.sign * float(down.create_decimal(str(min(bests))))
+        # Round down to four digits, so that the worst run still reaches the rounded target.
+        round_down = decimal.Context(prec=4, rounding=decimal.ROUND_FLOOR)
+        value = self.sign * float(round_down.create_decimal(str(min(best_scores))))
         return dataclasses.replace(self, value=value)
 
     def require(self, *rows: Metrics) -> None:
         """Raise MissingMetric unless these evaluations include the target's metric."""
         names = [name for name in recorded(rows) if name not in AXES]
-        # A custom metric, such as precision, may be undefined before training.
+        # Also look in `extra`: a custom metric, such as precision, may be NaN before training.
         if self.metric not in names and not any(self.metric in row.extra for row in rows):
             raise MissingMetric(
                 f"the target metric {self.metric!r} is not recorded for this problem; "

@@ -1,4 +1,8 @@
-"""The tuning and final runs of a comparison, as tasks for the grid executor."""
+"""The tuning and final runs of a comparison, as tasks for the grid executor.
+
+The executor first tries a task's `load`, which returns a result saved earlier or None. Otherwise it
+simulates the task's experiment, and `finish` turns the outcome into a result and saves it.
+"""
 
 from __future__ import annotations
 
@@ -22,25 +26,28 @@ from .settings import Candidate, Settings, changed, shown
 from .target import Target
 
 TRIALS = "trials"
+_NEVER = 1 << 61
+"""An evaluation interval that no run reaches."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """Builds the tasks of a comparison. `timed` selects tuning for the time to the target."""
+    """Builds the tasks of a comparison, for the candidate `entries[label]`."""
 
     entries: Mapping[str, Candidate]
     seeds: Sequence[int]
     goal: Target
     timed: bool
+    """Whether to tune for the time to the target instead of the final metric."""
     directory: Path | None
 
     def trial(self, label: str, rate: float, seed: int, settings: Settings = ()) -> TuningRun:
         """Return the task of a tuning run, which is evaluated on the validation set."""
         experiment = self._experiment(label, rate, seed, "validation", settings)
         if not self.timed:  # Only the last evaluation counts, so skip the intermediate ones.
-            experiment = dataclasses.replace(experiment, evaluate_every=1 << 61)
-        others = "".join(f",{file_name(f'{k}={v}')}" for k, v in shown(settings).items())
-        name = f"{file_name(label)}{others},lr={float(rate)},seed={seed}"
+            experiment = dataclasses.replace(experiment, evaluate_every=_NEVER)
+        suffix = "".join(f",{file_name(f'{k}={v}')}" for k, v in shown(settings).items())
+        name = f"{file_name(label)}{suffix},lr={float(rate)},seed={seed}"
         return TuningRun(
             name=label,
             search=label,
@@ -67,8 +74,8 @@ class Plan:
         base, method = self.entries[label].experiment, self.entries[label].method
         keywords = {**getattr(base.optimizer, "keywords", {}), "lr": rate}
         for name, value in settings:
-            head, _, path = name.partition(".")
-            if head == "method":
+            owner, _, path = name.partition(".")  # The owner is "method" or "optimizer".
+            if owner == "method":
                 method = changed(method, path, value)
             else:
                 keywords[path] = value
@@ -84,30 +91,32 @@ def run_label(label: str, seed: int, seeds: Sequence[int]) -> str:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class _Targeted:
+class _RequiresMetric:
     """A task mixin that raises MissingMetric before training if the target's metric is missing."""
 
     goal: Target
     timed: bool = False
 
     def should_stop(self, metrics: Sequence[Metrics]) -> bool:
-        # Check only the first evaluation. Accuracy, the default target, may be missing unless
-        # tuning for time, because such a problem is ranked by its loss.
+        """Check the first evaluation for the target's metric, and never stop the run."""
+        # A problem without accuracy, the default metric, can be ranked by its final loss instead.
         if len(metrics) == 1 and (self.timed or self.goal.metric != "accuracy"):
             self.goal.require(metrics[0])
         return False
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class TuningRun(_Targeted, TrialTask[Trial]):
-    """Runs one tuning trial and returns `blank` with its results. The run itself is not saved."""
+class TuningRun(_RequiresMetric, TrialTask[Trial]):
+    """Runs one tuning trial. Only the resulting `Trial` is saved, not the run."""
 
     blank: Trial
+    """The trial's label, rate, seed and settings. Each result is a copy with the rest filled in."""
 
     def load(self, folder: Path) -> Trial | None:
         saved = read_result(folder)
-        # Rerun unless the file has exactly the fields of `Trial`; `settings` is optional.
-        if not isinstance(saved, dict) or {*saved, "settings"} != vars(self.blank).keys():
+        trial_fields = vars(self.blank).keys()
+        # Rerun unless the file has exactly these fields. It may lack `settings`.
+        if not isinstance(saved, dict) or {*saved, "settings"} != trial_fields:
             return None
         results = {name: saved[name] for name in saved.keys() - {"rate", "settings"}}
         return dataclasses.replace(self.blank, **results)
@@ -137,7 +146,7 @@ class TuningRun(_Targeted, TrialTask[Trial]):
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class FinalRun(_Targeted, Task[Run | str]):
+class FinalRun(_RequiresMetric, Task[Run | str]):
     """Produces a run directory, or the message of the error that prevented the run."""
 
     def load(self, folder: Path) -> Run | None:
