@@ -1,8 +1,8 @@
 """Top-k sparsification in blocks, optionally of DCT coefficients or with quantized values.
 
-A message has one entry per kept value. `side` packs each entry's index within its block, and
-`coded` holds the values. With quantization, each index is followed by the code of the value's bin,
-and `coded` holds the means of each tensor's bins instead.
+A `Compressed` message has one *entry* per kept value. `side` has a bit field for each entry, with
+its index within its block, and `coded` holds the values. With quantization, the field is
+`(index << bits) | bin`, and `coded` holds the mean of each of the 2^bits bins of each tensor.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .compressor import Compressed, Compressor
 from .packing import BitFields
 
 MAX_BLOCK = 1024
-"""The largest block side. With 8-bit codes an entry then takes 28 bits, which fit `BitFields`."""
+"""The largest block side. A field then has at most 20 + 8 bits, within the limit of `BitFields`."""
 
 
 def binned(values: Tensor, bins: int) -> tuple[Tensor, Tensor]:
@@ -91,24 +91,25 @@ class BlockTopK(Compressor):
         """Return the bytes of `coded` and `side`."""
         tensors = blocks_of(layout, self.block)
         entries = [blocks.count * self.kept(blocks) for blocks in tensors]
-        packed = sum(n * self.width(blocks) for n, blocks in zip(entries, tensors, strict=True))
-        values = len(tensors) << self.bits if self.bits else sum(entries)
-        return values * itemsize, math.ceil(packed / 8)
+        side_bits = sum(n * self.width(blocks) for n, blocks in zip(entries, tensors, strict=True))
+        value_count = len(tensors) * 2**self.bits if self.bits else sum(entries)
+        return value_count * itemsize, math.ceil(side_bits / 8)
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
-        coded, numbers = [wide[:0]], [x.new_empty(0, dtype=torch.int64)]
+        # Start with empty tensors, because `torch.cat` rejects an empty list.
+        coded, fields = [wide[:0]], [x.new_empty(0, dtype=torch.int64)]
         for blocks in blocks_of(layout, self.block):
             rows = blocks.split(wide, dct=self.dct)
             indices = rows.abs().topk(self.kept(blocks), sorted=False).indices
             values, indices = rows.gather(1, indices).view(-1), indices.view(-1)
             if self.bits:
-                codes, values = binned(values, 1 << self.bits)
+                codes, values = binned(values, 1 << self.bits)  # Send the bins' means as values.
                 indices = (indices << self.bits) | codes
             coded.append(values)
-            numbers.append(indices)
-        fields = _entries(self, layout, x.device).fields
-        return Compressed(torch.cat(coded).to(x.dtype), fields.pack(torch.cat(numbers)))
+            fields.append(indices)
+        packer = _entries(self, layout, x.device).fields
+        return Compressed(torch.cat(coded).to(x.dtype), packer.pack(torch.cat(fields)))
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
         return self.mean_of_senders([compressed], layout)
@@ -118,21 +119,23 @@ class BlockTopK(Compressor):
         like = messages[0].coded
         entries = _entries(self, layout, like.device)
         total = like.new_zeros(layout.size, dtype=torch.promote_types(like.dtype, torch.float32))
-        numbers = entries.fields.unpack(torch.stack([message.side for message in messages]))
+        # `indices` and `values` have one row per message.
+        indices = entries.fields.unpack(torch.stack([message.side for message in messages]))
         values = torch.stack([message.coded for message in messages]).to(total.dtype)
         if self.bits:
             # The low bits are the bin's code. Look up its mean among those of the entry's tensor.
-            codes = numbers & ((1 << self.bits) - 1)
+            codes = indices & ((1 << self.bits) - 1)
             values = values.gather(1, (entries.tensor << self.bits) | codes)
-            numbers >>= self.bits
-        positions = numbers.add_(entries.block_start)
+            indices >>= self.bits
+        positions = indices.add_(entries.block_start)
         # Add one message at a time, so that the order of the sum is the same on every device.
-        for sent_positions, sent in zip(positions, values, strict=True):
-            total.index_add_(0, sent_positions, sent)
+        for sent_positions, sent_values in zip(positions, values, strict=True):
+            total.index_add_(0, sent_positions, sent_values)
         if len(messages) > 1:
             flat = positions.view(-1)
             senders = torch.zeros_like(total).index_add_(0, flat, total.new_ones(len(flat)))
             total /= senders.clamp_(min=1)
+        # `total` is ordered by blocks so far. Restore the layout's order, and invert the DCT.
         for blocks in blocks_of(layout, self.block):
             blocks.join_in_place(total, dct=self.dct)
         return total.to(like.dtype)
@@ -151,6 +154,7 @@ class _Entries:
 
 @lru_cache(maxsize=16)
 def _entries(compressor: BlockTopK, layout: Layout, device: torch.device) -> _Entries:
+    # One column per entry: the width of its field, the start of its block, and its tensor's number.
     columns = [torch.empty(3, 0, dtype=torch.int64)]
     for number, blocks in enumerate(blocks_of(layout, compressor.block)):
         starts = torch.arange(blocks.span.start, blocks.span.stop, blocks.size)

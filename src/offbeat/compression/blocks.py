@@ -14,7 +14,7 @@ from ..tensors.parameters import Layout
 
 @dataclass(frozen=True, kw_only=True)
 class Blocks:
-    """One tensor of a flat vector, as a matrix of `down` by `across` blocks."""
+    """The tensor `x[span]`, as a grid of `down` by `across` blocks, each `height` by `width`."""
 
     span: slice
     down: int
@@ -35,19 +35,19 @@ class Blocks:
         """Return the blocks (count, size) of this tensor in `x` (d,), or their DCT coefficients."""
         tiles = x[self.span].view(self.down, self.height, self.across, self.width).transpose(1, 2)
         if dct:
-            left, right = self._bases(x)
+            left, right = self._dct_bases(x)
             tiles = left @ tiles @ right.T
         return tiles.reshape(self.count, self.size)
 
     def join_in_place(self, x: Tensor, *, dct: bool) -> None:
-        """Invert `split`, given its result in this tensor's part of `x` (d,)."""
+        """Invert `split` in place, where `x[span]` holds the flattened result of `split`."""
         tiles = x[self.span].view(self.down, self.across, self.height, self.width)
         if dct:
-            left, right = self._bases(x)
+            left, right = self._dct_bases(x)
             tiles = left.T @ tiles @ right
         x[self.span] = tiles.transpose(1, 2).reshape(-1)
 
-    def _bases(self, like: Tensor) -> list[Tensor]:
+    def _dct_bases(self, like: Tensor) -> list[Tensor]:
         return [_dct_basis(n, like.dtype, like.device) for n in (self.height, self.width)]
 
 

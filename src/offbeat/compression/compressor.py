@@ -28,7 +28,8 @@ class Compressed:
 class Compressor(ABC):
     """Base class for compressors of a vector (d,). Most are lossy.
 
-    Subclasses are frozen, keyword-only dataclasses.
+    Q(x) denotes x after compression and decompression. Subclasses are frozen, keyword-only
+    dataclasses.
     """
 
     supports_replicas: ClassVar[bool] = False
@@ -38,6 +39,7 @@ class Compressor(ABC):
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
+        # Each subclass must declare this itself, instead of inheriting it.
         cls.supports_replicas = vars(cls).get("supports_replicas", False)
 
     @abstractmethod

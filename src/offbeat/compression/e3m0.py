@@ -31,15 +31,16 @@ class E3M0(Compressor):
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         largest = x.abs().amax(dim=0, keepdim=True) if len(x) else x.new_zeros(1)
-        share = x.abs() / largest.where(largest > 0, 1.0)
-        mantissa, exponent = torch.frexp(share)  # share = mantissa * 2^exponent, from 1/2 to 1
-        # Find the nearest index into LEVELS. 0.75 is halfway between two powers of two.
+        relative = x.abs() / largest.where(largest > 0, 1.0)
+        # relative = mantissa * 2^exponent with a mantissa in [0.5, 1), so it lies between
+        # LEVELS[6 + exponent] and the next level. A mantissa of 0.75 is halfway between them.
+        mantissa, exponent = torch.frexp(relative)
         level = 6 + exponent + (mantissa >= 0.75)
-        level = torch.where(share < LEVELS[1] / 2, 0, level.clamp(1, 7))
+        level = torch.where(relative < LEVELS[1] / 2, 0, level.clamp(1, 7))
         # The fourth bit is the sign.
         return Compressed(pack((level + 8 * (x < 0)).to(torch.uint8), bits=4), largest)
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
         largest = compressed.side
-        numbers = largest.new_tensor([*LEVELS, *(-level for level in LEVELS)])
-        return numbers[unpack(compressed.coded, bits=4, count=layout.size).long()] * largest
+        signed_levels = largest.new_tensor([*LEVELS, *(-level for level in LEVELS)])
+        return signed_levels[unpack(compressed.coded, bits=4, count=layout.size).long()] * largest

@@ -12,8 +12,8 @@ WIDTHS = (1, 2, 4, 8)
 
 def pack(numbers: Tensor, bits: int) -> Tensor:
     """Pack uint8 numbers (m,) below 2^bits into ceil(m * bits / 8) bytes, lowest bits first."""
-    in_a_byte = 8 // bits
-    padded = F.pad(numbers, (0, -len(numbers) % in_a_byte)).view(-1, in_a_byte)
+    per_byte = 8 // bits
+    padded = F.pad(numbers, (0, -len(numbers) % per_byte)).view(-1, per_byte)
     return (padded << _shifts(bits, numbers)).sum(dim=1, dtype=torch.uint8)
 
 
@@ -38,20 +38,22 @@ class BitFields:
         starts = widths.cumsum(0) - widths
         # For each field: the word in which it starts, its offset there, and a mask of its width.
         self._word, self._shift, self._mask = starts >> 5, starts & 31, (1 << widths) - 1
-        self._bytes = -(-int(widths.sum()) // 8)
-        self._words = self._bytes // 4 + 2
+        self._byte_count = (int(widths.sum()) + 7) // 8
+        # Add one word for the remaining bytes, and one as its successor.
+        self._word_count = self._byte_count // 4 + 2
 
     def pack(self, numbers: Tensor) -> Tensor:
         """Return the fields as uint8, the first in the lowest bits."""
         # Sum the fields that start in each word, move the bits that overflow to the next word, and
         # keep the low four bytes of each sum.
-        sums = numbers.new_zeros(self._words).index_add_(0, self._word, numbers << self._shift)
+        sums = numbers.new_zeros(self._word_count).index_add_(0, self._word, numbers << self._shift)
         sums[1:] |= sums[:-1] >> 32
-        return sums.view(torch.uint8).view(-1, 8)[:, :4].reshape(-1)[: self._bytes]
+        return sums.view(torch.uint8).view(-1, 8)[:, :4].reshape(-1)[: self._byte_count]
 
     def unpack(self, packed: Tensor) -> Tensor:
         """Return the numbers (..., m) that `pack` was given, for each row of `packed`."""
-        words = F.pad(packed, (0, 4 * self._words - self._bytes)).unflatten(-1, (-1, 4))
+        words = F.pad(packed, (0, 4 * self._word_count - self._byte_count)).unflatten(-1, (-1, 4))
+        # Join each word with its successor, so that every field lies within one 64-bit integer.
         pairs = torch.cat([words[..., :-1, :], words[..., 1:, :]], dim=-1).view(torch.int64)
         numbers = pairs.squeeze(-1).index_select(-1, self._word)
         return numbers.bitwise_right_shift_(self._shift).bitwise_and_(self._mask)

@@ -41,16 +41,16 @@ class RandomK(Compressor):
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         seed = torch.tensor([rng.getrandbits(63)])
-        indices = self._drawn(seed, layout.size).to(x.device)
+        indices = self._sample_indices(seed, layout.size).to(x.device)
         return Compressed(x[indices], seed)
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
         values = compressed.coded
-        indices = self._drawn(compressed.side, layout.size).to(values.device)
+        indices = self._sample_indices(compressed.side, layout.size).to(values.device)
         scale = layout.size / len(values) if self.unbiased else 1.0
         return values.new_zeros(layout.size).index_copy_(0, indices, values * scale)
 
-    def _drawn(self, seed: Tensor, size: int) -> Tensor:
+    def _sample_indices(self, seed: Tensor, size: int) -> Tensor:
         """Return the k distinct int64 indices that `seed` selects."""
         order = torch.randperm(size, generator=generator_of(int(seed)))
         return order[: kept_of(size, self.fraction)]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from ..core.costs import charge, timed_model
+from ..core.costs import TimedModel, charge, timed_model
 from ..core.node import Node
 from ..tensors.parameters import Layout
 from .block_top_k import BlockTopK
@@ -30,18 +30,26 @@ def compress(node: Node, compressor: Compressor, x: Tensor, layout: Layout) -> C
     if not isinstance(compressor, Identity):
         charge(node, "compress", layout.size)
     if model := timed_model(node):
-        size = model.elements(layout.size)
-        tensors = max(1, round(len(model.layout.shapes) * size / model.layout.size))
-        if type(compressor) is BlockTopK:
-            # The size depends on the shapes. If x is part of the model, take its share of that.
-            whole = compressor.message_bytes(model.layout, model.itemsize)
-            sizes = [nbytes * size // model.layout.size for nbytes in whole]
-        else:
-            sizes = compressed_bytes(compressor, size, tensors, model.itemsize)
-        if sizes:
-            model.declare(compressed.coded, sizes[0])
-            model.declare(compressed.side, sizes[1])
+        _declare_timed_size(model, compressor, compressed, layout)
     return compressed
+
+
+def _declare_timed_size(
+    model: TimedModel, compressor: Compressor, compressed: Compressed, layout: Layout
+) -> None:
+    """Tell the simulator the bytes that `compressed` would take for the timed model."""
+    # The vector may be a part of the trained model. It then stands for the same share of `model`.
+    size = model.elements(layout.size)
+    tensor_count = max(1, round(len(model.layout.shapes) * size / model.layout.size))
+    if type(compressor) is BlockTopK:  # Its bytes depend on the shapes of the tensors.
+        whole_model_bytes = compressor.message_bytes(model.layout, model.itemsize)
+        field_bytes = [nbytes * size // model.layout.size for nbytes in whole_model_bytes]
+    else:
+        field_bytes = compressed_bytes(compressor, size, tensor_count, model.itemsize)
+    if field_bytes:
+        coded_bytes, side_bytes = field_bytes
+        model.declare(compressed.coded, coded_bytes)
+        model.declare(compressed.side, side_bytes)
 
 
 def decompress(
@@ -54,16 +62,19 @@ def decompress(
 
 
 def index_bytes(size: int) -> int:
-    """Return the width of an index into `size` elements."""
+    """Return the bytes of one index into `size` elements."""
     return 4 if size <= torch.iinfo(torch.int32).max else 8
 
 
 def compressed_bytes(
     compressor: Compressor, size: int, tensors: int, itemsize: int
 ) -> tuple[int, int] | None:
-    """Return the bytes of `coded` and `side` for a vector, or None for a custom compressor."""
+    """Return the bytes of `coded` and `side`, or None for `BlockTopK` or a custom compressor.
+
+    The vector has `size` elements of `itemsize` bytes, in `tensors` tensors.
+    """
     if not type(compressor).compress.__module__.startswith(f"{__package__}."):
-        return None  # A subclass may use another format.
+        return None  # `compress` is defined outside this package, so its format is unknown.
     match compressor:  # -(-a // b) is a / b, rounded up.
         case Identity():
             return size * itemsize, 0
@@ -73,7 +84,7 @@ def compressed_bytes(
             kept = kept_of(size, fraction)
             return kept * itemsize, kept * index_bytes(size)
         case RandomK(fraction=fraction):
-            return kept_of(size, fraction) * itemsize, 8
+            return kept_of(size, fraction) * itemsize, 8  # `side` is an int64 seed.
         case Sign():
             return -(-size // 8), tensors * itemsize
         case E3M0():

@@ -39,13 +39,14 @@ class TopK(Compressor):
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         if self.per_tensor:
-            indices = torch.cat([self._largest(x[span]) + span.start for span in layout.spans])
+            indices = torch.cat([self._top_k(x[span]) + span.start for span in layout.spans])
         else:
-            indices = self._largest(x)
+            indices = self._top_k(x)
         index_dtype = torch.int32 if len(x) <= INT32.max else torch.int64
         return Compressed(x[indices], indices.to(index_dtype))
 
-    def _largest(self, x: Tensor) -> Tensor:
+    def _top_k(self, x: Tensor) -> Tensor:
+        """Return the indices of the k largest magnitudes, in ascending order."""
         return x.abs().topk(kept_of(len(x), self.fraction), sorted=False).indices.sort().values
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
