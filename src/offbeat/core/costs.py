@@ -1,6 +1,6 @@
 """Report a method's work and message sizes to the simulator's timing model.
 
-A cluster can have a small model trained while its messages are timed as those of a larger *timed
+A simulation can train a small model while it times the messages as those of a larger *timed
 model* (`Cluster.parameters`). A method needs `timed_model` only if its message sizes are not
 proportional to the model's size, as with compression.
 
@@ -36,7 +36,7 @@ class TimedModel(Protocol):
         ...
 
     def partition(self, sizes: Sequence[int]) -> None:
-        """Time vectors of these lengths, which partition the trained model, as equal parts."""
+        """Time a vector of any of these lengths as one of `len(sizes)` equal parts of the model."""
         ...
 
 

@@ -41,7 +41,7 @@ _DTYPE_CODES: Mapping[torch.dtype, int] = {dtype: code for code, dtype in enumer
 _SHAPE_PADDING = [(0,) * (MAX_DIMENSIONS - dimensions) for dimensions in range(MAX_DIMENSIONS + 1)]
 """The zeros that extend a shape to `MAX_DIMENSIONS`, indexed by its number of dimensions."""
 _SCALAR_FORMATS: Mapping[type, str] = {int: "q", float: "d", bool: "?"}
-_ACCEPTED: Mapping[type, tuple[type, ...]] = {
+_ACCEPTED_TYPES: Mapping[type, tuple[type, ...]] = {
     Tensor: (Tensor,),
     int: (int,),
     float: (float, int),
@@ -72,7 +72,11 @@ class MessageError(ValueError):
 
 
 class Codec:
-    """Serializes and parses the messages of one class."""
+    """Serializes and parses the messages of one class.
+
+    The header holds the message type (`kind`), the scalar fields (`numbers`), and an entry for each
+    of the `tensors`. Instances are built through `__dict__`, since message classes are frozen.
+    """
 
     def __init__(self, cls: type, name: str, hints: dict[str, type]) -> None:
         self._hints = hints
@@ -87,9 +91,10 @@ class Codec:
             + "".join(_SCALAR_FORMATS[hints[name]] for name in self.numbers)
             + _TENSOR_FORMAT * len(self.tensors)
         )
-        self._accepted = tuple((name, _ACCEPTED[hint]) for name, hint in hints.items())
+        self._accepted = tuple((name, _ACCEPTED_TYPES[hint]) for name, hint in hints.items())
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Register the message class in the process that unpickles this codec."""
         return _register, (self.cls, self.name, self._hints)
 
     def size(self, message: object) -> int:
@@ -150,11 +155,11 @@ class Codec:
             tensors.append(_sendable(tensor, pool))
         numbers = [*map(values.__getitem__, self.numbers)]
         try:
-            packed = self.header.pack(self.kind, *numbers, *tensor_entries)
+            header = self.header.pack(self.kind, *numbers, *tensor_entries)
         except struct.error as error:
             listed = ", ".join(f"{n} = {v}" for n, v in zip(self.numbers, numbers, strict=True))
             raise MessageError(f"{self.name}: {error} ({listed})") from None
-        return (packed, *tensors)
+        return (header, *tensors)
 
     def unpack(self, parts: Sequence[Buffer], at: int = 0) -> Any:
         """Parse a message from its header and tensor buffers. Its tensors view the buffers.
@@ -165,17 +170,18 @@ class Codec:
         Raises:
             MessageError: if the parts do not form a message of this class.
         """
-        packed, *bodies = parts
-        length = len(packed) - at
+        header, *bodies = parts
+        length = len(header) - at
         if length != self.header.size or len(bodies) != len(self.tensors):
             raise MessageError(
                 f"{self.name}: got a header of {length} bytes and {len(bodies)} tensors; "
                 f"expected {self.header.size} and {len(self.tensors)}"
             )
-        _, *values = self.header.unpack_from(packed, at)
+        _kind, *values = self.header.unpack_from(header, at)
         contents: dict[str, Any] = dict(zip(self.numbers, values, strict=False))
         offset = len(self.numbers)
         for name, body in zip(self.tensors, bodies, strict=True):
+            # Read this tensor's entry, which is laid out as `_TENSOR_FORMAT`.
             code, dimensions = values[offset], values[offset + 1]
             shape = values[offset + 2 : offset + 2 + dimensions]
             offset += 2 + MAX_DIMENSIONS
@@ -219,21 +225,21 @@ def message(cls: type[T]) -> type[T]:
     Raises:
         MessageError: if a field has any other type.
     """
-    record = dataclasses.dataclass(frozen=True, eq=False)(cls)
-    codec = _register(record, f"{cls.__module__}:{cls.__qualname__}", _field_types(record))
+    frozen = dataclasses.dataclass(frozen=True, eq=False)(cls)
+    codec = _register(frozen, f"{cls.__module__}:{cls.__qualname__}", _field_types(frozen))
     # A class defined in a notebook reaches a child process by pickling, with its attributes.
     # Attach the codec, because unpickling it registers the class there (see `Codec.__reduce__`).
-    record.__codec__ = codec  # pyright: ignore[reportAttributeAccessIssue]
-    return record
+    frozen.__codec__ = codec  # pyright: ignore[reportAttributeAccessIssue]
+    return frozen
 
 
-def _register(record: type, name: str, hints: dict[str, type]) -> Codec:
+def _register(cls: type, name: str, hints: dict[str, type]) -> Codec:
     """Create the codec of a message class, and index it by class and by wire ID."""
-    codec = Codec(record, name, hints)
+    codec = Codec(cls, name, hints)
     known = _BY_KIND.get(codec.kind)
     if known is not None and known.name != codec.name:
         raise MessageError(f"rename {codec.name}: its message ID collides with {known.name}")
-    _BY_TYPE[record] = codec
+    _BY_TYPE[cls] = codec
     _BY_KIND[codec.kind] = codec
     return codec
 
@@ -272,7 +278,7 @@ def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
 
 def _sendable(tensor: Tensor, pool: Allocator | None) -> Tensor:
     """Return `tensor` as a contiguous CPU tensor, copying it only if necessary."""
-    # Detach only if necessary: the transport checks this same tensor for later modifications.
+    # Return the caller's own tensor if possible: the transport checks it for later modifications.
     if tensor.is_cpu and tensor.is_contiguous():
         return tensor.detach() if tensor.requires_grad else tensor
     if pool is None or tensor.nbytes < pool.min_bytes:
@@ -303,7 +309,11 @@ def _field_types(cls: type) -> dict[str, type]:
 
 
 class _Nested:
-    """A field that holds another message. Its values are attributes called `field.name`."""
+    """The descriptor of a field that holds another message.
+
+    It stores the inner message's fields in the outer one's `__dict__`, under keys such as
+    "gradient.coded", so that `Codec` sees only flat fields.
+    """
 
     def __init__(self, name: str, inner: Codec) -> None:
         self._name, self._cls, self._fields = name, inner.cls, inner.fields

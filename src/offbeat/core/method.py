@@ -47,7 +47,8 @@ class ModelLost(Exception):
 class NextRound(Suspension[None]):
     """Awaited by a role before each round, so that the runtime can pause or stop a worker there.
 
-    Servers and background roles set `beside`. They are never paused or stopped at this point.
+    `beside` is True for the roles that run beside a worker's `step`: servers and background
+    methods. The runtime never pauses or stops those at this point.
     """
 
     __slots__ = ("beside",)
@@ -71,6 +72,7 @@ class Method(ABC):
     """
 
     family: ClassVar[str] = "user"
+    """The group of related methods, such as "all-reduce" or "parameter server"."""
     background: ClassVar[tuple[str, ...]] = ()
     messages: ClassVar[tuple[type, ...]] = ()
     """The message types that the method sends."""
@@ -129,20 +131,22 @@ class Method(ABC):
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        # Reset `replicated` if `step` was overridden more recently than the flag was set.
+        # A new `step` may break the inherited promise of `replicated`. So reset the flag if the
+        # nearest class that defines either of them defines only `step`.
         nearest = next(base for base in cls.__mro__ if vars(base).keys() & {"step", "replicated"})
         if "replicated" not in vars(nearest):
             cls.replicated = False
         cls.supports_replicas = vars(cls).get("supports_replicas", False)
 
     def __post_init__(self) -> None:
+        """Reject a name or class in place of an instance, such as `topology=Ring` for `Ring()`."""
         for field in dataclasses.fields(self):
-            kind = getattr(field.type, "__name__", field.type)
+            type_name = getattr(field.type, "__name__", field.type)  # It may already be a string.
             value = getattr(self, field.name, None)
-            if kind in _EXAMPLES and isinstance(value, str | type):
+            if type_name in _EXAMPLES and isinstance(value, str | type):
                 raise ValueError(
                     f"{field.name} is {getattr(value, '__name__', None) or repr(value)}; pass a "
-                    f"{kind} instance, such as {field.name}={_EXAMPLES[kind]}"
+                    f"{type_name} instance, such as {field.name}={_EXAMPLES[type_name]}"
                 )
 
     @abstractmethod
@@ -227,7 +231,8 @@ class Method(ABC):
     async def settle(self, node: Node) -> None:
         """Receive the messages of completed rounds that are still in flight.
 
-        A wrapping method calls this before it averages all parameters. Does nothing by default.
+        A method that wraps this one, such as `SlowMo`, calls it before averaging all parameters.
+        Does nothing by default.
         """
 
     @property
@@ -260,17 +265,17 @@ class Method(ABC):
         return {name: self._repeat(node, name) for name in self.background}
 
     async def _work(self, node: Node) -> None:
-        beginning = NextRound()
+        next_round = NextRound()
         while True:
-            await beginning
+            await next_round
             await self.step(node)
             node.round += 1
 
     async def _repeat(self, node: Node, name: str) -> None:
         coroutine_method = getattr(self, name)
-        beginning = NextRound(beside=True)
+        next_round = NextRound(beside=True)
         while True:
-            await beginning
+            await next_round
             await coroutine_method(node)
 
 
@@ -328,8 +333,8 @@ class ServerMethod(Method):
         return super().roles(node)
 
     async def _serve(self, node: Node) -> None:
-        beginning = NextRound(beside=True)
+        next_round = NextRound(beside=True)
         while True:
-            await beginning
+            await next_round
             await self.serve(node)
             node.round += 1

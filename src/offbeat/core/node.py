@@ -1,4 +1,8 @@
-"""`Node`, through which a method computes and communicates, and the protocols behind it."""
+"""`Node`, through which a method computes and communicates, and the protocols behind it.
+
+A node holds the parameters and the optimizer, and leaves time and messages to its `Runtime`. The
+messages of a collective carry a *tag*: a hash of its group and key, and a sequence number.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,8 @@ R = TypeVar("R")
 
 Collective = Callable[[Group, tuple[int, int]], Awaitable[Tensor]]
 """One member's part of a reduction, given the members and the tag for its messages."""
+_BARRIER_KEY = -1
+"""Keeps barriers apart from the method's concurrent all-reduces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +49,7 @@ class Shard:
 
     index: int
     server: int
+    """The server's rank."""
     span: slice
 
 
@@ -109,7 +116,7 @@ class Node:
     part: slice | None = None
     """The slice that this worker updates when the workers of a machine share one replica."""
     free: bool = False
-    """Whether this worker runs freely: it updates its own parameters asynchronously."""
+    """Whether this is an asynchronous worker that updates its own parameters, as in AD-PSGD."""
     survives_loss: bool = True
     """Whether the method tolerates node failure. If not, `peers` includes departed nodes."""
     dtypes: Sequence[torch.dtype] = ()
@@ -151,9 +158,9 @@ class Node:
         self._optimizer: ParameterOptimizer | None = None
         # A gradient counts as one minibatch on a server, on shared parameters or on an asynchronous
         # worker. On a synchronous worker it counts as one minibatch per worker.
-        alone = self.is_server or self.shared is not None or self.free
-        peers = 1 if alone else len(self.workers)
-        self._samples_per_gradient = self.batch_size * peers
+        steps_alone = self.is_server or self.shared is not None or self.free
+        batches_per_gradient = 1 if steps_alone else len(self.workers)
+        self._samples_per_gradient = self.batch_size * batches_per_gradient
 
     # Identity and membership
 
@@ -191,7 +198,7 @@ class Node:
         This is the local view; news of a failure may not have arrived yet.
         """
         round = self.round if round is None else round
-        if rank in self.departed:
+        if rank in self.departed:  # It still takes part in the rounds that it completed.
             return round < self.rounds_of.get(rank, 0)
         return self.first_round.get(rank, 0) <= round
 
@@ -291,8 +298,8 @@ class Node:
 
     def scaled(self, factor: float) -> Tensor:
         """Return `factor * parameters` as a new vector, in a zero-copy send buffer if large."""
-        large = self.parameters.nbytes > COPIED
-        out = self.runtime.buffer(self.parameters) if large else None
+        is_large = self.parameters.nbytes > COPIED
+        out = self.runtime.buffer(self.parameters) if is_large else None
         return scaled(self.parameters, factor, out)
 
     # Changing the parameters
@@ -397,8 +404,8 @@ class Node:
         finally:
             self.in_step = False
 
-    def _step(self, values: Dense, contributions: Sequence[int], lr_scale: float = 1.0) -> None:
-        """Step the inner optimizer. `contributions` has the version of each averaged gradient."""
+    def _step(self, values: Dense, taken_at: Sequence[int], lr_scale: float = 1.0) -> None:
+        """Step the inner optimizer. `taken_at` has the version of each averaged gradient."""
         self.recount()
         self.changes += 1
         mixes = self._mixes - self._mixes_at_snapshot
@@ -409,10 +416,10 @@ class Node:
         # On an asynchronous worker, count each `mix` since the gradient's request as one step of
         # staleness. A synchronous method's averaging is part of its step, so it does not count.
         extra_staleness = optimizer.delay + (mixes if self.free else 0)
-        for version in contributions:
+        for version in taken_at:
             self.runtime.stepped(self, self.versions[0] - version + extra_staleness, mixes)
         self.versions[0] += 1
-        self.samples += self._samples_per_gradient * len(contributions)
+        self.samples += self._samples_per_gradient * len(taken_at)
         if self.shared is not None:
             self.shared.count(self.rank)
 
@@ -433,7 +440,7 @@ class Node:
         """Move an asynchronous worker's learning rate schedule to the global gradient count.
 
         `number` counts the gradients granted to all workers before the current one. Using it keeps
-        fast and slow workers at the same point of the schedule.
+        fast and slow workers at the same point of the schedule. A negative `number` is ignored.
         """
         if self.free and number >= 0:
             self.samples = number * self.batch_size
@@ -551,10 +558,10 @@ class Node:
             )
         awaitable: Any = coroutine.of_copy() if isinstance(coroutine, Reduction) else coroutine
 
-        async def awaited() -> R:
+        async def as_coroutine() -> R:
             return await awaitable
 
-        return self.runtime.start(self, type(coroutine).__name__, awaited())
+        return self.runtime.start(self, type(coroutine).__name__, as_coroutine())
 
     def all_reduce(
         self, x: Gradient | Tensor, group: Sequence[int] | None = None, key: int | None = None
@@ -591,7 +598,7 @@ class Node:
             self.require_finite(values := x.dense)
             return mean(values)
         self.require_finite(x)
-        if x.is_inference():
+        if x.is_inference():  # It has no `_version`, which `Reduction` needs to detect a change.
             return mean(x)
         return Reduction(self, x, mean, self.changes, x._version)
 
@@ -627,7 +634,7 @@ class Node:
     def barrier(self) -> Awaitable[Tensor]:
         """Wait until every worker has reached the barrier: `await node.barrier()`."""
         zeros = torch.zeros(len(self.workers), device=self.parameters.device)
-        return self.all_reduce(zeros, key=-1)
+        return self.all_reduce(zeros, key=_BARRIER_KEY)
 
 
 class Runtime(Protocol):
@@ -653,7 +660,7 @@ class Runtime(Protocol):
 
 
 class Elastic(Protocol):
-    """Runs a worker's rounds and reductions while the membership changes."""
+    """Runs a worker's rounds and reductions under `min_workers`, while workers leave and join."""
 
     joining: bool
     """Whether the worker is still waiting for a peer's state."""

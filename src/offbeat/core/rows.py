@@ -53,7 +53,7 @@ class Rows:
     def since(self, start: int) -> NDArray[np.void]:
         """Return the rows from index `start` on, without copying earlier ones."""
         parts: list[NDArray[np.void]] = []
-        for part in (self._mapped(), *self._packed, np.array(self._latest, dtype=self.dtype)):
+        for part in (self._map_file(), *self._packed, np.array(self._latest, dtype=self.dtype)):
             parts.append(part[start:])
             start = max(0, start - len(part))
         return np.concatenate(parts)
@@ -77,13 +77,13 @@ class Rows:
     def table(self) -> NDArray[np.void]:
         """Return all rows as a read-only array, which is memory-mapped if it is large."""
         self._pack()
-        if self._stored:
+        if self._stored:  # Move the remaining rows to the file too, so that one map covers all.
             self._spill(0)
             if not self._packed:
-                return self._mapped()
+                return self._map_file()
         # The table is small or the disk is full, so merge all rows into one array in memory.
         if self._stored or len(self._packed) != 1:
-            self._packed = [np.concatenate([self._mapped(), *self._packed])]
+            self._packed = [np.concatenate([self._map_file(), *self._packed])]
             self._file, self._stored = None, 0
         self._packed[0].flags.writeable = False
         return self._packed[0]
@@ -91,15 +91,15 @@ class Rows:
     def pieces(self) -> Iterator[bytes]:
         """Yield the bytes of `table()` without holding all of them in memory."""
         self._pack()
-        step = max(1, MAX_BYTES // self.dtype.itemsize)
-        for start in range(0, self._stored, step):
-            yield self._mapped()[start : start + step].tobytes()
+        rows_per_piece = max(1, MAX_BYTES // self.dtype.itemsize)
+        for start in range(0, self._stored, rows_per_piece):
+            yield self._map_file()[start : start + rows_per_piece].tobytes()
         yield from (part.tobytes() for part in self._packed)
 
     def save(self, file: IO[bytes]) -> None:
         """Write `table()` in the format of `np.save`."""
-        described = dtype_to_descr(self.dtype)
-        header = {"descr": described, "fortran_order": False, "shape": (len(self),)}
+        descr = dtype_to_descr(self.dtype)
+        header = {"descr": descr, "fortran_order": False, "shape": (len(self),)}
         write_array_header_1_0(file, header)
         for piece in self.pieces():
             file.write(piece)
@@ -119,7 +119,7 @@ class Rows:
                     self._file.append(self._packed[0])
                     self._stored += len(self._packed.pop(0))
 
-    def _mapped(self) -> NDArray[np.void]:
+    def _map_file(self) -> NDArray[np.void]:
         """Memory-map the stored rows. Their pages are released when the array is freed."""
         if self._file is None or not self._stored:
             return np.empty(0, self.dtype)
@@ -136,8 +136,8 @@ class _File:
             weakref.finalize(self, stack.pop_all().close)
 
     def append(self, rows: NDArray[np.void]) -> None:
-        self.stream.seek(self.size)
-        rest = np.ascontiguousarray(rows).view(np.uint8).data
-        while rest:
-            rest = rest[self.stream.write(rest) :]
+        self.stream.seek(self.size)  # Overwrite anything that a failed write has left.
+        unwritten = np.ascontiguousarray(rows).view(np.uint8).data
+        while unwritten:  # An unbuffered write may be partial.
+            unwritten = unwritten[self.stream.write(unwritten) :]
         self.size += rows.nbytes

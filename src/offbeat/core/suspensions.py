@@ -20,7 +20,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 Group = range | tuple[int, ...]
-"""The ranks of a collective, in ring order. All workers are a range, which is fast to hash."""
+"""A collective's ranks, in ring order. The group of all workers is a range, which hashes fast."""
 
 
 class Requester(Protocol):
@@ -133,6 +133,7 @@ class Reduction:
     node: Requester
     operand: Tensor
     mean: Callable[[Tensor], Awaitable[Tensor]]
+    """Starts the all-reduce of a tensor."""
     changes: int
     """The node's `changes` counter at the time of the call."""
     version: int
@@ -147,6 +148,7 @@ class Reduction:
         return Reduction(self.node, copy, self.mean, self.changes, copy._version)
 
     def _unchanged_operand(self) -> Tensor:
+        """Return the operand, or raise if it was written to directly or through the node."""
         if self.operand._version != self.version or (
             self.node.changes != self.changes and _share_storage(self.operand, self.node.parameters)
         ):
@@ -173,9 +175,9 @@ class Receive(Suspension[tuple[int, M]]):
     """Whether to stop waiting when any peer departs."""
 
     def __await__(self) -> Generator[Any, Any, tuple[int, M]]:
-        # The result arrives in a list and is popped, because the scheduler references what it
-        # passes in until the next suspension. That would pin a message buffer that the sender may
-        # be waiting to reuse.
+        # The scheduler sends the result inside a list, and holds that list until the next
+        # suspension. Pop the result, so that the list does not keep alive a message buffer that
+        # the sender may be waiting to reuse.
         return (yield self).pop()
 
     def accepts(self, source: int, message: Any) -> bool:
@@ -198,7 +200,7 @@ class Sleep(Suspension[None]):
 
 @dataclass(slots=True, eq=False)
 class Meet(Suspension[Tensor]):
-    """A collective that the runtime computes directly, without exchanging messages."""
+    """An all-reduce of `values` that the runtime carries out without messages between nodes."""
 
     values: Tensor
     group: Group

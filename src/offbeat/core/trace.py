@@ -41,6 +41,7 @@ TABLES: dict[str, list[tuple[str, str]]] = {
     "faults": [("node", "i4"), ("at_ns", "i8"), ("kind", "i1"), ("factor", "f8")],
 }
 DELIVERED, LOST = 0, 1
+"""The values of `messages["outcome"]`."""
 FAULT_KINDS = ("crash", "leave", "join", "slow")
 MAX_CACHED_ROWS = 1 << 20
 """The longest trace whose compressed form is kept in memory for the next `save`."""
@@ -181,7 +182,7 @@ class Trace:
         with open(f"{str(path).removesuffix('.npz')}.npz", "w+b") as file:
             if self.size <= MAX_CACHED_ROWS:
                 # Runs that share one simulation (replicas) differ only in `gradients`. Reuse the
-                # compressed form of the other tables, and append that table to it.
+                # archive of all other tables, and append `gradients` to it.
                 uncached = {"gradients": arrays.pop("gradients")}
                 file.write(_cached_archive(arrays))
                 arrays = uncached
@@ -213,11 +214,13 @@ def _cached_archive(arrays: Mapping[str, Rows | NDArray[np.generic]]) -> bytes:
             array = array.table()
         digest.update(f"{name}{array.shape}{array.itemsize}".encode())
         digest.update(array.tobytes())
-    last = _last_archive
-    if last[0] != digest.digest():
-        _append_arrays(buffer := io.BytesIO(), arrays)
-        _last_archive = last = digest.digest(), buffer.getvalue()
-    return last[1]
+    last_digest, archive = _last_archive
+    if last_digest != digest.digest():
+        buffer = io.BytesIO()
+        _append_arrays(buffer, arrays)
+        archive = buffer.getvalue()
+        _last_archive = digest.digest(), archive
+    return archive
 
 
 def _append_arrays(file: IO[bytes], arrays: Mapping[str, Rows | NDArray[np.generic]]) -> None:
