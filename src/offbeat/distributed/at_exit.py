@@ -1,8 +1,8 @@
 """End the `distribute` blocks that are still open when the program exits.
 
-`DistributedOptimizer` registers here unless a `with` statement manages it. After a success, the
-block finishes together with the other ranks. After an error or a termination signal, it disconnects
-at once.
+A *block* lasts from a `distribute` call until its optimizer is closed. `DistributedOptimizer`
+registers here unless a `with` statement manages it. After a success, the block finishes together
+with the other ranks. After an error or a termination signal, it disconnects at once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ..util.patches import wrap
 
 End = Callable[[bool], None]
 """A function that ends a block. Its argument is whether the program has succeeded."""
-_TERMINATING = [
+_TERMINATION_SIGNALS = [
     number
     for number in signal.Signals
     if number.name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR1", "SIGUSR2")
@@ -42,6 +42,7 @@ class _Handler:
     """Whether such a handler is running, or has raised `SystemExit`."""
 
     def __call__(self, *arguments: Any) -> None:
+        # Set the flag while the handler runs. Restore it afterwards, unless the handler exits.
         remains_exiting, _Handler.is_exiting = _Handler.is_exiting, True
         try:
             self.handle(*arguments)
@@ -60,20 +61,23 @@ def is_preempted() -> bool:
 def _set_handler(original: Any, number: int, handler: Any, /) -> Any:
     """Stand in for `signal.signal`: wrap the script's handlers of termination signals."""
     is_script_handler = callable(handler) and handler is not signal.default_int_handler
-    is_watched = is_script_handler and number in _TERMINATING
-    return _unwrapped(original(number, _Handler(_unwrapped(handler)) if is_watched else handler))
+    is_watched = is_script_handler and number in _TERMINATION_SIGNALS
+    previous = original(number, _Handler(_unwrap(handler)) if is_watched else handler)
+    return _unwrap(previous)
 
 
-def _unwrapped(handler: Any) -> Any:
+def _unwrap(handler: Any) -> Any:
     return handler.handle if isinstance(handler, _Handler) else handler
 
 
 def _reinstall_handlers() -> None:
     """Wrap the current handlers if `signal.signal` is patched, and unwrap them otherwise."""
-    for number in _TERMINATING if threading.current_thread() is threading.main_thread() else ():
+    if threading.current_thread() is not threading.main_thread():
+        return  # Only the main thread may set signal handlers.
+    for number in _TERMINATION_SIGNALS:
         handler = signal.getsignal(number)
         if callable(handler) and handler is not signal.default_int_handler:
-            signal.signal(number, _unwrapped(handler))
+            signal.signal(number, _unwrap(handler))
 
 
 class _OpenBlocks:
@@ -85,28 +89,34 @@ class _OpenBlocks:
 
     def __init__(self) -> None:
         self._ends: dict[End, threading.Thread] = {}
-        self._process, self._has_failed = os.getpid(), False
+        """The function that ends each block, and the thread that opened the block."""
+        self._pid, self._has_failed = os.getpid(), False
         self._patches = contextlib.ExitStack()
         # `atexit` is too late: Python first waits for the transport thread, and children of
         # multiprocessing do not run it at all.
         register: Any = threading._register_atexit  # pyright: ignore[reportAttributeAccessIssue]
         with contextlib.suppress(RuntimeError):  # Raised if the main thread has already exited.
             register(self._end_all)
-        # Before Python 3.12.4, a child runs its finalizers while its exception propagates.
+        # Before Python 3.12.4, a child of multiprocessing runs its finalizers while its exception
+        # propagates, so use one to see that exception.
         Finalize(None, self._note_exception, exitpriority=0)
 
     def add(self, end: End) -> None:
         if not self._ends:
-            self._has_failed = _Handler.is_exiting = False
-            enter = self._patches.enter_context
-            reason = "Learn whether the program has failed, which exit handlers cannot see"
-            enter(wrap(sys, "exit", self._exit, reason))  # `mp.spawn` reports errors with it.
-            enter(wrap(traceback, "print_exc", self._print_exception, reason))
-            self._patches.callback(_reinstall_handlers)
-            reason = "Learn whether a signal handler is ending the program"
-            enter(wrap(signal, "signal", _set_handler, reason))
-            _reinstall_handlers()
+            self._watch_for_failure()
         self._ends[end] = threading.current_thread()
+
+    def _watch_for_failure(self) -> None:
+        """Patch the functions that reveal a failure, until the last block is discarded."""
+        self._has_failed = _Handler.is_exiting = False
+        enter = self._patches.enter_context
+        reason = "Learn whether the program has failed, which exit handlers cannot see"
+        enter(wrap(sys, "exit", self._exit, reason))  # `mp.spawn` reports errors with it.
+        enter(wrap(traceback, "print_exc", self._print_exception, reason))
+        self._patches.callback(_reinstall_handlers)  # Runs once `signal.signal` is restored.
+        reason = "Learn whether a signal handler is ending the program"
+        enter(wrap(signal, "signal", _set_handler, reason))
+        _reinstall_handlers()
 
     def discard(self, end: End) -> None:
         self._ends.pop(end, None)
@@ -127,7 +137,7 @@ class _OpenBlocks:
 
     def _end_all(self) -> None:
         """End the blocks, innermost first, except those of other threads that are still running."""
-        if os.getpid() != self._process:  # A forked child has inherited the exit handler.
+        if os.getpid() != self._pid:  # A forked child has inherited the exit handler.
             return
         # Python sets `sys.last_value` when it prints an uncaught exception.
         succeeded = not (self._has_failed or is_preempted() or hasattr(sys, "last_value"))
@@ -141,7 +151,8 @@ class _OpenBlocks:
 
 
 @functools.cache
-def _blocks_of_process(process: int) -> _OpenBlocks:
+def _blocks_of_process(pid: int) -> _OpenBlocks:
+    """Return the process's registry. It is cached by `pid`, so that a forked child gets its own."""
     return _OpenBlocks()
 
 

@@ -26,7 +26,7 @@ from .sizes import MAX_STEPS, CannotBalance, Plan, Timing, divide, revised
 TIMEOUT = 60.0
 """Seconds after which a rank takes its own batches instead of waiting for another's post."""
 WATCHED_EXCHANGES = 4
-"""Fixed speeds apply after this many exchanges, which show whether the script can be balanced."""
+"""Speeds given by the user apply only after this many exchanges, to detect problems first."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,22 +61,23 @@ class Agreement:
     def __init__(self, job: Rank, settings: Balance, least: int) -> None:
         self.job, self.settings, self.least = job, settings, least
         self.plan, self.sizes = Plan(), list[int]()
+        """`sizes` has each rank's planned batch size. It is empty until a plan is agreed on."""
         self.problem: str | None = None
         """The reason why balancing was turned off, or None while it is on."""
         self.seconds = deque[float](maxlen=MAX_STEPS)
         """This rank's time for its latest batches under the current plan."""
         self.stale_keys: list[str] = []
         """This rank's keys in the store, for epochs that it has left."""
-        self._epochs, self._exchanges = itertools.count(), list[Exchange]()
+        self._epoch_numbers, self._exchanges = itertools.count(), list[Exchange]()
         self._had_all_posts, self._printed = True, set[str]()
         self.has_divided = False
         """Whether any batch has been divided unequally so far."""
-        self._process: int | None = os.getpid()
+        self._owner_pid: int | None = os.getpid()
 
     @property
     def is_open(self) -> bool:
         """Whether the store may be used. False after `close`, and in a loader's forked workers."""
-        return self._process == os.getpid()
+        return self._owner_pid == os.getpid()
 
     def say_once(self, text: str) -> None:
         if self.job.rank == 0 and text not in self._printed:
@@ -93,16 +94,20 @@ class Agreement:
         return divide(batch_size, speeds, self.least, self.settings.max_batch_size)
 
     def next_epoch(self) -> int:
-        return next(self._epochs)
+        return next(self._epoch_numbers)
 
     def post(self, name: str, post: Post, stale: Sequence[str] = ()) -> Exchange:
+        """Start exchanging `post` in the background, under the key prefix `name`."""
         self._exchanges = [each for each in self._exchanges if each.thread.is_alive()]
         self._exchanges.append(Exchange(self.job, name, encode(post), stale))
         return self._exchanges[-1]
 
     def collect(self, exchange: Exchange) -> list[Post]:
-        """Return the posts that have arrived in time, after revising the plan with them."""
-        with waiting():  # After a rank has missed an exchange, do not wait until it is back.
+        """Wait for the posts of an exchange, revise the plan with them, and return them.
+
+        Late ranks are left out. If balancing must stop, the result is one post with the reason.
+        """
+        with waiting():  # If a rank missed the previous exchange, do not wait for it again.
             values = exchange.result(TIMEOUT if self._had_all_posts else 0)
         posts: list[Post] = [decode(v, (Post, Plan, Timing)) for v in values if v != ABSENT]
         absent = [rank for rank, value in enumerate(values) if value == ABSENT]
@@ -148,6 +153,7 @@ class Agreement:
     def _adopt(self, plan: Plan, batch_size: int) -> None:
         """Switch to a plan, and discard this rank's step times if its speeds have changed."""
         has_changed = plan.speeds != self.plan.speeds
+        # This rank may have stopped reading ahead since it posted, so keep that.
         self.plan = replace(plan, reads_ahead=plan.reads_ahead and self.plan.reads_ahead)
         if self.problem is None:
             self.sizes = self.divide(batch_size, plan.speeds or (1.0,) * self.job.size)
@@ -155,7 +161,7 @@ class Agreement:
             self.seconds.clear()
 
     def close(self) -> None:
-        self._process = None
+        self._owner_pid = None
         for exchange in self._exchanges:
             exchange.cancel()
             exchange.thread.join(5)

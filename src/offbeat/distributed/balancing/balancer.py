@@ -56,16 +56,18 @@ class Balancer:
         require(KEPT_ITERATOR)
         settings.require_ranks(job.size)
         self.settings, self.agreement = settings, Agreement(job, settings, least=1)
-        size = job.size if averages_every_gradient(method) else worker_size
-        first = job.rank // size * size
-        self._averaged_ranks = slice(first, first + size)
+        group_size = job.size if averages_every_gradient(method) else worker_size
+        first_rank = job.rank // group_size * group_size
+        self._averaged_ranks = slice(first_rank, first_rank + group_size)
         """The ranks whose gradients are averaged with this one's in every step."""
         self.loaders = None if settings.is_launched else weakref.WeakSet[DataLoader[Any]]()
         """The loaders to balance, or None for all that feed a DDP wrapper."""
-        self.is_summed, self.share = settings.loss == "sum", 1.0
-        """`share` is the latest batch's size relative to the mean of all ranks."""
+        self.is_summed = settings.loss == "sum"
+        """Whether the loss is a sum over the samples, and so already grows with the batch."""
+        self.share = 1.0
+        """The latest batch's size relative to the mean of all ranks."""
         self.collectives = CollectiveWatch(self.agreement)
-        self._iterated = weakref.WeakSet[DataLoader[Any]]()
+        self._iterated_loaders = weakref.WeakSet[DataLoader[Any]]()
         self._training_epoch: Epoch | None = None
         self._drawn_from: dict[Epoch, None] = {}
         """The epochs that have yielded a batch since the last backward pass, in order of use."""
@@ -73,8 +75,8 @@ class Balancer:
         self._unfed_passes = self._double_fed_passes = 0
         """The numbers of consecutive backward passes that no loader, or several loaders, fed."""
         self._last_change, self._recent_draws = Split(0), 0
-        """The first split with the current sizes, and for how many more draws they are new."""
-        self._last_timed: Split | None = None
+        """The latest change of sizes, and for how many more draws a failure is blamed on it."""
+        self._last_lap_split: Split | None = None
         self._clock: BusyClock[Split | None] | None = None
         self.cleanup = cleanup = contextlib.ExitStack()
         cleanup.enter_context(observe_collectives(self._on_collective))
@@ -105,13 +107,15 @@ class Balancer:
             return original(loader)
         if loaders.has_indices(loader):
             sampler = loaders.EpochSampler(loader.batch_sampler, self._begin_epoch)
-            iterator = loaders.iterate(original, loader, sampler, loader not in self._iterated)
-            self._iterated.add(loader)
+            is_new = loader not in self._iterated_loaders
+            iterator = loaders.iterate(original, loader, sampler, is_new)
+            self._iterated_loaders.add(loader)
         else:
             iterator = original(loader)
             self._begin_epoch(iter(()))  # If this loader trains, its epoch reports the problem.
-        epoch = self._newest_epoch
-        on_draw, on_drop = (functools.partial(f, epoch) for f in (self._on_draw, self._on_drop))
+        epoch = self._newest_epoch  # Either branch has called `_begin_epoch`.
+        on_draw = functools.partial(self._on_draw, epoch)
+        on_drop = functools.partial(self._on_drop, epoch)
         epoch.loader = loader
         return loaders.WatchedIterator(iterator, on_draw, on_drop)
 
@@ -124,15 +128,17 @@ class Balancer:
         epoch.cursor.on_draw(has_ended=has_ended)
         split = epoch.splits.get(epoch.cursor.latest)
         self._recent_draws -= 1
-        if split is not None and split.speeds not in (None, self._last_change.speeds):
+        if split is not None and split.speeds not in (None, self._last_change.speeds):  # New sizes.
             self._last_change, self._recent_draws = split, RECENT_STEPS + epoch.cursor.first_draws
+        # Make this the latest epoch that may feed a backward pass, unless it has ended or is
+        # only evaluating under `no_grad`.
         self._drawn_from.pop(epoch, None)
         if not has_ended and (epoch.has_joined or torch.is_grad_enabled()):
             self._drawn_from[epoch] = None
-        if has_ended or not epoch.has_joined:  # Validation may gather its own batches.
+        if has_ended or not epoch.has_joined:  # Relax the checks, since validation may gather.
             self.collectives.phase, self.collectives.batch_size = Phase.OTHER, None
         elif self.collectives.phase is Phase.OTHER:
-            # Only `launch` reports forward passes.
+            # Only `launch` calls `on_forward`. Otherwise, assume that the forward pass begins now.
             self.collectives.phase = Phase.DRAWN if self.loaders is None else Phase.FORWARD
 
     def _on_drop(self, epoch: Epoch) -> None:
@@ -155,10 +161,11 @@ class Balancer:
         """Return the epoch whose batch this backward pass is for."""
         if self._training_epoch is not None and self._training_epoch.cursor.has_unused_batches:
             return self._training_epoch
-        drawn, self._drawn_from = list(self._drawn_from), {}
-        if drawn:
-            self._double_fed_passes = self._double_fed_passes + 1 if len(drawn) > 1 else 0
-            self._training_epoch = next((epoch for epoch in drawn if epoch.has_joined), drawn[-1])
+        epochs, self._drawn_from = list(self._drawn_from), {}
+        if epochs:
+            self._double_fed_passes = self._double_fed_passes + 1 if len(epochs) > 1 else 0
+            # Prefer an epoch that is being balanced already, and else take the latest.
+            self._training_epoch = next((e for e in epochs if e.has_joined), epochs[-1])
         if self._double_fed_passes == STREAK:
             self.agreement.decline("two loaders feed one step")
         return self._training_epoch
@@ -169,25 +176,30 @@ class Balancer:
         The first training pass that an epoch feeds also starts that epoch's exchanges with the
         other ranks.
         """
-        is_training, self._has_forward = self._has_forward or self.loaders is not None, False
-        number = None if (epoch := self._feeding_epoch()) is None else epoch.cursor.on_backward()
-        if epoch is None or number is None:
-            self._training_epoch, self._unfed_passes = None, self._unfed_passes + is_training
+        # Under `launch`, a backward pass counts as training only after a DDP forward pass.
+        is_training = self._has_forward or self.loaders is not None
+        self._has_forward = False
+        epoch = self._feeding_epoch()
+        batch_number = None if epoch is None else epoch.cursor.on_backward()
+        if epoch is None or batch_number is None:
+            self._training_epoch = None
+            if is_training:
+                self._unfed_passes += 1
             if self._unfed_passes == UNFED_STEPS:
-                stored = "; stored batches, as in itertools.cycle, keep their sizes without weights"
+                caveat = "; stored batches, as in itertools.cycle, keep their sizes without weights"
                 problem = "no DataLoader feeds the steps"
-                self.agreement.decline(problem + stored if self.agreement.has_divided else problem)
+                self.agreement.decline(problem + caveat if self.agreement.has_divided else problem)
             return None
         self._unfed_passes = 0
         if is_training and not (epoch.has_joined or epoch.cursor.has_ended):
             epoch.join()
-            self._announce()
-        split = epoch.splits.get(number)
+            self._announce_loss_assumption()
+        split = epoch.splits.get(batch_number)
         if split is not None and epoch.has_joined and not epoch.cursor.has_ended:
             self.collectives.batch_size = split.own
         return split
 
-    def _announce(self) -> None:
+    def _announce_loss_assumption(self) -> None:
         if self.agreement.problem is not None:
             return
         self.agreement.say_once(
@@ -210,18 +222,24 @@ class Balancer:
             self.agreement.decline("a functional or compiled collective may depend on the batch")
         if any(loss.numel() > 1 for loss in losses):
             self.agreement.decline("the script calls backward() on a tensor that is not a loss")
-        weight = self._weight(split := self._next_split())
+        split = self._next_split()
+        weight = self._weight(split)
         with contextlib.ExitStack() as stack:
-            for loss in losses if weight != 1 else ():
-                stack.enter_context(loss.register_hook(lambda gradient: gradient * weight))
+            if weight != 1:
+                for loss in losses:
+                    stack.enter_context(loss.register_hook(lambda gradient: gradient * weight))
             self.collectives.phase = Phase.BACKWARD
             stack.callback(setattr, self.collectives, "phase", Phase.OTHER)
             original(tensors, grad_tensors, *args, **kwargs)
         self.collectives.restart_count()
-        self._measure(split)
+        self._record_step_time(split)
 
     def _weight(self, split: Split | None) -> float:
-        """Return the weight that turns the mean over ranks into the gradient of all samples."""
+        """Return the weight that turns the mean over ranks into the gradient of all samples.
+
+        With batch sizes of 6 and 10, a mean loss gets the weights 6/8 and 10/8, and a summed loss
+        needs none. This also updates `share`.
+        """
         if split is None or split.sizes is None:
             self.share = 1.0
             return 1.0
@@ -231,20 +249,20 @@ class Balancer:
         size = equal_size if self.is_summed else split.own
         return size * len(averaged_sizes) / sum(averaged_sizes)
 
-    def _measure(self, split: Split | None) -> None:
-        """End this step's lap, and record the completed laps that had the planned batch size."""
+    def _record_step_time(self, split: Split | None) -> None:
+        """Time this step, and record each finished step that had the planned batch size."""
         if self._clock is None:
             return
         agreement = self.agreement
         BALANCED.sizes = sizes = agreement.sizes
         self._clock.lap(split)
-        for timed, seconds in self._clock.finished():
-            is_planned = bool(sizes) and timed and timed.own == sizes[agreement.job.rank]
-            if is_planned and timed is self._last_timed and agreement.seconds:
+        for lap_split, seconds in self._clock.finished():  # An accelerator may lag behind.
+            is_planned = bool(sizes) and lap_split and lap_split.own == sizes[agreement.job.rank]
+            if is_planned and lap_split is self._last_lap_split and agreement.seconds:
                 agreement.seconds[-1] += seconds  # Another backward pass for the same batch.
             elif is_planned:
                 agreement.seconds.append(seconds)
-            self._last_timed = timed
+            self._last_lap_split = lap_split
 
     # Problems
 
@@ -265,6 +283,7 @@ class Balancer:
             self._training_epoch.leave()
 
     def close(self, *, succeeded: bool) -> None:
+        """Remove the patches. If the script failed just after a change of sizes, point that out."""
         if not succeeded and self._recent_draws > 0:
             say(
                 f"{self.settings.name()} has just changed rank {self.agreement.job.rank}'s batch "

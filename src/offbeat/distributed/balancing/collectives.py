@@ -17,11 +17,12 @@ from ...util.callers import is_called_from
 from ..collective_calls import CollectiveCall, world_collectives
 from .agreement import Agreement
 
-_ALLOW_ANY_SIZE = (
+_TRUSTED_MODULES = (
     "torch.nn.modules._functions",  # SyncBatchNorm
     "torch.nn.parallel.",
     "torch.distributed.algorithms.",
 )
+"""The modules of torch whose collectives work with unequal batches."""
 STREAK = 3
 """A pattern must occur in this many consecutive steps before it turns balancing off."""
 
@@ -48,21 +49,23 @@ class CollectiveWatch:
 
     def problem(self, call: CollectiveCall, *, is_summed: bool) -> str | None:
         """Return why this call prevents unequal batches, or None if it is harmless."""
-        self._expected_count += call.group is dist.group.WORLD
-        if self.phase is Phase.BACKWARD:  # These are DDP's, or mirror those of the forward pass.
+        if call.group is dist.group.WORLD:
+            self._expected_count += 1
+        if self.phase is Phase.BACKWARD:  # The call is DDP's, or mirrors one of the forward pass.
             return None
         if not call.tensors or call.group.size() == 1:
             return None
-        tensor = min(call.tensors, key=torch.numel)  # A gather's output holds all ranks' inputs.
+        # Inspect this rank's input, which is smaller than the output of a gather.
+        tensor = min(call.tensors, key=torch.numel)
         # Python objects are sent as pickled bytes, which torch pads to equal lengths.
         is_object = tensor.dtype is torch.uint8 and tensor.dim() == 1
-        if is_object or is_called_from(_ALLOW_ANY_SIZE, through="torch.distributed."):
+        if is_object or is_called_from(_TRUSTED_MODULES, through="torch.distributed."):
             return None
         problem = f"{call.operation} at {call.location} may depend on the batch size"
         if tensor.numel() > 1 and self.phase is Phase.FORWARD:
             return problem
         if "gather" in call.method and tensor.dim():
-            return problem if self._follows_batch(call, tensor.shape) else None
+            return problem if self._depends_on_batch_size(call, tensor.shape) else None
         is_count = (
             call.method == "allreduce" and tensor.numel() == 1 and not tensor.is_floating_point()
         )
@@ -73,22 +76,29 @@ class CollectiveWatch:
             return f"{problem} (if the loss is divided by it, {agreement.settings.declare_sum})"
         return None
 
-    def _follows_batch(self, call: CollectiveCall, shape: torch.Size) -> bool:
+    def _depends_on_batch_size(self, call: CollectiveCall, shape: torch.Size) -> bool:
         """Return whether a gathered shape depends on the batch size.
 
-        While batches are equal, this is a guess. Once they differ, the ranks compare their shapes.
+        While batches are equal, guess so if the first dimension is a multiple of the batch size.
+        Once they differ, the ranks compare each new shape.
         """
-        if not (self._agreement.has_divided and call.group.size() == self._agreement.job.size):
+        agreement = self._agreement
+        can_compare = agreement.has_divided and call.group.size() == agreement.job.size
+        if not can_compare:
             return bool(self.batch_size and shape.numel() > 1 and shape[0] % self.batch_size == 0)
         if (call.location, shape) in self._compared_shapes:
             return False
         self._compared_shapes.add((call.location, shape))
-        return self._agreement.differs(f"shape/{len(self._compared_shapes)}", str(shape))
+        return agreement.differs(f"shape/{len(self._compared_shapes)}", str(shape))
 
     def restart_count(self) -> None:
+        """Treat all collectives so far as seen, for `has_hidden_collectives`."""
         self._expected_count = world_collectives()
 
     def has_hidden_collectives(self) -> bool:
-        """Return whether recent steps had collectives that bypass Python. Call it once per step."""
+        """Return whether recent steps had collectives that bypass Python. Call it once per step.
+
+        The process group has then counted more collectives than `problem` has seen.
+        """
         self._streak = self._streak + 1 if world_collectives() > self._expected_count else 0
         return self._streak >= STREAK

@@ -29,6 +29,7 @@ class Cursor:
         self.has_ended = self._is_threaded = False
         self._draws = self._draws_at_last_pass = 0
         self._group_passes = self._max_group_passes = 0
+        """The number of backward passes in the current group, and the most in any earlier one."""
         self._position, self._lag = -1, None
         """The batch of the latest backward pass, and the lag once the second group has shown it."""
 
@@ -52,24 +53,32 @@ class Cursor:
 
     def on_backward(self) -> int | None:
         """Count a backward pass. Return the number of its batch, or None if all are used up."""
-        position, new_draws = self._position + 1, self._draws - self._draws_at_last_pass
+        position = self._position + 1  # Within a group, each pass is for the next batch.
+        new_draws = self._draws - self._draws_at_last_pass
         if new_draws and not self._draws_at_last_pass:  # The first group begins.
             self.first_draws = 0 if self._is_threaded else new_draws
         elif new_draws and not self._is_threaded:  # A later group begins.
-            if self._lag is None:  # The lag is the number of batches that the first group left.
-                used = self._group_passes if self.has_ended else min(self._group_passes, new_draws)
-                self._lag = max(0, self._draws_at_last_pass - used)
-            position = self._draws_at_last_pass - self._lag
-            if self.has_ended and position == self._draws - 1:
+            if self._lag is None:
+                self._lag = self._infer_lag(new_draws)
+            position = self._draws_at_last_pass - self._lag  # The first batch of this group.
+            if self.has_ended and position == self._draws - 1:  # That draw raised StopIteration.
                 return None
             self._max_group_passes = max(self._max_group_passes, self._group_passes)
             self._group_passes = 0
         self._draws_at_last_pass, lag = self._draws, self._lag or 0
         self._group_passes += 1
+        # Once a group has had more passes than batches, the rest are for its last batch.
         last_available = self._draws - 2 if self.has_ended else self._draws - 1 - lag
         self._position = min(position, last_available)
-        # After the end, more passes than any group has had must be for batches from elsewhere.
-        is_replayed = (
-            self._group_passes > self._max_group_passes * (lag + 1) and position > last_available
-        )
-        return None if self.has_ended and is_replayed else self._position
+        # After the end, at most `lag + 1` groups remain. Any passes beyond theirs are for batches
+        # from elsewhere, such as those that `itertools.cycle` has stored.
+        max_final_passes = self._max_group_passes * (lag + 1)
+        is_used_up = self._group_passes > max_final_passes and position > last_available
+        return None if self.has_ended and is_used_up else self._position
+
+    def _infer_lag(self, new_draws: int) -> int:
+        """Return how many drawn batches the first group left unused, as the second one begins."""
+        # The first group used one batch per pass, but no more than the second group has drawn,
+        # since a batch may get several passes. That limit fails if the epoch has ended early.
+        used = self._group_passes if self.has_ended else min(self._group_passes, new_draws)
+        return max(0, self._draws_at_last_pass - used)

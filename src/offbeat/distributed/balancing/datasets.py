@@ -21,7 +21,10 @@ from torch.utils.data import DataLoader, Dataset
 from ...util.random_state import keeping_random_state, seed_generators
 
 Fingerprint = list[list[float]]
-"""The dataset's length, and a number for each part of a few samples. Random parts are NaN."""
+"""A row with a checksum of the dataset's length, and then a row for each of `SAMPLES` samples.
+
+A sample's row has one number per part, such as its image and its label. Random parts are NaN.
+"""
 SAMPLES = 4
 _FINGERPRINTS = WeakKeyDictionary[DataLoader[Any], Fingerprint]()
 
@@ -45,7 +48,7 @@ def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
         try:
             (_FINGERPRINTS[loader],) = probe
         except Exception:  # The script's `worker_init_fn` may reject another dataset.
-            _FINGERPRINTS[loader] = [_length(loader.dataset)]
+            _FINGERPRINTS[loader] = [_length_row(loader.dataset)]
     return _FINGERPRINTS[loader]
 
 
@@ -54,8 +57,8 @@ def are_alike(fingerprints: Sequence[Fingerprint]) -> bool:
     return all(
         math.isnan(a + b) or math.isclose(a, b, rel_tol=1e-4)
         for other in fingerprints[1:]
-        for first, second in zip(fingerprints[0], other, strict=False)
-        for a, b in zip(first, second, strict=False)
+        for row, other_row in zip(fingerprints[0], other, strict=False)
+        for a, b in zip(row, other_row, strict=False)
     )
 
 
@@ -71,7 +74,7 @@ class _Probe(Dataset[Fingerprint]):
 
     def __getitem__(self, _: int) -> Fingerprint:
         length = len(self._dataset) if hasattr(self._dataset, "__len__") else 0
-        rows: Fingerprint = [_length(self._dataset)]
+        rows: Fingerprint = [_length_row(self._dataset)]
         for index in np.linspace(0, length - 1, min(SAMPLES, length), dtype=int).tolist():
             # Load the sample twice. Parts that differ are random, and must not be compared.
             pairs = zip(self._load(index), self._load(index), strict=False)
@@ -83,25 +86,26 @@ class _Probe(Dataset[Fingerprint]):
         with keeping_random_state():
             seed_generators(0, 0, 0)
             try:
-                return [*_numbers(self._dataset[index])]
+                return [*_summarize(self._dataset[index])]
             except Exception:  # It may be unreadable, or the dataset may take other kinds of index.
                 return []
 
 
-def _length(dataset: Any) -> list[float]:
+def _length_row(dataset: Any) -> list[float]:
     """Return a checksum of the length, since `are_alike` would accept two close lengths."""
-    return [*_numbers(str(len(dataset) if hasattr(dataset, "__len__") else 0))]
+    return [*_summarize(str(len(dataset) if hasattr(dataset, "__len__") else 0))]
 
 
-def _numbers(value: Any, depth: int = 4) -> Iterator[float]:
+def _summarize(value: Any, depth: int = 4) -> Iterator[float]:
     """Yield one number for each tensor, array, image, text or number in a sample."""
     if isinstance(value, str | bytes):
         yield zlib.crc32(value.encode() if isinstance(value, str) else value)
     elif isinstance(value, Tensor | int | float) or hasattr(value, "__array_interface__"):
         array = value.detach().to_dense().cpu() if isinstance(value, Tensor) else np.array(value)
         values = torch.as_tensor(array).flatten().abs().double()
+        # Give each position its own weight, so that the order of the elements matters.
         yield float(values @ torch.linspace(1, 2, len(values), dtype=torch.float64))
-    elif depth:
+    elif depth:  # Descend into a container, or into the attributes of any other object.
         parts = value if isinstance(value, Mapping | Sequence) else getattr(value, "__dict__", ())
         for part in parts.values() if isinstance(parts, Mapping) else parts:
-            yield from _numbers(part, depth - 1)
+            yield from _summarize(part, depth - 1)

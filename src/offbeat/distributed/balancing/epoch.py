@@ -26,9 +26,12 @@ from .exchange import Exchange
 from .loaders import batch_size_of, has_state, problem_of
 from .sizes import Timing
 
-FIRST_BLOCKS, FIRST_BLOCK, BLOCK = 16, 1, 16
-"""The first `FIRST_BLOCKS` blocks have `FIRST_BLOCK` steps, so that batch sizes settle early."""
+BLOCK = 16
+"""The usual number of steps in a block."""
+_EARLY_BLOCK_COUNT, _EARLY_BLOCK_STEPS = 16, 1
+"""The first blocks of a job are shorter, so that batch sizes settle early."""
 _KEPT_SPLITS = 4096
+"""The number of recent splits to keep, since a loader draws batches before their backward pass."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +40,7 @@ class Split:
 
     Args:
         own: This rank's batch size.
-        sizes: The batch size of each rank, or None if each has its own batch.
+        sizes: The batch size of each rank, or None if the batch was not divided.
         speeds: The speeds from which `sizes` were computed.
     """
 
@@ -60,6 +63,7 @@ class Epoch(Iterator[list[Any]]):
     def __init__(self, batches: Iterator[Any], agreement: Agreement) -> None:
         self._batches, self._agreement = batches, agreement
         self.cursor, self.splits = Cursor(), dict[int, Split]()
+        """`splits` has the split of each drawn batch, by its number within the epoch."""
         self.has_joined = self._has_read_all = False
         self._drawn = self._next_exchange_at = self._post_count = 0
         self._extra_lead = 0
@@ -69,9 +73,11 @@ class Epoch(Iterator[list[Any]]):
         self._divided: dict[int, tuple[list[Any], Split]] = {}
         """The new indices and the split of each upcoming batch that is divided, by its number."""
         self._pending: Exchange | None = None
+        """The exchange that this rank has posted to, but not yet collected."""
         self._key_prefix: str | None = None
-        """The prefix of the keys, while this rank takes part in exchanges."""
+        """The prefix of this epoch's keys in the store. None before `join` and after `leave`."""
         self._stale_keys: list[str] = []
+        """This rank's earlier keys, which its next exchange deletes from the store."""
         self._lock = threading.RLock()  # A prefetching thread may draw the batches.
 
     def __next__(self) -> list[Any]:
@@ -85,8 +91,8 @@ class Epoch(Iterator[list[Any]]):
             if self._read(self._drawn) is None:
                 self.leave()
                 raise StopIteration
-            own = self._read_ahead.popleft()
-            indices, split = self._divided.pop(self._drawn, None) or (own, Split(len(own)))
+            batch = self._read_ahead.popleft()
+            indices, split = self._divided.pop(self._drawn, None) or (batch, Split(len(batch)))
             self.splits[self._drawn] = split
             self.splits.pop(self._drawn - _KEPT_SPLITS, None)
             self._drawn += 1
@@ -95,10 +101,11 @@ class Epoch(Iterator[list[Any]]):
     def _read(self, number: int) -> list[Any] | None:
         """Return the sampler's batch of this number, or None if the epoch is shorter."""
         while self._drawn + len(self._read_ahead) <= number:
-            before = global_random_state() if self._key_prefix is not None else None
+            random_state = global_random_state() if self._key_prefix is not None else None
             batch = next(self._batches, None)
-            if before is not None and before != global_random_state():
-                # Stop reading ahead, which would reorder the script's random draws.
+            if random_state is not None and random_state != global_random_state():
+                # The sampler uses a global generator. Stop reading ahead, which would reorder its
+                # random numbers and the script's.
                 self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
             if batch is None:
                 self._has_read_all = True
@@ -129,17 +136,17 @@ class Epoch(Iterator[list[Any]]):
         with self._lock:
             if self._key_prefix is not None and self._agreement.is_open:
                 post = Post(leaves=self._agreement.problem or "")
-                last = self._agreement.post(f"{self._key_prefix}/{self._post_count}", post)
-                last.cancel()
+                farewell = self._agreement.post(f"{self._key_prefix}/{self._post_count}", post)
+                farewell.cancel()  # The post is still sent, but nothing is collected.
                 if self._pending is not None:
                     self._pending.cancel()
                 self._key_prefix = None
-                self._agreement.stale_keys += [*self._stale_keys, last.key]
+                self._agreement.stale_keys += [*self._stale_keys, farewell.key]
 
     def _block_length(self) -> int:
         """Return the next block's length. It covers all batches that the loop draws at once."""
-        is_early = self._agreement.plan.exchanges < FIRST_BLOCKS
-        return max(FIRST_BLOCK if is_early else BLOCK, self.cursor.first_draws)
+        is_early = self._agreement.plan.exchanges < _EARLY_BLOCK_COUNT
+        return max(_EARLY_BLOCK_STEPS if is_early else BLOCK, self.cursor.first_draws)
 
     def _post(self, start: int, count: int) -> None:
         """Post this rank's timing, and its surplus indices for `count` batches from `start`."""
@@ -182,11 +189,14 @@ class Epoch(Iterator[list[Any]]):
         if not posts or any(post.leaves is not None for post in posts):
             self.leave()
             return
-        if self._post_count == 1:  # Loaders with more worker processes request batches earlier.
+        if self._post_count == 1:
+            # A loader with more worker processes draws earlier. Post far enough ahead for it.
             self._extra_lead = max(post.drawn for post in posts) - self._drawn
-        if len(posts) == agreement.job.size and len({post.plan.speeds for post in posts}) == 1:
+        all_have_posted = len(posts) == agreement.job.size
+        if all_have_posted and len({post.plan.speeds for post in posts}) == 1:  # Under one plan.
             self._divide(posts)
         self._next_exchange_at += posts[0].block
+        # Post the next block now, unless that would read ahead in a sampler that forbids it.
         if agreement.plan.speeds is None or all(post.plan.reads_ahead for post in posts):
             self._post(self._next_exchange_at + self._extra_lead, self._block_length())
 
@@ -194,15 +204,16 @@ class Epoch(Iterator[list[Any]]):
         """Pool each batch's surplus indices, and hand them to the faster ranks in rank order."""
         rank, speeds = self._agreement.job.rank, posts[0].plan.speeds
         for number, (length, _) in posts[rank].batches.items():
-            entries = [post.batches.get(number, (0, [])) for post in posts]
-            if speeds is None or any(size != length for size, _ in entries):
+            offers = [post.batches.get(number, (0, [])) for post in posts]
+            if speeds is None or any(other_length != length for other_length, _ in offers):
                 continue
             sizes = self._agreement.divide(length, speeds)
-            surplus = itertools.chain.from_iterable(indices for _, indices in entries)
+            surplus = itertools.chain.from_iterable(indices for _, indices in offers)
             # Skip the indices that the lower ranks take, then take what this rank lacks.
             start = sum(max(size - length, 0) for size in sizes[:rank])
             taken = itertools.islice(surplus, start, start + max(sizes[rank] - length, 0))
-            indices = [*self._read_ahead[number - self._drawn][: sizes[rank]], *taken]
+            kept = self._read_ahead[number - self._drawn][: sizes[rank]]
+            indices = [*kept, *taken]
             if len(set(sizes)) > 1:
                 self._agreement.has_divided = True
                 self._divided[number] = indices, Split(sizes[rank], sizes, speeds)

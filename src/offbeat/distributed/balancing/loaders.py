@@ -39,7 +39,7 @@ def has_indices(loader: DataLoader[Any]) -> bool:
     return loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
 
 
-def problem_of(loader: DataLoader[Any], least: int, settings: Balance) -> str | None:
+def problem_of(loader: DataLoader[Any], min_batch_size: int, settings: Balance) -> str | None:
     """Return why this loader's batches cannot be divided, or None if they can."""
     if isinstance(loader.dataset, IterableDataset):
         return f"{type(loader.dataset).__name__} is an iterable dataset, which has no indices"
@@ -49,10 +49,10 @@ def problem_of(loader: DataLoader[Any], least: int, settings: Balance) -> str | 
         return f"the batch sampler {type(sampler).__name__} may group samples or vary in size"
     if loader.num_workers and not getattr(loader, "in_order", True):
         return "the loader has in_order=False, so a batch's weight is unknown"
-    if (size := batch_size_of(loader)) <= least:
+    if (size := batch_size_of(loader)) <= min_batch_size:
         return f"a batch size of {size} is too small to divide"
-    if (most := settings.max_batch_size) is not None and most <= size:
-        return f"{settings.name('max_batch_size')} is {most}, and each rank has {size} already"
+    if (limit := settings.max_batch_size) is not None and limit <= size:
+        return f"{settings.name('max_batch_size')} is {limit}, and each rank has {size} already"
     return None
 
 
@@ -77,13 +77,17 @@ def iterate(
     The copy is needed because a `DataLoader` does not allow its batch sampler to be replaced.
 
     Args:
-        is_new: Whether persistent workers, if the loader has any, were started without `sampler`.
+        original: The unpatched `DataLoader.__iter__`.
+        is_new: Whether this is the first such call for the loader. An iterator that it has kept
+            for its persistent workers still uses the old sampler then, so it is discarded.
     """
-    own = copy.copy(loader)
-    vars(own).update({"batch_sampler": sampler} | ({KEPT_ITERATOR.name: None} if is_new else {}))
-    iterator = original(own)
+    loader_copy = copy.copy(loader)
+    vars(loader_copy)["batch_sampler"] = sampler
+    if is_new:
+        vars(loader_copy)[KEPT_ITERATOR.name] = None
+    iterator = original(loader_copy)
     # Store the iterator on the original too, so that persistent workers are reused.
-    setattr(loader, KEPT_ITERATOR.name, KEPT_ITERATOR.of(own))
+    setattr(loader, KEPT_ITERATOR.name, KEPT_ITERATOR.of(loader_copy))
     return iterator
 
 

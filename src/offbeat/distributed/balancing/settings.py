@@ -18,6 +18,7 @@ class Balance:
     max_batch_size: int | None = None
     loss: str = "mean"
     is_launched: bool = False
+    """Whether these came from `offbeat launch`, so that messages name its flags."""
 
     def __post_init__(self) -> None:
         if self.speeds is not None and not all(0 < speed < math.inf for speed in self.speeds):
@@ -36,6 +37,7 @@ class Balance:
 
     @property
     def declare_sum(self) -> str:
+        """The advice on how to declare that the loss is a sum."""
         return "pass --balance-loss sum" if self.is_launched else "pass loss='sum' to balance()"
 
     def require_ranks(self, ranks: int) -> None:
@@ -56,4 +58,5 @@ def require_balanceable(method: Method) -> None:
 
 
 def averages_every_gradient(method: Method) -> bool:
+    """Return whether each step averages the gradients of all ranks, not only within a worker."""
     return method.synchronous and method.family in ("all-reduce", "parameter server")

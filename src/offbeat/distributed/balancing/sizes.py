@@ -37,9 +37,9 @@ class Timing:
         """Summarize step times, if there are enough. The median ignores stalls and validation."""
         if (count := len(seconds)) < MIN_STEPS:
             return None
-        # Sorted values this far from the middle bound the median with about 80% confidence.
-        ordered, outside = sorted(seconds), int(count / 2 - 0.65 * math.sqrt(count))
-        return cls(ordered[outside], ordered[count // 2], ordered[-1 - outside], count)
+        # Trim this many values from each end. The rest bound the median with about 80% confidence.
+        ordered, trimmed = sorted(seconds), int(count / 2 - 0.65 * math.sqrt(count))
+        return cls(ordered[trimmed], ordered[count // 2], ordered[-1 - trimmed], count)
 
 
 @dataclass(frozen=True)
@@ -84,13 +84,15 @@ def revised(
     slowest = max(range(len(timings)), key=lambda rank: timings[rank].median)
     # After the first change, check that a smaller batch has made the slowest rank faster.
     if plan.equal_seconds is not None:
-        low, high = (s / plan.equal_seconds for s in (timings[slowest].low, timings[slowest].high))
-        if low > 1 / SAME and high < SAME and sizes[slowest] <= 0.75 * batch_size:
+        low_ratio = timings[slowest].low / plan.equal_seconds
+        high_ratio = timings[slowest].high / plan.equal_seconds
+        is_unchanged = low_ratio > 1 / SAME and high_ratio < SAME
+        if is_unchanged and sizes[slowest] <= 0.75 * batch_size:
             raise CannotBalance(
                 f"rank {slowest} is as slow with {sizes[slowest]} samples as with {batch_size}; "
                 "an asynchronous method with shared batches would not wait for it"
             )
-        if high <= 1 / SAME or low >= SAME:
+        if high_ratio <= 1 / SAME or low_ratio >= SAME:  # The time has changed, so stop checking.
             plan = replace(plan, equal_seconds=None)
     measured_speeds = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
     typical_speed = statistics.median_high(measured_speeds)
@@ -105,17 +107,18 @@ def revised(
     predicted_seconds = max(
         t.high * new / old for t, new, old in zip(timings, new_sizes, sizes, strict=True)
     )
-    # Each new size may cause a compilation, so a small gain needs many steps as evidence.
-    steps = min(timing.steps for timing in timings)
-    if steps < MAX_STEPS // 2:
-        min_gain = 0.2
-    elif plan.speeds and steps == MAX_STEPS:
-        min_gain = 0.04
-    else:
-        min_gain = 0.1
+    min_gain = _min_gain(plan, min(timing.steps for timing in timings))
     if current_seconds - predicted_seconds < max(min_gain * current_seconds, MIN_SECONDS):
         return plan
     if len(set(new_sizes)) == 1:
         return replace(plan, speeds=None, equal_seconds=None)
     equal_seconds = timings[slowest].median if plan.speeds is None else plan.equal_seconds
     return replace(plan, speeds=speeds, equal_seconds=equal_seconds)
+
+
+def _min_gain(plan: Plan, timed_steps: int) -> float:
+    """Return the fraction of the step time that new sizes must save."""
+    # Each new size may make `torch.compile` recompile, so a small gain needs more evidence.
+    if timed_steps < MAX_STEPS // 2:
+        return 0.2
+    return 0.04 if plan.speeds and timed_steps == MAX_STEPS else 0.1

@@ -10,13 +10,25 @@ A state dict takes one of three forms:
 
 The method's state is also *embedded* in the first parameter group, so that it survives being loaded
 into a plain optimizer before `distribute` is called.
+
+The first two forms have these keys:
+
+    both      offbeat, method, rank, world_size, optimizer, steps: the header
+              state, param_groups: as in `torch.optim`; with `exact=True`, only hyperparameters
+    exact     save: the ID of the snapshot
+              nodes: the encoded state of each of this rank's nodes
+              changed: the hyperparameters that a scheduler has changed since the last step
+              scaled_steps: the number of steps at which the ranks checked for a scaler's overflow
+    portable  parameters: the module's parameters by name; an exact form saved within
+                  `consensus()` has them too
+              outer: the state of the method's outer optimizer
 """
 
 from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -122,6 +134,11 @@ class Checkpoints:
     def _worker(self) -> LoopNode:
         return cast(LoopNode, self._host.scheduler.nodes[self._channel.rank])
 
+    @property
+    def _server_hosts(self) -> Sequence[int]:
+        """The rank whose process runs each parameter server."""
+        return self._host.placement[self._channel.size :]
+
     # Saving
 
     def live_state(self) -> Mapping[Tensor, Any]:
@@ -132,15 +149,16 @@ class Checkpoints:
             # DCP reads only the keys, and would step an optimizer whose state is empty.
             state.update({p: dict.fromkeys(self._state_keys[name]) for name, p in named})
             return state
-        if self._worker.own is not None:
+        if self._worker.own is not None:  # The user's optimizer takes the steps itself.
             return self.optimizer.state
-        of_copies = OptimizerStates()
+        # Otherwise, each node steps a copy of it.
+        node_states = OptimizerStates()
         with self._host.lock:
             for node in self._host.scheduler.nodes.values():
                 if node._optimizer is not None and node._optimizer.has_stepped:
-                    of_copies.states |= node._optimizer.states_by_name()
+                    node_states.states |= node._optimizer.states_by_name()
         state.update(self.optimizer.state)
-        state.update(as_optimizer(self.optimizer, named, of_copies).state)
+        state.update(as_optimizer(self.optimizer, named, node_states).state)
         return state
 
     @cached_property
@@ -152,7 +170,13 @@ class Checkpoints:
         return keys
 
     def save(self, steps: int, *, exact: bool | None, in_consensus: bool) -> dict[str, Any]:
-        """Return the state dict of a loop that has called `step()` `steps` times."""
+        """Return the state dict of a loop that has called `step()` `steps` times.
+
+        Args:
+            exact: True requires the exact form, and False the portable one. None tries the exact
+                form, and adds what a plain optimizer or another world size needs to load it.
+            in_consensus: Whether the module holds the consensus instead of the worker's parameters.
+        """
         if len(self.optimizer.param_groups) != len(self.settings.current):
             raise ValueError(
                 "state_dict() was called before the first step with a new parameter group; call "
@@ -161,12 +185,13 @@ class Checkpoints:
         with self.ending_on_error(tolerates_failure=True):
             if dcp.is_calling():
                 return self._save_for_dcp()
-            saved, part = self._header(steps), self._vote.require() if exact else None
+            saved = self._header(steps)
+            part = self._vote.require() if exact else None
             if exact is None:
                 with suppress(RankGone):  # A portable state dict needs no other rank.
                     part = self._vote.attempt()
             if part is not None:
-                part = part if in_consensus else self._with_writes(part)
+                part = part if in_consensus else self._add_loop_changes(part)
                 scaled_steps = self.gradients.scaled_steps
                 saved |= exact_part(part, self.settings.current, self.optimizer, scaled_steps)
             if exact:
@@ -175,7 +200,8 @@ class Checkpoints:
         if part is None:
             saved["outer"] = self._outer_state()
         # A part already holds the worker's parameters, but not those of the consensus model.
-        parameters = {"parameters": self._module_parameters()} if not part or in_consensus else {}
+        needs_parameters = part is None or in_consensus
+        parameters = {"parameters": self._module_parameters()} if needs_parameters else {}
         result = self._with_optimizer(saved | parameters, standard)
         if applies_mean_gradient(self._method):
             return result  # Such a method has no state of its own to embed.
@@ -186,30 +212,33 @@ class Checkpoints:
         saved = self._header(steps) | {"outer": {}}
         with suppress(RuntimeError):  # The device may have failed, or be out of memory.
             saved["outer"] = self._outer_state()
-        servers = self._host.placement[self._channel.size :]
-        missing = [rank for rank in servers if rank != self._channel.rank]
+        missing = [rank for rank in self._server_hosts if rank != self._channel.rank]
         embeds = not applies_mean_gradient(self._method)
         return StoppedState(saved, self.trained, self.optimizer, embeds=embeds, missing=missing)
 
     def _header(self, steps: int) -> dict[str, Any]:
         saved = header(self._channel, self.optimizer, self._shard)
-        # "steps" omits skipped steps, and restarts after a resume that is not exact.
+        # Add the loop's count if it differs from the worker's, which omits skipped steps and
+        # restarts after a resume that is not exact.
         return saved if saved["steps"] == steps else saved | {"completed_steps": steps}
 
     def _with_optimizer(self, saved: dict[str, Any], standard: dict[str, Any]) -> dict[str, Any]:
-        own = self._worker.own
-        return with_optimizer(saved, standard, None if own is None else own.custom_state())
+        """Add the optimizer's state in torch's layout, and in its custom one if it has one."""
+        user_optimizer = self._worker.own
+        custom = None if user_optimizer is None else user_optimizer.custom_state()
+        return with_optimizer(saved, standard, custom)
 
-    def _with_writes(self, part: Part) -> Part:
-        """Update a snapshot with the loop's changes to the model and optimizer."""
-        own, rank, layout = self._worker.own, self._channel.rank, self.trained.layout
-        if own is None or (self.trained.binding.is_direct and not self._vote.was_cached):
+    def _add_loop_changes(self, part: Part) -> Part:
+        """Return a snapshot updated with the loop's changes to the model and optimizer."""
+        user_optimizer, rank, layout = self._worker.own, self._channel.rank, self.trained.layout
+        # A new snapshot lacks nothing if writes to the module go directly to the worker's vector.
+        if user_optimizer is None or (self.trained.binding.is_direct and not self._vote.was_cached):
             return part
         state = self.rank_host.rewinder.read(part.nodes[rank])
         x = layout.flatten(list(state.parameters.values()))
         self.trained.binding.add_writes(x)
         parameters = dict(zip(layout.names, layout.views(x), strict=True))
-        state = replace(state, parameters=parameters, optimizer=own.capture())
+        state = replace(state, parameters=parameters, optimizer=user_optimizer.capture())
         return Part(part.save, part.nodes | {rank: encode(state)})
 
     def _save_for_dcp(self) -> dict[str, Any]:
@@ -220,18 +249,19 @@ class Checkpoints:
             if self._method.synchronous and self.rank_host.rewinder.is_supported:
                 self._vote.attempt()  # Waits until rank 0 has reached this step.
         gathered = self._gather_optimizer(source)
+        # DCP needs the same keys at every step, so give unstepped parameters their initial state.
         if missing := [(name, p) for name, p in named if not gathered.state.get(p)]:
             initial = dcp.initial_states(self._worker)
             copies = {name: _cloned(initial[name]) for name, _ in missing}
             load_states(gathered, missing, OptimizerStates(copies))
-        if outer := self._outer_state():
+        if outer := self._outer_state():  # Store it in the state of the first parameter.
             gathered.state[named[0][1]][f"{METHOD_STATE}_{self._shard}"] = outer
         return standard_state_dict(gathered)
 
     def _gather_optimizer(self, worker: int) -> Optimizer:
         """Return a copy of the optimizer state of one worker and all servers that remain."""
         fetched, missing = self._state_service.fetch(worker, of_servers=False), list[int]()
-        for rank in self._host.placement[self._channel.size :]:
+        for rank in self._server_hosts:
             try:
                 fetched.add(self._state_service.fetch(rank, of_servers=True))
             except RunError:
@@ -285,7 +315,7 @@ class Checkpoints:
             return None
         # Use the current hyperparameters, since the script may have changed the loaded ones.
         saved = {} if embedded is None else embedded | {"changed": settings_of(self.optimizer)}
-        if "nodes" not in saved:
+        if "nodes" not in saved:  # Only the exact form has the key "changed".
             saved.pop("changed", None)
         saved["parameters"] = self._module_parameters()
         return self._with_optimizer(saved, standard_state_dict(self.optimizer))
@@ -296,22 +326,24 @@ class Checkpoints:
 
     def check_on_all_ranks(self, state_dict: Mapping[str, Any]) -> None:
         """Raise ValueError on all ranks if any cannot load its state dict. This is a collective."""
-        own = b""
+        local_error = b""
         try:
-            self._restored_nodes(state_dict)
+            self._check_and_restore(state_dict)
         except ValueError as error:
-            own = str(error).encode()
-        error_text = LoadError(torch.tensor(list(own), dtype=torch.uint8))
-        others = self._channel.exchange(error_text, _LOAD).values()
-        if text := own or max((bytes(received.text.tolist()) for received in others), default=b""):
+            local_error = str(error).encode()
+        report = LoadError(torch.tensor(list(local_error), dtype=torch.uint8))
+        reports = self._channel.exchange(report, _LOAD).values()
+        other_errors = (bytes(other.text.tolist()) for other in reports)
+        if text := local_error or max(other_errors, default=b""):  # `max` skips empty texts.
             raise ValueError(text.decode())
 
-    def _restored_nodes(
+    def _check_and_restore(
         self, state_dict: Mapping[str, Any], *, exact: bool = True
     ) -> Scheduler | None:
-        """Check a state dict on this rank alone, and return its nodes if it has this rank's."""
+        """Validate a state dict locally. With `exact`, rebuild this rank's nodes if it has them."""
         if self.is_recorded:
             raise ValueError("a recorded job cannot be resumed; call distribute() without record")
+        # Skip the check only for a plain optimizer's state dict in a format of its own.
         if not self._custom_state(state_dict) or "offbeat" in state_dict:
             require_loadable(state_dict, self._channel, self.optimizer, self._shard)
         part = own_part(state_dict, self._channel) if exact else None
@@ -323,7 +355,7 @@ class Checkpoints:
         With `keeps_weights`, the module's parameters take precedence over the saved ones.
         """
         rewinder, paused = self.rank_host.rewinder, self.rank_host.quiescence.paused
-        restored = self._restored_nodes(state_dict, exact=not keeps_weights)
+        restored = self._check_and_restore(state_dict, exact=not keeps_weights)
         with self.collective():
             with self.ending_on_error():
                 is_exact = all_have_parts(self._channel, state_dict, has_part=restored is not None)
@@ -337,18 +369,20 @@ class Checkpoints:
                 self.gradients.scaled_steps = state_dict["scaled_steps"]
                 self.restart()
             else:
-                del restored
+                del restored  # Free these nodes before creating new ones.
                 with self.ending_on_error():
-                    self._load_portable(self._broadcast(state_dict, keeps_weights=keeps_weights))
+                    portable = self._broadcast_portable(state_dict, keeps_weights=keeps_weights)
+                    self._load_portable(portable)
 
     def _restore_settings(self, changed: list[Mapping[str, Any]]) -> None:
         """Apply the hyperparameters that a scheduler changed between the last step and the save."""
-        if (own := self._worker.own) is not None:
-            own.commit(with_settings=True)
+        if (user_optimizer := self._worker.own) is not None:
+            user_optimizer.commit(with_settings=True)
             for group, values in zip(self.optimizer.param_groups, changed, strict=True):
-                # Skip boolean flags, which describe the saved worker's parameters; see `modes`.
+                # Skip boolean flags, such as a schedule-free optimizer's train mode. They must keep
+                # matching the saved worker's parameters.
                 group.update({k: v for k, v in values.items() if type(v) is not bool})
-            changed = [{} for _ in changed]
+            changed = [{} for _ in changed]  # They have been applied above.
         self.settings.restore(changed)
 
     def _custom_state(self, saved: Any) -> dict[str, Any]:
@@ -361,7 +395,7 @@ class Checkpoints:
         is_custom = self.trained.mesh is None and not has_standard_state(self.optimizer)
         return entries if is_custom and not dcp.is_calling() else {}
 
-    def _broadcast(self, saved: Mapping[str, Any], *, keeps_weights: bool) -> Portable:
+    def _broadcast_portable(self, saved: Mapping[str, Any], *, keeps_weights: bool) -> Portable:
         """Return the portable state in rank 0's state dict, or raise ValueError on all ranks."""
         if self._channel.rank != 0:
             return receive_checkpoint(self._channel, 0, f"rank 0's state in {_LOAD}")
@@ -396,7 +430,7 @@ class Checkpoints:
         if "nodes" in saved:
             read = self.rank_host.rewinder.read
             states = [read(as_bytes(data)) for _, data in sorted(saved["nodes"].items())]
-            portable.read_worker(states[0], self._method)
+            portable.read_worker(states[0], self._method)  # Any other nodes are servers.
             # With `exact=True`, the optimizer state was saved only inside the nodes.
             if "params" not in saved["param_groups"][0]:
                 if len(states) != 1 + self._method.server_count:
@@ -444,21 +478,23 @@ class Checkpoints:
 
         Hooks on the model then load `saved` again, keeping the model's new weights if they differ.
         """
-        model, before = self.trained.module, dict[str, Tensor]()
-        pending, replaced = dict(saved), False
+        model, old_weights = self.trained.module, dict[str, Tensor]()
+        pending, has_new_weights = dict(saved), False
 
         def copy_weights(module: nn.Module, *_: object) -> None:
             if module is model:  # Copies of a module inherit its hooks.
-                before.update(self._module_parameters())
+                old_weights.update(self._module_parameters())
 
         def reload(module: nn.Module, *_: object) -> None:
-            nonlocal replaced
+            nonlocal has_new_weights
             if module is not model:
                 return
-            replaced |= not all(local(p).equal(before[name]) for name, p in self.trained.named)
-            self._vote.on_move = None  # Keep the hooks: torch is iterating over them.
+            is_same = all(local(p).equal(old_weights[name]) for name, p in self.trained.named)
+            has_new_weights |= not is_same
+            # `_load` would trigger `on_move` and remove the hooks while torch iterates over them.
+            self._vote.on_move = None
             try:
-                self._load(pending, keeps_weights=replaced)
+                self._load(pending, keeps_weights=has_new_weights)
             finally:
                 self._vote.on_move = hooks.close
 
@@ -466,8 +502,8 @@ class Checkpoints:
         hooks.enter_context(model.register_load_state_dict_pre_hook(copy_weights))
         hooks.enter_context(model.register_load_state_dict_post_hook(reload))
         hooks.callback(pending.clear)
-        hooks.callback(before.clear)
-        self._vote.on_move = hooks.close
+        hooks.callback(old_weights.clear)
+        self._vote.on_move = hooks.close  # Called before the next step or collective call.
 
 
 def _cloned(state: Mapping[str, Any]) -> dict[str, Any]:

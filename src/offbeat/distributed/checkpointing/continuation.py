@@ -1,9 +1,9 @@
 """Carry the method's state from one `distribute` block to the next with the same optimizer.
 
-A script may open one block per epoch, and expects outer momentum and the like to persist. So a
-finishing block attaches its `final_states` to the optimizer, as a `Continuation`. In the next
-block, the ranks `agree` on whether to resume exactly, to keep only the outer momentum, or to start
-afresh.
+A *block* lasts from a `distribute` call until its optimizer is closed. A script may open one per
+epoch, and expects outer momentum and the like to persist. So a finishing block attaches its
+`final_states` to the optimizer, as a `Continuation`. In the next block, the ranks `agree` on
+whether to resume exactly, to keep only the outer momentum, or to start afresh.
 """
 
 from __future__ import annotations
@@ -47,14 +47,17 @@ class Continuation:
     checksum: int
     """The checksum of the consensus model that the block left in the module."""
     elapsed: int
+    """The nanoseconds on the run's clock, from which the next block continues."""
 
     @staticmethod
     def take(optimizer: Optimizer, settings: JobSettings) -> Continuation | None:
         """Remove the previous block's state from the optimizer; return it if the method matches."""
-        found: Continuation | None = vars(members(optimizer)[0]).pop(_ATTRIBUTE, None)
-        return found if found is not None and found.settings.method == settings.method else None
+        previous: Continuation | None = vars(members(optimizer)[0]).pop(_ATTRIBUTE, None)
+        is_same_method = previous is not None and previous.settings.method == settings.method
+        return previous if is_same_method else None
 
     def keep(self, optimizer: Optimizer) -> None:
+        """Attach this state to the optimizer, or to the first one in a `Combined`."""
         vars(members(optimizer)[0])[_ATTRIBUTE] = self
 
     def resume(self, rank_host: RankHost) -> None:
@@ -69,21 +72,22 @@ class Continuation:
     def transfer_momentum(self, node: Node) -> None:
         """Copy the outer momentum, by name, to a worker that started from other parameters."""
         assert not isinstance(self.states, str)
-        state, layout = self.states[node.rank], self.settings.layout
+        state, old_layout = self.states[node.rank], self.settings.layout
         for name in state.outer.keys() & node._outer.keys():
             outer, (buffers,) = node._outer[name], state.outer[name].optimizer.buffers
             if buffers and (saved := buffers.get("momentum_buffer")) is not None:
                 momentum = torch.zeros_like(outer.parameters)
-                _transfer(saved, layout, momentum, node.layout)
+                _copy_by_name(saved, old_layout, momentum, node.layout)
                 outer._optimizer.load_states([{"momentum_buffer": momentum}])
         # Some methods keep their momentum in a state object instead of an outer optimizer.
-        for held in state.states:
-            old, new = (getattr(s, "momentum", None) for s in (held, node.states.get(type(held))))
+        for method_state in state.states:
+            old = getattr(method_state, "momentum", None)
+            new = getattr(node.states.get(type(method_state)), "momentum", None)
             if isinstance(old, Tensor) and isinstance(new, Tensor):
-                _transfer(old, layout, new, node.layout)
+                _copy_by_name(old, old_layout, new, node.layout)
 
 
-def _transfer(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> None:
+def _copy_by_name(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> None:
     """Copy the values of each parameter that has the same name and shape in both flat vectors."""
     if old_layout == layout:
         new.copy_(old)
@@ -101,6 +105,7 @@ def checksum(trained: TrainedParameters) -> int:
 
 
 def checksum_of_values(named: Iterable[tuple[str, Tensor]], value: int = 0) -> int:
+    """Return the CRC-32 of the parameters' bytes on this rank, starting from `value`."""
     for _, parameter in named:
         if (tensor := local(parameter)).numel():
             value = zlib.crc32(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data, value)
@@ -116,9 +121,10 @@ def agree(
     synchronous: bool,
     is_recorded: bool,
 ) -> tuple[Continuation | None, bool]:
-    """Return the state to continue from and whether all of it applies. This is a collective."""
-    # Each rank offers "BLOCK:ROUND". BLOCK is empty if it has no usable state, and ROUND is empty
-    # if it cannot resume exactly. Equal blocks make the state usable, and equal offers exact.
+    """Return the state to continue from, and whether to resume exactly. This is a collective."""
+    # Each rank offers "BLOCK:ROUND" if it can resume exactly, "BLOCK:" if it can keep only the
+    # outer momentum, and ":" if it has no usable state. The state is usable if all ranks name the
+    # same block, and the resume is exact if they also name the same round.
     offer = ":"
     states = {} if previous is None else previous.states
     if isinstance(states, str):
@@ -161,6 +167,8 @@ def _rewound_states(rank_host: RankHost) -> Iterator[tuple[int, NodeState]]:
     channel, scheduler = rank_host.channel, rank_host.host.scheduler
     sent = {channel.rank: Sent(torch.empty(0, 3, dtype=torch.int64))}
     if rank_host.rewinder.is_in_round:
+        # Workers will repeat this round and resend its messages. Tell each other which ones those
+        # are, so that the receivers omit them from their states.
         try:
             sent[channel.rank] = rank_host.rewinder.sent_before_request()
         finally:  # The other ranks wait for this message.
@@ -171,5 +179,8 @@ def _rewound_states(rank_host: RankHost) -> Iterator[tuple[int, NodeState]]:
         with rank_host.host.lock, rank_host.rewinder.rewound(rank, sent):
             # The user's optimizer carries the inner optimizer's state.
             state = state_of(scheduler, rank, with_optimizer=False)
-            unread = tuple((s, n, codec_of(type(m)).copy(m)) for s, n, m in state.unread)
+            unread = tuple(
+                (source, number, codec_of(type(message)).copy(message))
+                for source, number, message in state.unread
+            )
         yield rank, replace(state, departed=(), unread=unread)
