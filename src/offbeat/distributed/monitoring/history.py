@@ -2,8 +2,7 @@
 
 `Collector` passes the workers' reports to `RunDirectory`, which handles files, loggers and errors.
 `History` turns each step, consensus estimate and parsed metric into a timed *event*, and averages
-the events into the rows of metrics.csv. Only steps have a "bytes" value, so its count in a row is
-that row's number of steps.
+the events into the rows of metrics.csv. An event is a dict of values. Only a step's has "bytes".
 
 This is the only module of `distribute` that uses the code of experiments.
 """
@@ -45,14 +44,14 @@ from .coordinates import Alignment
 from .reports import Report, Totals
 
 STEPS_PER_ROW, MAX_ROWS = 10, 400
-"""Above `MAX_ROWS` of metrics.csv, or of one worker, adjacent rows are merged in pairs."""
+"""A row of metrics.csv covers this many steps per worker at first; see `_Rows`."""
 MAX_TRACED = 100_000
+"""The number of steps after which the trace, which reports draw as a timeline, ends."""
 DELAY = 3.0
 """Seconds for which events are held back, so that those of all workers can be put in order."""
 _RESERVED_NAMES = {*COLUMNS, *MONITORED, "excess"}
 WORKER_COLUMNS = ("worker", "steps", "seconds", "bytes", *MONITORED)
-SAVE_EVERY, SAVE_SHARE = 2.0, 0.001
-"""The minimum seconds between saves, and the maximum fraction of the time spent saving."""
+MIN_SECONDS_BETWEEN_SAVES, MAX_TIME_FRACTION_SAVING = 2.0, 0.001
 _NO_LOSS = "the loss of some steps is unknown, because they did not call backward() on a scalar"
 _INCOMPLETE = "recording failed at some point, so values may be missing; see the job's output"
 
@@ -76,20 +75,22 @@ class RunDirectory:
         progress: Callable[[], tuple[float, int]],
     ) -> None:
         self._folder, self._workers, self._progress = output.folder, workers, progress
-        self._lock, self._save_at, self._recorder = threading.RLock(), 0.0, recorder
-        self._log, self._logger = Recorder(f"the {output.log} log"), None
+        self._lock, self._error_guard = threading.RLock(), recorder
+        self._save_at = 0.0
+        """The job's time at which the next save is due. It is infinite after `finish`."""
+        self._log_guard, self._logger = Recorder(f"the {output.log} log"), None
         run = script_run(method, optimizer, workers, has_resumed=False)
         with ExitStack() as stack:
-            self._earlier = stack.enter_context(script_directory(output.folder))
+            self._earlier_folder = stack.enter_context(script_directory(output.folder))
             self.history = History(
                 output.folder, run, self._log_row, is_synchronous=method.synchronous
             )
             self.history.save()
             self._resources = stack.pop_all()
         if output.log is not None:
-            with self._log:
-                is_shared = output.log.startswith("wandb")
-                self._logger = (Isolated if is_shared else open_logger)(output.log, output.folder)
+            with self._log_guard:
+                is_wandb = output.log.startswith("wandb")
+                self._logger = (Isolated if is_wandb else open_logger)(output.log, output.folder)
         self._unmatched_metrics = set(output.metrics)
         if output.metrics:
             atexit.register(self._report_unmatched)
@@ -97,29 +98,31 @@ class RunDirectory:
 
     def resume(self) -> None:
         """Continue the earlier record, because the script has loaded a checkpoint."""
-        with self._lock, self._recorder:
-            self.history.resume(earlier_metrics(self._earlier, self.history.run))
+        with self._lock, self._error_guard:
+            self.history.resume(earlier_metrics(self._earlier_folder, self.history.run))
             self.history.save()
 
     def add(self, worker: int, report: Report) -> None:
-        with self._lock, self._recorder:
-            self._recorder.has_failed |= report.is_incomplete
+        with self._lock, self._error_guard:
+            self._error_guard.has_failed |= report.is_incomplete
             self.history.add(worker, report)
             is_unknown = any(step.loss is None and not step.is_skipped for step in report.steps)
-            if is_unknown and not self._recorder.has_failed:
+            if is_unknown and not self._error_guard.has_failed:
                 self._note(_NO_LOSS)
 
     def update(self, now: float, absent: Collection[int], summary: str) -> None:
         """Call `History.update`, and save if that is due."""
-        with self._lock, self._recorder:
+        with self._lock, self._error_guard:
             self.history.run.summary = summary
             self.history.update(now, absent)
             if now >= self._save_at:
-                start, self._save_at = time.thread_time(), now + SAVE_EVERY
+                start, self._save_at = time.thread_time(), now + MIN_SECONDS_BETWEEN_SAVES
                 self._save()
-                self._save_at = now + max(SAVE_EVERY, (time.thread_time() - start) / SAVE_SHARE)
+                interval = (time.thread_time() - start) / MAX_TIME_FRACTION_SAVING
+                self._save_at = now + max(MIN_SECONDS_BETWEEN_SAVES, interval)
 
     def finish(self, error: str | None, totals: Sequence[Totals], summary: str) -> None:
+        """Record how the job ended, save all remaining events, and unlock the directory."""
         run = self.history.run
         with self._lock:
             run.stop, run.error, run.summary = "error" if error else "finished", error, summary
@@ -128,14 +131,14 @@ class RunDirectory:
             run.notes.remove(RUNNING)
             if not (error or totals[0].steps):
                 self._note("no optimizer step was recorded; a compiled optimizer's are not seen")
-            with self._recorder, self._resources:
+            with self._error_guard, self._resources:
                 self.history.add_idle_time(totals)
                 self._save_all()
             logger, self._logger, self._save_at = self._logger, None, math.inf
         if logger is not None:
-            with suppress(Exception) if self._recorder.has_failed else self._log:
+            with suppress(Exception) if self._error_guard.has_failed else self._log_guard:
                 logger.close()
-        if run.metrics and not (self._recorder.has_failed or self._log.has_failed):
+        if run.metrics and not (self._error_guard.has_failed or self._log_guard.has_failed):
             say(f"recorded the job; see `offbeat report {self._folder}`")
 
     def _note(self, text: str) -> None:
@@ -144,8 +147,9 @@ class RunDirectory:
             say(text)
 
     def _log_row(self, row: Metrics) -> None:
-        if self._logger is not None and not (self._log.has_failed or self._recorder.has_failed):
-            with self._log:
+        has_failed = self._log_guard.has_failed or self._error_guard.has_failed
+        if self._logger is not None and not has_failed:
+            with self._log_guard:
                 self._logger(row)
 
     def _add_metric(self, name: str, value: float | None) -> None:
@@ -153,7 +157,7 @@ class RunDirectory:
             self._note(f"the pattern of metric {name} matched text without a number")
             return
         self._unmatched_metrics.discard(name)
-        with self._lock, self._recorder:
+        with self._lock, self._error_guard:
             self.history.add_event(*self._progress(), {name: value})
             if self._save_at == math.inf:  # The script evaluates after training has ended.
                 self._save_all()
@@ -167,7 +171,7 @@ class RunDirectory:
         self._save()
 
     def _save(self) -> None:
-        if self._recorder.has_failed and _INCOMPLETE not in self.history.run.notes:
+        if self._error_guard.has_failed and _INCOMPLETE not in self.history.run.notes:
             self.history.run.notes.append(_INCOMPLETE)
         self.history.save()
 
@@ -177,6 +181,10 @@ class _Row:
 
     def __init__(self) -> None:
         self.end, self.sums, self.counts = 0.0, Counter[str](), Counter[str]()
+
+    @property
+    def steps(self) -> int:
+        return self.counts["bytes"]
 
     def mean(self, name: str, default: float = math.nan) -> float:
         return self.sums[name] / self.counts[name] if self.counts[name] else default
@@ -193,18 +201,18 @@ class _Row:
 
 
 class _Rows(list[_Row]):
-    """Rows of equal width, which doubles whenever there would be more than `MAX_ROWS`."""
+    """Rows that each cover `width` steps or seconds. Above `MAX_ROWS`, they merge in pairs."""
 
     def __init__(self, width: int) -> None:
         self._width = width
 
-    def at(self, place: int) -> _Row:
-        """Return the row that contains `place`, merging or adding rows as necessary."""
-        while place // self._width >= MAX_ROWS:
+    def at(self, position: int) -> _Row:
+        """Return the row that contains `position`, merging or adding rows as necessary."""
+        while position // self._width >= MAX_ROWS:
             for first, second in zip(self[::2], self[1::2], strict=False):
                 first.merge(second)
             self[:], self._width = self[::2], 2 * self._width
-        index = place // self._width
+        index = position // self._width
         self.extend(_Row() for _ in range(index + 1 - len(self)))
         return self[index]
 
@@ -231,35 +239,41 @@ class History:
         self._workers = run.description.workers
         self._alignment = Alignment(self._workers)
         self._events: list[tuple[float, int, int, dict[str, float]]] = []
+        """A heap of (seconds, order of arrival, step number, values), not yet in any row."""
         self._order = itertools.count()
         self._rows, self._by_worker = _Rows(STEPS_PER_ROW), [_Rows(1) for _ in range(self._workers)]
-        self._steps = self._logged = 0
+        """The rows of metrics.csv, by step, and each worker's rows of workers.csv, by second."""
+        self._steps = self._logged_steps = 0
         self._earlier: list[Metrics] = []
 
     def resume(self, earlier: list[Metrics]) -> None:
         """Put the rows of the job's earlier attempts first. Call this before `add`."""
         # Thin them out to at most `MAX_ROWS`, counting from the end so that the last row stays.
-        self._earlier = earlier[:: -math.ceil(len(earlier) / MAX_ROWS) or 1][::-1]
-        self.run.notes.append(CONTINUED.format(self._start) if earlier else RESUMED)
+        stride = max(1, math.ceil(len(earlier) / MAX_ROWS))
+        self._earlier = earlier[::-stride][::-1]
+        self.run.notes.append(CONTINUED.format(self._time_offset) if earlier else RESUMED)
 
     @property
-    def _start(self) -> float:
+    def _time_offset(self) -> float:
         return self._earlier[-1].seconds if self._earlier else 0.0
+
+    def _trace_ns(self, seconds: float) -> int:
+        return round((self._time_offset + seconds) * 1e9)
 
     def add(self, worker: int, report: Report) -> None:
         """Queue a report's steps and samples, and extend the trace until it is full."""
         self._alignment.pending[worker].extend(report.samples)
         worker_rows, trace = self._by_worker[worker], self.run.trace
         for step in report.steps:
-            means = step.loss, step.learning_rate, step.computing, step.waiting, step.staleness
-            values = {name: x for name, x in zip(MONITORED, means, strict=True) if x is not None}
+            figures = step.loss, step.learning_rate, step.computing, step.waiting, step.staleness
+            values = {name: x for name, x in zip(MONITORED, figures, strict=True) if x is not None}
             worker_rows.at(int(step.end)).add(step.end, values | {"bytes": step.bytes})
             for name, value in (step.recorded or {}).items():
                 values[f"method_{name}" if name in _RESERVED_NAMES else name] = value
             self.add_event(step.end, step.number, values | {"bytes": step.bytes})
-            if trace.until is None:
+            if trace.until is None:  # The trace is not full. `core.trace.TABLES` has its columns.
                 times = step.end - step.waiting - step.computing, step.end - step.waiting, step.end
-                start, computed, end = (round((self._start + seconds) * 1e9) for seconds in times)
+                start, computed, end = map(self._trace_ns, times)
                 loss = values.get("worker_loss", math.nan)
                 trace.rows["gradients"].append((worker, start, computed, loss))
                 trace.rows["waits"].append((worker, computed, end))
@@ -267,24 +281,24 @@ class History:
                 trace.until = end if len(trace.rows["steps"]) >= MAX_TRACED else None
 
     def add_idle_time(self, totals: Sequence[Totals]) -> None:
-        """Count the time outside a worker's steps as its last step's wait, as the summary does."""
+        """Add each worker's time outside its steps, until the job's end, to its last wait."""
         self.update(math.inf, range(self._workers))
         end = max(each.seconds for each in totals)
-        for worker, (own, rows) in enumerate(zip(totals, self._by_worker, strict=True)):
+        for worker, (total, rows) in enumerate(zip(totals, self._by_worker, strict=True)):
             if rows:
-                idle = end - own.computing - sum(row.sums["wait_seconds"] for row in rows)
-                last_job_row = next(row for row in reversed(self._rows) if row.counts["bytes"])
+                idle = end - total.computing - sum(row.sums["wait_seconds"] for row in rows)
+                last_job_row = next(row for row in reversed(self._rows) if row.steps)
                 for row in (rows[-1], last_job_row):
                     row.sums.update({"wait_seconds": max(idle, 0.0)})
-                if self.run.trace.until is None and own.seconds < end:
-                    times = (round((self._start + seconds) * 1e9) for seconds in (own.seconds, end))
+                if self.run.trace.until is None and total.seconds < end:
+                    times = self._trace_ns(total.seconds), self._trace_ns(end)
                     self.run.trace.rows["waits"].append((worker, *times))
 
     def add_event(self, seconds: float, step: int, values: dict[str, float]) -> None:
         heapq.heappush(self._events, (seconds, next(self._order), step, values))
 
     def update(self, now: float, absent: Collection[int]) -> None:
-        """Add the events up to `now` to the rows. Do not wait for samples of `absent` workers."""
+        """Add events older than `DELAY` to the rows. Await no samples of `absent` workers."""
         for sample, distance, excess in self._alignment.estimates(absent):
             self.consensus = distance
             if ESTIMATED not in self.run.notes:
@@ -292,7 +306,7 @@ class History:
             self.add_event(sample.seconds, sample.key, {"consensus": distance, "excess": excess})
         while self._events and self._events[0][0] <= now - DELAY:
             seconds, _, step, values = heapq.heappop(self._events)
-            self._steps += "bytes" in values
+            self._steps += 1 if "bytes" in values else 0
             progress = step if self._is_synchronous else max(0, self._steps - 1) // self._workers
             self._rows.at(progress).add(seconds, values)
 
@@ -301,21 +315,21 @@ class History:
         run.metrics = [*self._earlier, *self._metrics()]
         if run.metrics:
             run.seconds = run.metrics[-1].seconds
-        # Steps are still being added to the last row.
+        # While the job runs, do not log the last row, because steps are still being added to it.
         for row in run.metrics[: -1 if run.stop == UNFINISHED else None]:
-            if self.logger is not None and row.steps > self._logged:
+            if self.logger is not None and row.steps > self._logged_steps:
                 self.logger(row)
-                self._logged = row.steps
+                self._logged_steps = row.steps
         run.save(self._folder)
-        rows = sorted(self._worker_rows(), key=lambda row: row[2])
+        rows = sorted(self._worker_rows(), key=lambda row: row[WORKER_COLUMNS.index("seconds")])
         write_rows(self._folder / "workers.csv", WORKER_COLUMNS, rows)
 
     def _worker_rows(self) -> Iterator[tuple[float, ...]]:
         for worker, rows in enumerate(self._by_worker):
             steps = sent = 0
-            for row in filter(lambda row: row.counts["bytes"], rows):
-                steps, sent = steps + row.counts["bytes"], sent + row.sums["bytes"]
-                yield worker, steps, self._start + row.end, sent, *map(row.mean, MONITORED)
+            for row in filter(lambda row: row.steps, rows):
+                steps, sent = steps + row.steps, sent + row.sums["bytes"]
+                yield worker, steps, self._time_offset + row.end, sent, *map(row.mean, MONITORED)
 
     def _metrics(self) -> Iterator[Metrics]:
         """Yield the rows of metrics.csv. The loss is the workers' mean, minus its excess.
@@ -324,26 +338,24 @@ class History:
         `coordinates`.
         """
         seconds, excess, has_loss = 0.0, 0.0, False
-        steps, sent = (
-            (self._earlier[-1].steps, self._earlier[-1].bytes) if self._earlier else (0, 0)
-        )
+        last = self._earlier[-1] if self._earlier else None
+        steps, sent = (0, 0) if last is None else (last.steps, last.bytes)
         names = dict.fromkeys(name for row in self._rows for name in row.counts)
         extra = [name for name in names if name not in ("bytes", "consensus", "excess")]
-        for row in filter(lambda row: row.counts["bytes"], self._rows):
-            seconds, steps = max(seconds, row.end), steps + row.counts["bytes"]
+        for row in filter(lambda row: row.steps, self._rows):
+            seconds, steps = max(seconds, row.end), steps + row.steps
             sent, excess = sent + row.sums["bytes"], row.mean("excess", excess)
-            has_loss |= row.counts["worker_loss"] > 0 or "worker_loss" not in names
-            if not has_loss:
-                continue  # A GradScaler has skipped all steps so far.
+            has_loss |= row.counts["worker_loss"] > 0
+            if not has_loss and "worker_loss" in names:
+                continue  # Omit the rows before the first loss: a GradScaler skipped their steps.
+            default_consensus = math.nan if "consensus" in names else self.consensus
             yield Metrics(
-                seconds=self._start + seconds,
+                seconds=self._time_offset + seconds,
                 samples=steps,
                 steps=steps,
                 loss=row.mean("worker_loss") - excess,
                 accuracy=math.nan,
-                consensus=row.mean(
-                    "consensus", math.nan if "consensus" in names else self.consensus
-                ),
+                consensus=row.mean("consensus", default_consensus),
                 bytes=sent,
                 extra={name: row.mean(name) for name in extra},
             )

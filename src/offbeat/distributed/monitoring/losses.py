@@ -1,8 +1,8 @@
 """Read the training loss from the script's calls of `backward`.
 
-The script never hands its loss to the optimizer, so `Monitor` gets it from `LossReader`. That
-patches `torch.autograd.backward` to see the loss, and `GradScaler` to undo its factor and to notice
-skipped steps.
+The script never hands its loss to the optimizer, so `Monitor` gets it from `LossReader`, which
+patches `torch.autograd.backward` to see the loss, and `GradScaler` to undo the loss scale and to
+notice skipped steps.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ class LossReader:
         after_skip: Callable[[list[int]], None] = lambda optimizers: None,
         parameters: Callable[[], Iterable[Tensor]] = tuple,
     ) -> None:
-        self._recorder, self._parameters = recorder, parameters
+        self._error_guard, self._parameters = recorder, parameters
         self._after_backward, self._after_skip = after_backward, after_skip
         self._losses: list[Scalar | None] = []
         """The loss of each backward pass of the current step, or None where it is unknown."""
-        self._is_outdated = False
+        self._starts_new_step = False
         """Whether the next backward pass begins a new step."""
         self._scale: Scalar = 1.0
         self._scaler: GradScaler | None = None
-        self._was_taken = False
+        self._has_stepped = False
         """Whether the optimizer has stepped since the scaler's last update."""
         self._sentinel: Tensor | None = None
-        """A parameter with a gradient from this step. Losing it shows that `zero_grad` has run."""
+        """A parameter that got a gradient in this step. If that is None again, `zero_grad` ran."""
         reason = "Read the training loss, without a `GradScaler`'s factor"
         self._patches = [
             wrap(torch.autograd, "backward", self._backward, reason, disable_dynamo),
@@ -64,56 +64,59 @@ class LossReader:
 
     def _apply_scale(self, original: Any, scaler: GradScaler, /, outputs: Any) -> Any:
         scaled = original(scaler, outputs)
-        with self._recorder:
+        with self._error_guard:
             # The public `get_scale` would wait for the device.
             self._scale = SCALE.of(scaler) if scaler.is_enabled() else 1.0
             self._scaler = scaler if scaler.is_enabled() else None
         return scaled
 
     def _update_scale(self, original: Any, scaler: GradScaler, /, *args: Any, **kwargs: Any) -> Any:
+        # `take` empties `_losses`, so any that remain belong to a step that was not recorded.
         if scaler is self._scaler and self._losses:
-            with self._recorder:
-                self._after_skip([] if self._was_taken else [*SCALER_STATES.of(scaler)])
-            self._is_outdated = True
-        self._was_taken = False
+            with self._error_guard:
+                self._after_skip([] if self._has_stepped else [*SCALER_STATES.of(scaler)])
+            self._starts_new_step = True
+        self._has_stepped = False
         return original(scaler, *args, **kwargs)
 
     def _backward(
         self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
     ) -> None:
+        """Stand in for `torch.autograd.backward`, and add its `tensors` to the step's losses."""
         is_nested = current_autograd_node() is not None  # As under reentrant checkpointing.
-        is_discarded = not is_nested and self._sentinel is not None and self._sentinel.grad is None
+        was_zeroed = not is_nested and self._sentinel is not None and self._sentinel.grad is None
         original(tensors, grad_tensors, *args, **kwargs)
         if is_nested:
             return
-        with self._recorder:
-            if self._is_outdated or is_discarded:
-                self._losses, self._is_outdated = [], False
+        with self._error_guard:
+            if self._starts_new_step or was_zeroed:
+                self._losses, self._starts_new_step = [], False
             for loss in tensors if isinstance(tensors, list | tuple) else [tensors]:
                 is_known = grad_tensors is None and isinstance(loss, Tensor)
-                self._losses.append(_unscaled(loss, self._scale) if is_known else None)
+                self._losses.append(_unscale_loss(loss, self._scale) if is_known else None)
             self._sentinel = next((p for p in self._parameters() if p.grad is not None), None)
             self._after_backward(self._scale)
         self._scale = 1.0
 
     def note_other_step(self) -> None:
         """Restart the sum after another optimizer's step, such as that of a GAN's other network."""
-        self._is_outdated = True
+        self._starts_new_step = True
 
     def take(self) -> Scalar | None:
         """Return the loss of the step that has just been taken, or None if it is unknown."""
         losses, self._losses, self._sentinel = self._losses, [], None
-        self._was_taken = True
+        self._has_stepped = True
         known = [loss for loss in losses if loss is not None]
         if not losses or len(known) < len(losses):
             return None
         total: Scalar = sum(known)
         # Return `SKIPPED` if the scaler has found an overflow, without waiting for the device.
         states = () if self._scaler is None else SCALER_STATES.of(self._scaler).values()
-        for found in (flag for each in states for flag in each["found_inf_per_device"].values()):
+        flags = (flag for state in states for flag in state["found_inf_per_device"].values())
+        for found_inf in flags:
             if isinstance(total, Tensor):
-                total = total.masked_fill(found.to(total.device).sum() > 0, SKIPPED)
-            elif found.item():
+                total = total.masked_fill(found_inf.to(total.device).sum() > 0, SKIPPED)
+            elif found_inf.item():
                 return SKIPPED
         return total
 
@@ -123,6 +126,6 @@ class LossReader:
             self._patches.pop().remove()
 
 
-def _unscaled(loss: Tensor, scale: Scalar) -> Scalar:
+def _unscale_loss(loss: Tensor, scale: Scalar) -> Scalar:
     value = local(loss.detach()).real
     return value.item() / float(scale) if value.is_cpu else value.float().sum() / scale

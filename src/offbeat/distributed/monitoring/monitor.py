@@ -4,8 +4,8 @@ That thread touches only host memory and the job's store, and the training loop 
 
 `distribute(out=...)` and `offbeat launch` create one `Monitor` per worker. A step first waits in
 `BusyClock` until its compute time is known, then in `_unread` until its loss is read from the
-device, and then in `_steps` until it is sent. On rank 0, `Collector` turns the reports into status
-lines and the run directory.
+device, and then in `_unsent_steps` until it is sent. On rank 0, `Collector` turns the reports into
+status lines and the run directory.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
     from .history import RunDirectory
 
 REPORT_EVERY = 1.0
-READ_EVERY = 16
-"""Steps between two reads from an accelerator, each of which waits for the device."""
-MAX_UNSENT = 20_000
-LAST_REPORTS = 5.0
+"""Seconds between two reports of a worker."""
+STEPS_PER_DEVICE_READ = 16  # Each read from an accelerator waits for the device.
+MAX_UNSENT_STEPS = 20_000
+LAST_REPORTS_TIMEOUT = 5.0
 """Seconds that rank 0 waits for the others' last reports after its own last step."""
 
 
@@ -52,7 +52,7 @@ class _Unread(NamedTuple):
     loss: Scalar | None
     rate: Scalar
     sample: Tensor | None
-    key: int
+    sample_key: int
 
 
 class Monitor:
@@ -77,43 +77,44 @@ class Monitor:
         # Start the clock before the setup that only rank 0 does, so that all clocks agree.
         self._start = time.monotonic()
         self._method, self._mailbox = method, Mailbox(job.store, worker)
-        self._totals, self._sending, self._is_done = Totals(), threading.Lock(), False
+        self._totals, self._send_lock, self._has_sent_last = Totals(), threading.Lock(), False
         self._unread: list[_Unread] = []
-        self._steps, self._samples = (
-            deque[Step](maxlen=MAX_UNSENT),
-            deque[Sample](maxlen=MAX_PENDING),
-        )
+        self._unsent_steps = deque[Step](maxlen=MAX_UNSENT_STEPS)
+        self._unsent_samples = deque[Sample](maxlen=MAX_PENDING)
         self._sample: Tensor | None = None
         """This step's parameters and gradients at the sampled `Coordinates`, if one was due."""
         self._coordinates: Coordinates | None = None
-        self._sample_key, self._step_bytes, self._follows = -1, 0, 0
-        """`_follows` is the id of the optimizer whose steps are recorded."""
+        self._sample_key, self._step_bytes = -1, 0
+        self._follows = 0
+        """The id of the optimizer whose steps are recorded."""
         self._passes = self._passes_per_step = 0
+        """The number of backward passes in this step so far, and in the previous step."""
         self._is_sampling = output is not None and workers > 1 and method.family != "all-reduce"
-        self._latest: Step | None = None
-        self._has_remedy, self._recorder = is_sharing_requested(), Recorder("the job's record")
+        self._latest_step: Step | None = None
+        self._has_remedy, self._error_guard = is_sharing_requested(), Recorder("the job's record")
         self._collector: Collector | None = None
         self._directory = None
         if worker == 0 and output is not None:
             from .history import RunDirectory  # It imports the code of experiments.
 
-            with self._recorder:
+            with self._error_guard:
                 self._directory = RunDirectory(
                     output,
                     method,
                     optimizer,
                     workers,
-                    recorder=self._recorder,
+                    recorder=self._error_guard,
                     progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
                 )
         if worker == 0:
             unit = "rank" if job.size == workers else "worker"
-            status = Status(workers, unit, method.synchronous, has_resumed, _advice(method))
+            advice = _slow_worker_advice(method)
+            status = Status(workers, unit, method.synchronous, has_resumed, advice)
             mailboxes = [Mailbox(job.store, each) for each in range(workers)]
             self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
         self.follow(optimizer)
         hooks = self._after_backward, self._after_skip, self._parameters
-        self._losses = None if output is None else LossReader(self._recorder, *hooks)
+        self._loss_reader = None if output is None else LossReader(self._error_guard, *hooks)
         device = next(p for group in optimizer.param_groups for p in group["params"]).device
         self._clock = BusyClock[_Unread](device)
         self._totals, self._stop = Totals(seconds=self._now), threading.Event()
@@ -130,10 +131,10 @@ class Monitor:
 
     def follow(self, optimizer: Optimizer) -> None:
         """Record the steps of this optimizer from now on."""
-        is_new, self._follows = self._follows != id(optimizer), id(optimizer)
-        self._optimizer = weakref.ref(optimizer)
+        is_new = self._follows != id(optimizer)
+        self._follows, self._optimizer = id(optimizer), weakref.ref(optimizer)
         if is_new and self._is_sampling:
-            with self._recorder:
+            with self._error_guard:
                 self._coordinates = Coordinates([p for p in self._parameters() if p.requires_grad])
 
     def note_resume(self) -> None:
@@ -154,14 +155,16 @@ class Monitor:
             self.on_step(optimizer, 0)
 
     def _after_backward(self, scale: Scalar) -> None:
-        """Sample the parameters and gradients if that is due, after a step's last backward pass."""
+        """Sample the parameters and gradients, from which rank 0 estimates the consensus."""
         self._passes += 1
         if self._coordinates is None or self._passes < self._passes_per_step:
             return  # The gradient is still being accumulated.
         if self._method.synchronous:
             key, is_due = self._totals.steps, is_sampled(self._totals.steps)
         else:
-            is_due = (key := tick(self._now)) > self._sample_key or self._sample is not None
+            # Sample once per tick, and again if this step has more backward passes than expected.
+            key = tick(self._now)
+            is_due = key > self._sample_key or self._sample is not None
         if is_due:
             self._sample_key, self._sample = key, self._coordinates.sample(scale)
 
@@ -176,50 +179,51 @@ class Monitor:
         self._step_bytes += sent
         self._has_remedy |= bool(LOOPS) or BALANCED.sizes is not None
         if id(optimizer) != self._follows:
-            if self._losses is not None:
-                self._losses.note_other_step()
+            if self._loss_reader is not None:
+                self._loss_reader.note_other_step()
             return
-        now, before, sent, self._step_bytes = self._now, self._totals, self._step_bytes, 0
+        now, before = self._now, self._totals
+        sent, self._step_bytes = self._step_bytes, 0  # This includes other optimizers' steps.
         self._totals = Totals(before.steps + 1, now, before.computing, before.bytes + sent)
         rate, loss = 0.0, None
-        if self._losses is not None:
-            with self._recorder:
-                loss, rate = self._losses.take(), optimizer.param_groups[0].get("lr", 0.0)
+        if self._loss_reader is not None:
+            with self._error_guard:
+                loss, rate = self._loss_reader.take(), optimizer.param_groups[0].get("lr", 0.0)
                 rate = rate.clone() if isinstance(rate, Tensor) else float(rate or 0.0)
-        # The whole step counts as waiting until `_count_work` knows its compute time.
+        # The step counts as waiting until `_add_compute_times`. Its loss and rate come later too.
         step = Step(before.steps, now, 0, now - before.seconds, None, 0, sent, staleness, recorded)
         self._clock.lap(_Unread(step, loss, rate, self._sample, self._sample_key))
-        self._sample, self._passes, self._passes_per_step = None, 0, self._passes
-        self._count_work()
-        if not isinstance(loss, Tensor) or len(self._unread) >= READ_EVERY:
-            with self._recorder:
-                self._read()
+        self._sample, self._passes_per_step, self._passes = None, self._passes, 0
+        self._add_compute_times()
+        if not isinstance(loss, Tensor) or len(self._unread) >= STEPS_PER_DEVICE_READ:
+            with self._error_guard:
+                self._read_from_device()
 
-    def _count_work(self, *, wait: bool = False) -> None:
+    def _add_compute_times(self, *, wait: bool = False) -> None:
         """Split each step that the device has completed into computing and waiting time."""
         for unread, busy in self._clock.finished(wait=wait):
-            own = self._totals
-            self._totals = Totals(own.steps, own.seconds, own.computing + busy, own.bytes)
-            if self._losses is not None:
+            old = self._totals
+            self._totals = Totals(old.steps, old.seconds, old.computing + busy, old.bytes)
+            if self._loss_reader is not None:
                 waiting = max(unread.step.waiting - busy, 0.0)
                 step = unread.step._replace(computing=busy, waiting=waiting)
                 self._unread.append(unread._replace(step=step))
 
-    def _read(self) -> None:
+    def _read_from_device(self) -> None:
         """Copy the unread steps' values from the device, and queue them for sending."""
         unread, self._unread = self._unread, []
-        for step, loss, rate, sample, key in unread:
+        for step, loss, rate, sample, sample_key in unread:
             value = None if loss is None else float(loss)
             if value == SKIPPED:  # Drop the sample too, since its gradients have overflowed.
                 step, value, sample = step._replace(is_skipped=True), None, None
-            self._latest = step._replace(loss=value, learning_rate=float(rate))
-            self._steps.append(self._latest)
+            self._latest_step = step._replace(loss=value, learning_rate=float(rate))
+            self._unsent_steps.append(self._latest_step)
             if sample is not None:
-                self._samples.append(Sample(key, step.end, sample.cpu().numpy()))
+                self._unsent_samples.append(Sample(sample_key, step.end, sample.cpu().numpy()))
 
     def latest_figures(self) -> dict[str, float]:
         figures: dict[str, float] = {}
-        if (step := self._latest) is not None:
+        if (step := self._latest_step) is not None:
             figures = {"learning_rate": step.learning_rate, "staleness": step.staleness}
             figures |= {} if step.loss is None else {"loss": step.loss}
         if self._directory is not None:
@@ -227,15 +231,15 @@ class Monitor:
         return figures
 
     def send_last_report(self) -> None:
-        """Send the remaining steps after the last one. Rank 0 keeps collecting until `close`."""
-        if self._is_done:
+        """Send all unsent steps, once training is over. Rank 0 keeps collecting until `close`."""
+        if self._has_sent_last:
             return
-        with self._recorder, contextlib.suppress(RuntimeError):  # The device may have failed.
-            self._count_work(wait=True)
-            self._read()
+        with self._error_guard, contextlib.suppress(RuntimeError):  # The device may have failed.
+            self._add_compute_times(wait=True)
+            self._read_from_device()
         # The store may have stopped.
-        with self._sending, self._recorder, contextlib.suppress(RuntimeError):
-            self._is_done = True
+        with self._send_lock, self._error_guard, contextlib.suppress(RuntimeError):
+            self._has_sent_last = True
             self._send()
 
     def close(self, error: str | None = None) -> None:
@@ -250,38 +254,38 @@ class Monitor:
         self._stop.set()
         self._thread.join(5)
         self._coordinates = None  # Releases the parameters without waiting for garbage collection.
-        if self._losses is not None:
-            self._losses.close()
+        if self._loss_reader is not None:
+            self._loss_reader.close()
         if self._collector is not None:
-            self._collector.close(self._now, error, self._recorder)
+            self._collector.close(self._now, error, self._error_guard)
 
     # In the background thread
 
     def _run(self) -> None:
-        with self._recorder, contextlib.suppress(RuntimeError):  # Training may outlast the store.
+        with self._error_guard, contextlib.suppress(RuntimeError):  # The store may stop first.
             while not self._stop.wait(REPORT_EVERY):
-                with self._sending:
-                    if not (self._is_done or self._mailbox.is_full()):
+                with self._send_lock:
+                    if not (self._has_sent_last or self._mailbox.is_full()):
                         self._send()
                 if self._collector is not None:
                     self._collector.poll(self._now)
 
     def _send(self) -> None:
-        steps = [self._steps.popleft() for _ in range(len(self._steps))]
-        samples = [self._samples.popleft() for _ in range(len(self._samples))]
+        steps = [self._unsent_steps.popleft() for _ in range(len(self._unsent_steps))]
+        samples = [self._unsent_samples.popleft() for _ in range(len(self._unsent_samples))]
         report = Report(
             totals=self._totals,
             steps=steps,
             samples=samples,
             is_waiting=WAITING.depth > 0,
-            is_last=self._is_done,
+            is_last=self._has_sent_last,
             has_remedy=self._has_remedy,
-            is_incomplete=self._recorder.has_failed,
+            is_incomplete=self._error_guard.has_failed,
         )
         self._mailbox.put(report)
 
 
-def _advice(method: Method) -> str:
+def _slow_worker_advice(method: Method) -> str:
     if method.can_share_batches:
         return "balance the batches under a synchronous method (--balance-batches), or share them"
     return "--balance-batches or optimizer.balance() would give it smaller batches"
@@ -307,29 +311,32 @@ class Collector:
 
     def poll(self, now: float) -> None:
         with self._lock:
-            self._read(now)
+            self._take_reports(now)
             if self._directory is not None:
-                absent = self._status.finished | self._status.silent(now)
+                absent = self._status.finished | self._status.silent_workers(now)
                 self._directory.update(now, absent, self._status.verdict())
             line = self._status.line(now)
         if line is not None:
             say(line)
 
-    def _read(self, now: float) -> None:
+    def _take_reports(self, now: float) -> None:
         for worker, mailbox in enumerate(self._mailboxes):
-            for report in mailbox.take() if worker not in self._status.finished else ():
+            if worker in self._status.finished:
+                continue
+            for report in mailbox.take():
                 self._status.add(worker, report, now)
                 if self._directory is not None:
                     self._directory.add(worker, report)
 
     def close(self, now: float, error: str | None, recorder: Recorder) -> None:
+        """Wait briefly for the last reports, print the summary and finish the run directory."""
         with self._lock:
-            deadline = time.monotonic() + (LAST_REPORTS if error is None else 0.0)
+            deadline = time.monotonic() + (LAST_REPORTS_TIMEOUT if error is None else 0.0)
             with recorder, contextlib.suppress(RuntimeError):  # The store may have stopped.
-                self._read(now)
-                while self._status.incomplete() and time.monotonic() < deadline:
+                self._take_reports(now)
+                while self._status.incomplete_workers() and time.monotonic() < deadline:
                     time.sleep(0.01)
-                    self._read(now)
+                    self._take_reports(now)
             if error is None and any(totals.steps for totals in self._status.totals):
                 for line in self._status.summary():
                     say(f"{self._name}: {line}")

@@ -1,4 +1,4 @@
-"""The reports that workers send to rank 0 through the job's store."""
+"""The reports that each worker's `Monitor` sends to rank 0 through the job's key-value store."""
 
 from __future__ import annotations
 
@@ -47,6 +47,7 @@ class Report:
     steps: list[Step]
     samples: list[Sample]
     is_waiting: bool
+    """Whether the worker is waiting for other ranks right now."""
     is_last: bool
     has_remedy: bool = False
     """Whether the worker balances or shares its batches."""
@@ -58,19 +59,21 @@ class Mailbox:
     """Holds at most one periodic and one final report of a worker, so the store stays small."""
 
     def __init__(self, store: Store, worker: int) -> None:
-        self._store, self._keys = store, (f"report/{worker}", f"report/{worker}/last")
+        self._store = store
+        self._periodic_key, self._final_key = f"report/{worker}", f"report/{worker}/last"
 
     def is_full(self) -> bool:
-        return self._store.check([self._keys[0]])
+        return self._store.check([self._periodic_key])
 
     def put(self, report: Report) -> None:
         steps = json.dumps(report.steps)  # Much faster than `encode` for many numbers.
         content = encode(vars(report) | {"steps": steps})
-        self._store.set(self._keys[report.is_last], content)  # pyright: ignore[reportArgumentType]
+        key = self._final_key if report.is_last else self._periodic_key
+        self._store.set(key, content)  # pyright: ignore[reportArgumentType]
 
     def take(self) -> list[Report]:
         # Check the final report first, or it could overtake one sent between the two checks.
-        keys = [key for key in reversed(self._keys) if self._store.check([key])]
+        keys = [key for key in (self._final_key, self._periodic_key) if self._store.check([key])]
         reports: list[Report] = []
         for key in reversed(keys):
             fields = decode(self._store.get(key), (Totals, Sample))
