@@ -11,13 +11,15 @@ SILENCE = 3.0
 UNUSED = "its part of the data is no longer used"
 TAKEN_OVER = "the others take over its batches, except those that are reserved for it"
 UNFINISHED = "its remaining steps are lost"
+"""These three are the consequences that `AbsenceReporter.report` can name."""
 
 
 def skip_silent_neighbor(channel: Channel) -> None:
-    """End an AD-PSGD worker's wait for an answer. Call this after `SILENCE` seconds in a step.
+    """End an AD-PSGD worker's wait for the `Difference` that answers its offer of parameters.
 
-    A neighbor on this machine sends no heartbeats, but would have answered by now. A neighbor on
-    another machine may be behind a slow link, so the worker waits while any data arrives from it.
+    Call this after `SILENCE` seconds in a step. A neighbor on this machine sends no heartbeats, but
+    would have answered by then. A remote one may be behind a slow link, so the worker waits while
+    any data arrives from it.
     """
     host = channel.host
     with host.lock:
@@ -27,10 +29,11 @@ def skip_silent_neighbor(channel: Channel) -> None:
                 continue
             peer, overdue = task.waiting.source, task.node.states.get(methods.ad_psgd.Overdue)
             if overdue is not None and peer in overdue.peers:
-                continue
+                continue  # This answer is already awaited in the background.
             is_local = host.machines[peer] == host.machines[channel.rank]
             if is_local or peer in host.transport.silent(SILENCE):
-                host.limits_outbox = False  # The outbox holds at most one offer per neighbor.
+                # Keep stepping despite unsent offers. There is at most one per neighbor.
+                host.limits_outbox = False
                 host.scheduler.give_up(task)
         host.drain()
 
@@ -46,12 +49,13 @@ class AbsenceReporter:
         channel, host = self._channel, self._channel.host
         with host.lock:
             gone = {rank for rank in host.router.departed if rank < channel.size}
-            new = [rank for rank in sorted(gone - self._known) if not channel.has_left(rank)]
+            failed = [rank for rank in sorted(gone - self._known) if not channel.has_left(rank)]
             self._known = gone
-            is_first = all(rank > channel.rank for rank in channel.others)
-        if not is_first or not gone.isdisjoint(host.placement[channel.size :]):
+            is_lowest = all(rank > channel.rank for rank in channel.others)
+        server_ranks = host.placement[channel.size :]
+        if not is_lowest or not gone.isdisjoint(server_ranks):
             return  # Without one of its servers, the job is about to fail.
-        for rank in new:
+        for rank in failed:
             say(
                 f"{channel.unit} {rank} {host.executor.absence(rank)}; "
                 f"{type(host.scheduler.method).__name__} continues without it, and {consequence}"

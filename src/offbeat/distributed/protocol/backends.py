@@ -25,15 +25,15 @@ from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...util.errors import RunError
 from .wait import Wait
 
-_POLL = timedelta(seconds=0.1)
-_DEVICE_POLL = 1e-4
-"""Seconds between two queries of an operation on an accelerator."""
+_GLOO_POLL_INTERVAL = timedelta(seconds=0.1)
+_DEVICE_POLL_SECONDS = 1e-4
 
 
 class Backends:
     """Runs collectives on two *sides*: Gloo for "host" tensors, and `name` for "device" tensors.
 
     Args:
+        name: The backend for device tensors, such as "nccl".
         ip: The address on which Gloo listens.
         timeouts: The seconds after which an operation fails, by side. None means a day.
         label: Names this rank in messages.
@@ -79,19 +79,19 @@ class Backends:
         return values.tolist()
 
     def unused_everywhere(self, own: Collection[int], count: int) -> list[int]:
-        """Return the indices below `count` that are in `own` on all ranks."""
+        """Return which of `count` parameters no rank used. `own` has this rank's unused ones."""
         used = [1] * count
         for index in own:
             used[index] = 0
-        return [index for index, ranks in enumerate(self.total(used)) if not ranks]
+        return [index for index, users in enumerate(self.total(used)) if users == 0]
 
     def close(self, *, succeeded: bool) -> None:
         """Release the backends. If `succeeded`, this is a collective; otherwise it never waits."""
         if succeeded:
             synchronize(self._device)  # Without `shutdown`, torch 2.6 aborts pending operations.
         for side, group in reversed([*self._backends]):
-            # NCCL's shutdown and abort wait for the other ranks, and destroying a Gloo backend
-            # waits for operations that may never finish.
+            # After a failure, abort in another thread. NCCL's shutdown and abort wait for the other
+            # ranks, and destroying a Gloo backend waits for operations that may never finish.
             if self._unfinished or not (succeeded or self._is_gloo(side)):
                 threading.Thread(
                     target=_abort, args=(self._backends.pop((side, group)),), daemon=True
@@ -103,10 +103,10 @@ class Backends:
         return side == "host" or self._name == "gloo"
 
     def _before_blocking(self) -> None:
-        """Called before this thread may wait for other ranks."""
+        """A hook for subclasses, called before this thread may wait for other ranks."""
 
     def _require_peers(self, what: str) -> None:
-        """Raise RunError if a rank is known to have failed."""
+        """A hook for subclasses, which raise RunError if a rank is known to have failed."""
 
     def _backend(self, side: str, group: Group) -> Any:
         """Return the backend for a side and group. Creating it on first use is a collective."""
@@ -115,7 +115,7 @@ class Backends:
             store, index = PrefixStore(f"{side} {group}", self._store), group.index(self.rank)
             seconds = self._timeouts[side]
             timeout = None if seconds is None else timedelta(seconds=seconds)
-            with self._reporting(f"connecting {self._name}"):
+            with self._as_run_error(f"connecting {self._name}"):
                 backend = make(store, index, len(group), self._ip, self._device, timeout)
             self._backends[side, group] = backend
         return self._backends[side, group]
@@ -132,14 +132,14 @@ class Backends:
         self._before_blocking()
         backend = self._backend(side, group)
         self._unfinished += 1
-        with self._reporting(f"starting to wait for {what}"):
+        with self._as_run_error(f"starting to wait for {what}"):
             work = call(backend)
 
         def wait() -> None:
             self._before_blocking()
             if self._is_gloo(side) or self._waits_on_host:
                 self._poll(work, side, what, timeout)
-            with self._reporting(f"waiting for {what}"):
+            with self._as_run_error(f"waiting for {what}"):
                 work.wait()
             self._unfinished -= 1
 
@@ -150,16 +150,17 @@ class Backends:
         wait = Wait(self._label, timeout)
         while not work.is_completed():
             if self._is_gloo(side):
-                with contextlib.suppress(RuntimeError):  # A failure is raised again afterwards.
-                    work.wait(_POLL)
+                with contextlib.suppress(RuntimeError):  # The caller's `work.wait` raises again.
+                    work.wait(_GLOO_POLL_INTERVAL)
                     return
             else:
-                time.sleep(_DEVICE_POLL)  # NCCL's wait only orders streams, or aborts on a timeout.
+                # Sleep, because NCCL's `wait` only orders streams, or aborts on a timeout.
+                time.sleep(_DEVICE_POLL_SECONDS)
             self._require_peers(what)
             wait.check(what)
 
     @contextlib.contextmanager
-    def _reporting(self, doing: str) -> Generator[None]:
+    def _as_run_error(self, doing: str) -> Generator[None]:
         try:
             yield
         except RuntimeError as error:

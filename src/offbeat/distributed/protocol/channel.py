@@ -57,6 +57,7 @@ class Channel:
         """Unread control messages, by sender."""
         self._handlers: dict[type, list[Callable[[int, Any], None]]] = {}
         self._unqueued: set[type] = set()
+        """The message types that go only to their handlers, and not into `unread`."""
 
     def put(self, rank: int, message: Any) -> None:
         """Queue a message from another rank, and pass it to its handlers. Requires the lock."""
@@ -111,6 +112,7 @@ class Channel:
 
     @property
     def all_others(self) -> list[int]:
+        """The other ranks that are not `absent`, including those that have disconnected."""
         return [rank for rank in range(self.size) if rank != self.rank and rank not in self.absent]
 
     def send_to_others(self, message: Any) -> None:
@@ -132,7 +134,7 @@ class Channel:
             RunError: If this host fails or `timeout` (by default the channel's) expires.
         """
         wait = Wait(f"rank {self.rank}", self.timeout if timeout is None else timeout)
-        self.host.transport.hand_over()
+        self.host.transport.hand_over()  # Let the transport thread receive in the meantime.
         with self.host.lock:
             while (found := find()) is None:
                 self.require_alive()
@@ -216,7 +218,6 @@ class Channel:
         """
         self.send_to_others(own)
         kind, messages = type(own), dict[int, M]()
-        is_last = kind is Paused  # No other message follows until all ranks resume.
 
         def find(awaited: int) -> M | None:
             for rank in self.all_others:
@@ -224,8 +225,9 @@ class Channel:
                     continue
                 if (message := self.take(kind, rank)) is not None:
                     messages[rank] = message
-                elif not is_last and self.has_unread(Paused, rank):
-                    # That rank gave up on a failed rank, whose message may still have arrived here.
+                elif kind is not Paused and self.has_unread(Paused, rank):
+                    # That rank has ended the pause without sending, because it saw another rank
+                    # fail (see `Quiescence.paused`). This rank may not have noticed the failure.
                     raise RankGone(
                         f"{what} requires all ranks, but rank {rank} reports a missing rank"
                     )

@@ -1,4 +1,8 @@
-"""Control messages between the ranks of a `distribute` job. They are not journaled."""
+"""Control messages between the ranks of a `distribute` job, which `Channel` carries.
+
+They belong to uneven inputs (`operation_counts`), pauses (`quiescence`), the consensus and the end
+of training (`departures`). Unlike *node messages*, which the method sends, they are not journaled.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from ...core.messages import message
 
 @message
 class Joined:
-    """The sender has run out of data after this many operations, and waits for the others."""
+    """The sender has run out of data after these steps and all-reduces, and awaits the others."""
 
     steps: int
     reductions: int
@@ -37,7 +41,7 @@ class Counts:
 
 @message
 class Paused:
-    """The sender has observed quiescence, and waits until all ranks have."""
+    """The sender has reached the end of a pause, and waits until all ranks have."""
 
 
 @message
@@ -61,7 +65,7 @@ class Left:
     """The sender has exited its training loop, and serves the other ranks until they exit too."""
 
     rounds: int
-    """The number of rounds that its worker took part in. Slower peers still include it in these."""
+    """The number of rounds that its worker ran. Slower peers count it as present until then."""
 
 
 @message

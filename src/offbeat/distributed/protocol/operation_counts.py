@@ -4,9 +4,9 @@ As in `DistributedDataParallel.join`, a rank *joins* when it runs out of data. U
 protocol sends no messages. Afterwards, ranks that still train announce each operation to the
 joined ranks, which perform it without a gradient.
 
-An *operation* is a step of the method or an early all-reduce of `.grad`. This module only counts
-them. `UnevenInputs` drives a join: it calls `begin`, performs operations while a rank is `ahead`,
-and calls `end`.
+An *operation* is a step of the method, or a *reduction*: an all-reduce of `.grad` before the step.
+This module only counts them. `UnevenInputs` drives a join: it calls `begin`, performs operations
+while a rank is `ahead`, and calls `end`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class OperationCounts:
     def _on_joined(self, rank: int, joined: Joined) -> None:
         self._joined_ranks.add(rank)
         if _total(joined) < _total(self):
-            self._report(rank)
+            self._send_progress(rank)
 
     def _on_progress(self, rank: int, progress: Progress) -> None:
         if self._furthest is None or _total(progress) > _total(self._furthest):
@@ -61,7 +61,7 @@ class OperationCounts:
         if self._joined_ranks:
             with self._channel.host.lock:
                 for rank in self._joined_ranks:
-                    self._report(rank)
+                    self._send_progress(rank)
 
     def begin(self) -> None:
         """Tell the other ranks that this one has no more data."""
@@ -70,8 +70,8 @@ class OperationCounts:
 
     def ahead(self) -> Progress | None:
         """Return the progress of a rank that has begun more operations than this one."""
-        latest = self._furthest
-        return latest if latest is not None and _total(latest) > _total(self) else None
+        furthest = self._furthest
+        return furthest if furthest is not None and _total(furthest) > _total(self) else None
 
     def is_complete(self) -> bool:
         """Return whether no rank is still training and this one has caught up."""
@@ -102,15 +102,16 @@ class OperationCounts:
         if len({_total(received) for received in joined.values()}) == 1:
             return None, False  # All ranks performed the same number of operations.
         last = max(joined, key=lambda rank: (_total(joined[rank]), rank))
-        return last, len({received.reductions for received in joined.values()}) > 1
+        has_missed_reduction = len({received.reductions for received in joined.values()}) > 1
+        return last, has_missed_reduction
 
     def _joined_messages(self) -> dict[int, Joined]:
-        """Return each rank's oldest message. A fast rank may be in the next join already."""
+        """Return each rank's oldest `Joined`. A fast rank may be in the next join already."""
         with self._channel.host.lock:
-            unread = self._channel.unread
+            unread = self._channel.unread  # Read newest first, so that older messages overwrite.
             return {r: each for r in unread for each in reversed(unread[r]) if type(each) is Joined}
 
-    def _report(self, rank: int) -> None:
+    def _send_progress(self, rank: int) -> None:
         progress = Progress(self.steps, self.reductions, self._settings())
         self._channel.host.router.send_control(rank, progress)
 

@@ -18,11 +18,11 @@ from ...util.errors import RunError
 from .channel import POLL_INTERVAL, Channel, RankGone, RankLeft
 from .control_messages import Copy, Counts, Paused
 
+_PAUSE_STRIDE = 1 << 30
+"""The n-th pause for a collective call has the number n * `_PAUSE_STRIDE`. A later pause for the
+b-th vote on a snapshot, or *ballot* (see `SnapshotVote`), has that number plus b + 1."""
 _LAST_PAUSE = 1 << 62
 """The base number of the final pause, which is higher than that of any earlier pause."""
-_BALLOTS = 1 << 30
-"""Collective calls number their pauses in multiples of this. Pauses that follow a vote on a
-snapshot, or *ballot* (see `SnapshotVote`), take the numbers in between."""
 
 
 @message
@@ -44,11 +44,12 @@ class Quiescence:
         self._channel, self._host = channel, channel.host
         self._secret = secret
         self.before_draining: Callable[[], None] = lambda: None
-        """Completes transfers that the message counts do not wait for."""
-        self._pauses = 0
+        """Called first in `drain`, to complete the transfers that use torch.distributed."""
+        self._pause = 0
+        """The number of the latest pause, which is the same on all ranks that take part in it."""
         self._counts_by_rank: dict[int, Counts] = {}
         """The latest counts of each rank, including this one. A peer's may be for a later pause."""
-        self._steps: dict[int, int] = {}
+        self._steps_by_rank: dict[int, int] = {}
         self._progress_at = 0.0
         """When another rank last reported a new step."""
         channel.subscribe(Probe, self._on_probe)
@@ -58,15 +59,15 @@ class Quiescence:
         self._host.router.send_control(rank, StepCount(self._host.records.computed))
 
     def _on_step_count(self, rank: int, count: StepCount) -> None:
-        if self._steps.get(rank) != count.steps:
-            self._steps[rank], self._progress_at = count.steps, time.monotonic()
+        if self._steps_by_rank.get(rank) != count.steps:
+            self._steps_by_rank[rank], self._progress_at = count.steps, time.monotonic()
 
     def wait_for_ranks(self, find: Callable[[], bool | None], what: str) -> bool:
         """Like `Channel.wait`, but the timeout restarts whenever another rank takes a step."""
         channel = self._channel
         began = probed_at = time.monotonic()
 
-        def found() -> bool | None:
+        def find_or_probe() -> bool | None:
             nonlocal probed_at
             if (result := find()) is not None:
                 return result
@@ -82,7 +83,7 @@ class Quiescence:
                 channel.send_to_others(Probe())
             return None
 
-        return channel.wait(found, what, interval=POLL_INTERVAL, timeout=math.inf)
+        return channel.wait(find_or_probe, what, interval=POLL_INTERVAL, timeout=math.inf)
 
     @contextlib.contextmanager
     def paused(self, what: str, ballot: int | None = None) -> Generator[None]:
@@ -105,7 +106,7 @@ class Quiescence:
 
     def pause_number(self) -> int:
         """Return an ID of the current pause that is unique across jobs and equal on all ranks."""
-        digest = hashlib.sha256(self._secret + self._pauses.to_bytes(8)).digest()
+        digest = hashlib.sha256(self._secret + self._pause.to_bytes(8)).digest()
         return int.from_bytes(digest[:7])
 
     def drain(self, what: str, *, needs_all: bool = False, ballot: int | None = None) -> None:
@@ -121,8 +122,8 @@ class Quiescence:
         """
         self.before_draining()
         # Round down: after a failure, only some ranks may have paused for a ballot.
-        self._pauses -= self._pauses % _BALLOTS
-        self._pauses += _BALLOTS if ballot is None else ballot + 1
+        self._pause -= self._pause % _PAUSE_STRIDE
+        self._pause += _PAUSE_STRIDE if ballot is None else ballot + 1
         channel, latest = self._channel, self._counts_by_rank
 
         def report(counts: Counts) -> None:
@@ -135,7 +136,7 @@ class Quiescence:
             for rank in channel.others:
                 while (counts := channel.take(Counts, rank)) is not None:
                     latest[rank] = counts
-                if rank not in latest or latest[rank].pause < self._pauses:
+                if rank not in latest or latest[rank].pause < self._pause:
                     channel.require_in_loop(rank, what)
                     return None
             return True
@@ -143,34 +144,35 @@ class Quiescence:
         def is_quiescent() -> bool | None:
             if not all_arrived():
                 return None
-            own, last = self._counts(), latest[channel.rank]
-            is_same = own.sent.equal(last.sent) and own.received.equal(last.received)
-            if not is_same or own.busy != last.busy:
-                report(own)
-            # Skip ranks that have sent a `Copy`. They observed quiescence and no longer update
-            # their counts, although a failure detected since may make other ranks send messages.
+            now, reported = self._count_messages(), latest[channel.rank]
+            is_same = now.sent.equal(reported.sent) and now.received.equal(reported.received)
+            if not is_same or now.busy != reported.busy:
+                report(now)
+            # Skip ranks that have sent a `Copy` for the consensus. They saw quiescence and no
+            # longer update their counts, although a later failure may cause more messages.
             live = [channel.rank, *(r for r in channel.others if not channel.has_unread(Copy, r))]
-            if any(latest[rank].pause != self._pauses for rank in live):
+            if any(latest[rank].pause != self._pause for rank in live):
                 return None
             equal = all(latest[a].sent[b] == latest[b].received[a] for a in live for b in live)
             return True if equal and not any(latest[rank].busy for rank in live) else None
 
         with self._host.lock:
-            report(self._counts())
+            report(self._count_messages())
         self.wait_for_ranks(all_arrived, f"the other ranks in {what}")
         in_flight = f"in-flight messages from the other ranks in {what}"
         channel.wait(is_quiescent, in_flight, POLL_INTERVAL)
 
     def drain_last(self, what: str) -> None:
         """Drain after all loops have ended. Ranks that exited early may have paused less often."""
-        self._pauses = _LAST_PAUSE
+        self._pause = _LAST_PAUSE
         self.drain(what)
 
-    def _counts(self) -> Counts:
+    def _count_messages(self) -> Counts:
         """Return how many node messages this rank has sent to and received from each rank."""
-        counts = torch.zeros(2, self._channel.size, dtype=torch.int64)
+        sent = torch.zeros(self._channel.size, dtype=torch.int64)
+        received = torch.zeros_like(sent)
         for (_, to), count in self._host.records.sent.items():
-            counts[0, self._host.placement[to]] += count
+            sent[self._host.placement[to]] += count
         for (source, _), count in self._host.records.received.items():
-            counts[1, self._host.placement[source]] += count
-        return Counts(self._pauses, counts[0], counts[1], self._host.reductions.busy)
+            received[self._host.placement[source]] += count
+        return Counts(self._pause, sent, received, self._host.reductions.busy)

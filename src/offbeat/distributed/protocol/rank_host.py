@@ -103,7 +103,7 @@ class RankHost:
             self.stream_lock.await_step()
 
     def begin(self, began: int) -> None:
-        """Start the roles, and notify them of ranks that have already exited."""
+        """Start the nodes as `Host.begin` does, and notify them of ranks that have exited."""
         with self.host.lock:
             self.host.begin(began)
             self.departures.handle_early()
@@ -114,14 +114,17 @@ class RankHost:
             self.host.transport.abort()
 
     def await_request(self, timeout: float) -> tuple[Task, GradientRequest] | None:
-        """Call `Host.serve_request` with signals deferred."""
+        """Wait for the worker's next gradient request, with signal handlers postponed.
+
+        Return None after a timeout or a signal, or if `backends` needs the training thread.
+        """
         with DeferredSignals(self.host.transport.wake) as arrived:
             return self.request_unless(arrived, timeout)
 
     def request_unless(
         self, arrived: set[int], timeout: float
     ) -> tuple[Task, GradientRequest] | None:
-        """Like `await_request`, inside `DeferredSignals`. A signal in `arrived` ends the wait."""
+        """Like `await_request`, for a caller whose `DeferredSignals` adds signals to `arrived`."""
         backends = self.backends
 
         def is_interrupted() -> bool:

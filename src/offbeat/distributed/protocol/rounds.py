@@ -28,12 +28,9 @@ from .channel import Channel
 MessageCounts = Mapping[tuple[int, int], int]
 """Message counts, by sender and receiver."""
 
-Counters = tuple[MessageCounts, int, int, int]
-"""A worker's counters at one point in its round.
-
-Messages sent come first, followed by the actions that cannot be rewound: messages read, mixing
-operations and coroutines started.
-"""
+_Actions = tuple[MessageCounts, tuple[int, int, int]]
+"""A worker's counts at one point in its round: of messages sent, and of *irreversible* actions,
+which are reading messages, mixing parameters and starting coroutines."""
 
 
 @message
@@ -43,6 +40,7 @@ class Sent:
     numbers: Tensor  # (k, 3) int64: the receiver and the range of sequence numbers
 
     def to(self, rank: int) -> range:
+        """Return the sequence numbers of the messages to a node."""
         rows = self.numbers.tolist()
         return next((range(start, stop) for to, start, stop in rows if to == rank), range(0))
 
@@ -52,20 +50,20 @@ class RoundRewinder:
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self._host = channel, channel.host
-        self._at_round_start: Counters | None = None
-        self._at_request: Counters | None = None
+        self._at_round_start: _Actions | None = None
+        self._at_request: _Actions | None = None
 
     def round_began(self, node: Node) -> None:
-        node.rng.keep()
-        self._at_round_start, self._at_request = self._counters(), None
+        node.rng.keep()  # `rewound` returns to this random state.
+        self._at_round_start, self._at_request = self._count_actions(), None
 
     def gradient_requested(self) -> None:
-        self._at_request = self._counters()
+        self._at_request = self._count_actions()
 
-    def _counters(self) -> Counters:
+    def _count_actions(self) -> _Actions:
         scheduler, rank = self._host.scheduler, self._channel.rank
         read, started = scheduler.mailboxes[rank].taken, scheduler._next_id[rank]
-        return dict(self._host.records.sent), read, scheduler.nodes[rank]._mixes, started
+        return dict(self._host.records.sent), (read, scheduler.nodes[rank]._mixes, started)
 
     @property
     def is_in_round(self) -> bool:
@@ -75,8 +73,11 @@ class RoundRewinder:
     @property
     def is_supported(self) -> bool:
         """Whether the worker did nothing before its gradient request that cannot be rewound."""
-        began, requested = self._at_round_start, self._at_request
-        return began is None or (requested is not None and requested[1:] == began[1:])
+        at_start, at_request = self._at_round_start, self._at_request
+        if at_start is None or at_request is None:
+            return at_start is None  # Only a worker that has not begun a round needs no request.
+        (_, irreversible_at_start), (_, irreversible_at_request) = at_start, at_request
+        return irreversible_at_request == irreversible_at_start
 
     def require_supported(self) -> None:
         if not self.is_supported:
@@ -90,9 +91,10 @@ class RoundRewinder:
         self.require_supported()
         assert self._at_round_start is not None
         assert self._at_request is not None
+        (sent_at_start, _), (sent_at_request, _) = self._at_round_start, self._at_request
         rows = [
-            (to, self._at_round_start[0].get((source, to), 0), count)
-            for (source, to), count in self._at_request[0].items()
+            (to, sent_at_start.get((source, to), 0), count)
+            for (source, to), count in sent_at_request.items()
             if source == self._channel.rank
         ]
         return Sent(torch.tensor(rows, dtype=torch.int64))
@@ -117,8 +119,8 @@ class RoundRewinder:
                 for source, unread, number in queue
                 if number not in omitted.get(source, ())
             )
-        # Every omitted message must have been found in the mailbox.
-        if len(mailbox.unread()) - len(rewound_mailbox.unread()) != sum(map(len, omitted.values())):
+        removed_count = len(mailbox.unread()) - len(rewound_mailbox.unread())
+        if removed_count != sum(map(len, omitted.values())):
             raise CaptureError(
                 f"this method does not support state_dict(): node {rank} has read messages that "
                 "other workers sent before requesting their gradients"
@@ -145,8 +147,8 @@ class RoundRewinder:
         if not self._host.scheduler.method.synchronous:
             # Rounds are independent, so messages from an abandoned round can stay in mailboxes.
             return self._host.capture()
-        own = self.sent_before_request()
-        sent = {self._channel.rank: own} | self._channel.exchange(own, "state_dict()")
+        own_sent = self.sent_before_request()
+        sent = {self._channel.rank: own_sent} | self._channel.exchange(own_sent, "state_dict()")
         captured: dict[int, bytes] = {}
         with self._host.lock:
             for rank in self._host.scheduler.nodes:
@@ -181,7 +183,7 @@ class RoundRewinder:
         return replace(state, parameters=match_prefix(state.parameters, node.layout.names))
 
     def replace(self, scheduler: Scheduler) -> None:
-        """Switch to the restored nodes during a pause. Incoming messages wait until `begin`."""
+        """Switch to the restored nodes during a pause. Messages wait until `Host.begin`."""
         for rank, mailbox in scheduler.mailboxes.items():
             renumber(mailbox, rank, self._host.records.received)
         with self._host.lock:
@@ -201,9 +203,9 @@ def renumber(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
 
 
 def match_prefix(saved: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
-    """Return `saved` with the wrapper prefix of `names` in place of its own."""
-    here, there = _wrapper_prefix(names), _wrapper_prefix(saved)
-    return {here + name.removeprefix(there): tensor for name, tensor in saved.items()}
+    """Rename saved parameters to have the wrapper prefix of `names`, such as DDP's `module.`."""
+    new_prefix, old_prefix = _wrapper_prefix(names), _wrapper_prefix(saved)
+    return {new_prefix + name.removeprefix(old_prefix): tensor for name, tensor in saved.items()}
 
 
 def _wrapper_prefix(names: Collection[str]) -> str:

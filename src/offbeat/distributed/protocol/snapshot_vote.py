@@ -9,6 +9,7 @@ background thread answers for each rank that does not call:
   step, in case it calls `state_dict()` later.
 - A rank that has moved on declines, so there is no snapshot.
 
+A *snapshot* here is the state of all nodes during one pause, and a *ballot* is one round of voting.
 Every rank votes exactly once in each ballot, so ballots have the same numbers on all ranks.
 """
 
@@ -31,7 +32,7 @@ from .rounds import RoundRewinder
 GRACE = 10.0
 """Seconds to wait for a rank of an asynchronous method to call `state_dict()` at a later step."""
 IDLE = 0.9
-"""Such a rank declines the snapshot after this fraction of the timeout passes without a step."""
+"""The fraction of the timeout without a step after which such a rank declines the snapshot."""
 _CALL = "state_dict()"
 
 
@@ -61,6 +62,7 @@ class Part:
     save: int
     """Identifies the snapshot."""
     nodes: dict[int, bytes]
+    """The serialized state of this rank's worker and server, by node."""
 
 
 class SnapshotVote:
@@ -84,12 +86,13 @@ class SnapshotVote:
         self._lock = threading.RLock()
         """Held by the thread that steps, communicates or takes a snapshot."""
         self._collectives, self._steps = 0, 0
-        self._ballot = 0
+        self._next_ballot = 0
         """The first ballot in which this rank has not voted."""
         self._votes: dict[int, dict[int, Vote]] = {}
+        """The votes of each open ballot, by rank."""
         self._outcome: Part | Exception | None = None
         """The result of the snapshot at the current position, if one was attempted."""
-        self._declined: Position | None = None
+        self._declined_position: Position | None = None
         """The latest position at which a vote found that there is no snapshot."""
         self._is_answering = False
         self.depth = 0
@@ -147,13 +150,13 @@ class SnapshotVote:
         Raises:
             RunError: If a rank has failed or timed out, or the method's state cannot be saved.
         """
-        self._is_interrupted |= self.depth > 0
+        self._is_interrupted |= self.depth > 0  # A signal handler is saving inside a step or call.
         if self._is_interrupted:
             return None
         self._rewinder.require_supported()
         with self._in_call():
             self.was_cached = self._outcome is not None
-            while self._outcome is None and self._declined != self._position:
+            while self._outcome is None and self._declined_position != self._position:
                 with self._host.lock:
                     ballot = self._vote(self._position, joins=True)
                 self._conclude_ballot(ballot)
@@ -163,9 +166,10 @@ class SnapshotVote:
 
     def on_vote(self, rank: int, vote: Vote) -> None:
         """Record another rank's vote, and answer it in a background thread."""
-        if vote.ballot >= self._ballot or vote.ballot in self._votes:
+        is_open = vote.ballot >= self._next_ballot or vote.ballot in self._votes
+        if is_open:
             self._votes.setdefault(vote.ballot, {})[rank] = vote
-        if self._ballot in self._votes and not self._is_answering:
+        if self._next_ballot in self._votes and not self._is_answering:
             self._is_answering = True
             threading.Thread(target=self._answer_all, name="offbeat-save", daemon=True).start()
 
@@ -173,19 +177,18 @@ class SnapshotVote:
     def _position(self) -> Position:
         return Position(self._collectives, self._steps)
 
-    def _earliest(self, ballot: int) -> Position:
+    def _earliest_position(self, ballot: int) -> Position:
         return min(Position(vote.collectives, vote.steps) for vote in self._votes[ballot].values())
 
     def _is_declined(self, ballot: int) -> bool:
         votes, channel = self._votes[ballot], self._channel
-        return any(not vote.joins for vote in votes.values()) or any(
-            map(channel.has_left, channel.all_others)
-        )
+        has_vote_against = any(not vote.joins for vote in votes.values())
+        return has_vote_against or any(map(channel.has_left, channel.all_others))
 
     def _vote(self, position: Position, *, joins: bool) -> int:
         """Vote in the next ballot and return its number. Requires the host's lock."""
-        vote = Vote(self._ballot, joins, *position)
-        self._ballot += 1
+        vote = Vote(self._next_ballot, joins, *position)
+        self._next_ballot += 1
         self._channel.send_to_others(vote)
         if joins:
             self._votes.setdefault(vote.ballot, {})[self._channel.rank] = vote
@@ -198,6 +201,7 @@ class SnapshotVote:
         votes, channel = self._votes[ballot], self._channel
 
         def all_join() -> bool | None:
+            # A rank that has disconnected is an error. One that has exited its loop only declines.
             channel.require_all(_CALL, having=[*filter(channel.has_left, channel.all_others)])
             if channel.loop_ended or self._is_declined(ballot):
                 return False
@@ -215,8 +219,8 @@ class SnapshotVote:
                 return
             with self._host.lock:
                 # A ballot at an earlier position was for another save, so this save votes again.
-                if self._earliest(ballot) == self._position:
-                    self._declined = self._position
+                if self._earliest_position(ballot) == self._position:
+                    self._declined_position = self._position
         except RunError as error:
             self._outcome = error
         finally:
@@ -233,7 +237,7 @@ class SnapshotVote:
         """Answer the other ranks' ballots in order, in the background, until none is open."""
         while True:
             with self._host.lock:
-                ballot = self._ballot
+                ballot = self._next_ballot
                 if self._channel.loop_ended or ballot not in self._votes:
                     self._is_answering = False
                     return
@@ -246,33 +250,33 @@ class SnapshotVote:
     def _answer(self, ballot: int) -> bool:
         """Vote unless the training thread does. On joining, keep `_lock` held and return True.
 
-        This polls until the rank reaches the wanted position and, under an asynchronous method, for
-        a grace period after that. It joins if the rank is then exactly there and not inside a step.
-        It declines if the rank has gone further or makes no progress, or if the snapshot is
-        impossible anyway.
+        The *wanted* position is the earliest among the ballot's votes. This polls until the rank
+        reaches it and, under an asynchronous method, for a grace period after that. It joins if the
+        rank is then exactly there and not inside a step. It declines if the rank has gone further
+        or makes no progress, or if the snapshot is impossible anyway.
         """
         timeout = self._channel.timeout
         grace, idle_limit = 0.0, timeout
         if not self._host.scheduler.method.synchronous:
             grace, idle_limit = min(GRACE, timeout / 4), IDLE * timeout
         position = self._position
-        behind_at = moved_at = time.monotonic()
+        last_behind_at = last_moved_at = time.monotonic()
         while True:
             with self._host.lock:
-                if self._channel.loop_ended or self._ballot != ballot:
+                if self._channel.loop_ended or self._next_ballot != ballot:
                     return False
-                now, wanted = time.monotonic(), self._earliest(ballot)
+                now, wanted = time.monotonic(), self._earliest_position(ballot)
                 if position != self._position:
-                    position, moved_at = self._position, now
+                    position, last_moved_at = self._position, now
                 if position < wanted:
-                    behind_at = now
-                is_due = position >= wanted and now - behind_at >= grace
+                    last_behind_at = now
+                is_due = position >= wanted and now - last_behind_at >= grace
                 declines = (
                     self._is_declined(ballot)
                     or self._is_interrupted
                     or position.collectives > wanted.collectives
                     or (is_due and position > wanted)
-                    or now - moved_at > idle_limit
+                    or now - last_moved_at > idle_limit
                 )
                 if is_due and not declines and self._lock.acquire(blocking=False):
                     if self._position == wanted and self._rewinder.is_supported:

@@ -37,7 +37,7 @@ Completion = Callable[[], None]
 
 @message
 class Scalars:
-    """The fields of a gossip message that are not tensors."""
+    """A gossip message's numbers, which go over the channel while its tensors use the backend."""
 
     values: Tensor  # float64
 
@@ -47,8 +47,9 @@ def default_backend(job: Rendezvous, device: torch.device, *, allowed: bool) -> 
     name = DEFAULT_BACKENDS.get(device.type, "") if allowed else ""
     device_id = torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else job.rank
     choices = set(job.exchange("device", f"{name} {device_id}").values())
-    is_uniform = {text.partition(" ")[0] for text in choices} == {name}
-    return name if name and is_uniform and len(choices) == job.size else None
+    has_same_backend = {text.partition(" ")[0] for text in choices} == {name}
+    has_separate_devices = len(choices) == job.size
+    return name if name and has_same_backend and has_separate_devices else None
 
 
 class TorchCollectives(Backends):
@@ -75,11 +76,12 @@ class TorchCollectives(Backends):
         # AllReduceSGD's steps begin with a CPU collective, which already detects failed ranks.
         self._waits_on_host = type(method) is not methods.AllReduceSGD
         self._sources: Collection[int] = ()
+        """The neighbors that the worker receives from in this round."""
         self._unsent_to = set[int]()
         """The neighbors that the worker has yet to send to in this round."""
         self._outgoing: dict[int, Any] = {}
         self._host.executor.on_meet = self._queue_mean
-        self._backend("host", self._everyone)
+        self._backend("host", self._everyone)  # Connect now, while all ranks are here.
         self._backend("device", self._everyone)
         if self._gossip_type is not None:
             # Gossip involves only some ranks, but all must take part in the first operation.
@@ -87,6 +89,7 @@ class TorchCollectives(Backends):
 
     def start_mean(self, values: Tensor, group: Group | None = None) -> Callable[[], None]:
         size = len(self._everyone if group is None else group)
+        # Count the bytes that a ring all-reduce sends.
         self._host.records.bytes_sent += 2 * values.nbytes * (size - 1) // size
         return super().start_mean(values, group)
 
@@ -113,7 +116,7 @@ class TorchCollectives(Backends):
             self._queue_exchange_if_complete()
 
     def takes(self, to: int, sent: Any) -> bool:
-        """Queue a message if the backend carries its type, and return whether it does."""
+        """Take over a message from the worker if the backend carries its type, or return False."""
         if type(sent) is self._gossip_type:
             self._outgoing[to] = sent
             self._unsent_to.remove(to)
@@ -136,7 +139,7 @@ class TorchCollectives(Backends):
         """Issue a round's sends and receives as one group, so that they cannot deadlock."""
         assert self._gossip_type is not None
         kind, codec, host = self._gossip_type, codec_of(self._gossip_type), self._host
-        x = host.scheduler.nodes[self.rank].parameters
+        x = host.scheduler.nodes[self.rank].parameters  # Every tensor field has this shape.
         sends: list[tuple[int, Tensor]] = []
         for to, sent in sorted(outgoing.items()):
             sends += ((to, getattr(sent, name)) for name in codec.tensors)
@@ -172,11 +175,11 @@ class TorchCollectives(Backends):
 
         return complete
 
-    def _all_gather(self, own: Compressed) -> Completion:
+    def _all_gather(self, sent: Compressed) -> Completion:
         """Issue an all-gather of compressed gradients, which then arrive as ordinary messages."""
         # Send bytes, since NCCL lacks some integer types. Put the wider field first, for alignment.
-        names = sorted(codec_of(Compressed).tensors, key=lambda name: -getattr(own, name).itemsize)
-        fields: list[Tensor] = [getattr(own, name).to(self._device) for name in names]
+        names = sorted(codec_of(Compressed).tensors, key=lambda name: -getattr(sent, name).itemsize)
+        fields: list[Tensor] = [getattr(sent, name).to(self._device) for name in names]
         data = torch.cat([field.reshape(-1).view(torch.uint8) for field in fields])
         rows = [torch.empty_like(data) for _ in self._everyone]
         self._host.records.bytes_sent += data.nbytes * (self.size - 1)
@@ -184,13 +187,13 @@ class TorchCollectives(Backends):
             "device", self._everyone, "an all-gather", lambda b: b.allgather([rows], [data])
         )
 
-        def unpacked(row: Tensor) -> Compressed:
+        def unpack(row: Tensor) -> Compressed:
             parts = zip(names, fields, row.split([field.nbytes for field in fields]), strict=True)
             return Compressed(**{n: part.view(f.dtype).view(f.shape) for n, f, part in parts})
 
         def complete() -> None:
             wait()
-            self._deliver({r: unpacked(row) for r, row in enumerate(rows) if r != self.rank})
+            self._deliver({r: unpack(row) for r, row in enumerate(rows) if r != self.rank})
 
         return complete
 

@@ -19,8 +19,8 @@ from ...encoding.slices import read_slice, slices, write_slice
 from .channel import Channel
 
 SLICE_BYTES = 4 << 20
-WINDOW = 8
-"""The number of slices after which the sender waits for receipts. A collective waits after each."""
+SLICES_PER_RECEIPT = 8
+"""The slices after which the sender waits for receipts. With the `COLLECTIVE` tag, it is one."""
 COLLECTIVE = -1
 """The tag of transfers between training threads, which all ranks make in the same order."""
 CHECKPOINT = -2
@@ -30,7 +30,7 @@ CHECKPOINT = -2
 @message
 class Part:
     tag: int
-    data: Tensor  # uint8: the result of `encode_apart` or one of its slices; empty at the end
+    data: Tensor  # uint8: a value's header or a slice of its tensors; empty at the end
     needs_receipt: bool
 
 
@@ -61,18 +61,18 @@ def send_values(
         to: The receivers, by default all other ranks. Another thread may remove ranks from
             this collection while it holds the host's lock.
         tag: Separates transfers between the same ranks that can overlap in time.
-        replace: See `encode`.
+        replace: Called with each value that cannot be encoded. Returns one to send instead.
 
     Raises:
         EncodingError: If a value is unsupported. Another call can then complete the transfer.
     """
-    host, unconfirmed = channel.host, 0
+    host, unconfirmed_bytes = channel.host, 0
 
     def receivers() -> list[int]:
+        if host.host_lock.finished:
+            return []
         ranks = channel.all_others if to is None else to
-        return (
-            [] if host.host_lock.finished else [r for r in ranks if r not in host.router.departed]
-        )
+        return [rank for rank in ranks if rank not in host.router.departed]
 
     def send(part: Part) -> None:
         with host.lock:
@@ -83,19 +83,22 @@ def send_values(
         def find() -> bool | None:
             if channel.take(Receipt, rank, lambda r: r.tag == tag) or rank not in receivers():
                 return True
-            return channel.require_in_loop(rank, what) if tag == COLLECTIVE else None
+            if tag == COLLECTIVE:
+                channel.require_in_loop(rank, what)
+            return None
 
         channel.wait(find, f"rank {rank} to receive {what}")
 
-    for value in values if receivers() else ():
+    window_bytes = SLICE_BYTES * (1 if tag == COLLECTIVE else SLICES_PER_RECEIPT)
+    for value in values if receivers() else ():  # Without receivers, do not even produce them.
         header, tensors = encode_apart(value, 0, replace)
-        first = [torch.frombuffer(bytearray(header), dtype=torch.uint8)]
-        for data in map(read_slice, [first, *slices(tensors, SLICE_BYTES)]):
-            unconfirmed += len(data)
-            is_full = unconfirmed >= SLICE_BYTES * (1 if tag == COLLECTIVE else WINDOW)
-            send(Part(tag, shareable(channel, data), is_full))
-            if is_full:
-                unconfirmed = 0
+        header_slice = [torch.frombuffer(bytearray(header), dtype=torch.uint8)]
+        for data in map(read_slice, [header_slice, *slices(tensors, SLICE_BYTES)]):
+            unconfirmed_bytes += len(data)
+            is_window_full = unconfirmed_bytes >= window_bytes
+            send(Part(tag, shareable(channel, data), is_window_full))
+            if is_window_full:
+                unconfirmed_bytes = 0
                 for rank in receivers():
                     await_receipt(rank)
     send(Part(tag, torch.empty(0, dtype=torch.uint8), False))
@@ -109,9 +112,9 @@ def receive_values(
     tag: int = COLLECTIVE,
     device: torch.device | str = "cpu",
 ) -> Iterator[Any]:
-    """Yield the values that `source` sends, with an accelerator's tensors on `device`.
+    """Yield the values that `source` sends. Tensors from an accelerator arrive on `device`.
 
-    Except in a collective, `source` may have exited its training loop.
+    Except with the `COLLECTIVE` tag, `source` may have exited its training loop.
     """
 
     def receive() -> Tensor:
@@ -130,7 +133,7 @@ def receive_values(
 
 def broadcast(channel: Channel, source: int, tensors: Iterable[Tensor], what: str) -> None:
     """Overwrite tensors with those of rank `source`, which must have the same shapes."""
-    pieces = [piece for tensor in tensors for piece in _pieces(tensor)]
+    pieces = [piece for tensor in tensors for piece in _split_into_pieces(tensor)]
     if channel.rank == source:
         send_values(channel, pieces, what)
         return
@@ -138,7 +141,7 @@ def broadcast(channel: Channel, source: int, tensors: Iterable[Tensor], what: st
         overwrite(piece, value)
 
 
-def _pieces(tensor: Tensor) -> Iterable[Tensor]:
+def _split_into_pieces(tensor: Tensor) -> Iterable[Tensor]:
     """Split a tensor, so that its receiver never holds a second copy of all of it."""
     if tensor.layout != torch.strided or tensor.nbytes <= SLICE_BYTES:
         return [tensor]
@@ -148,6 +151,6 @@ def _pieces(tensor: Tensor) -> Iterable[Tensor]:
 def overwrite(tensor: Tensor, value: Tensor) -> None:
     """Copy a value into a tensor, which may be expanded or an inference tensor."""
     # Write only the first index of an expanded dimension, whose elements share their memory.
-    once = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in tensor.stride())
+    index = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in tensor.stride())
     with torch.inference_mode(tensor.is_inference()):
-        tensor[once].copy_(value[once])
+        tensor[index].copy_(value[index])

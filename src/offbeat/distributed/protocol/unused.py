@@ -33,7 +33,7 @@ class UnusedParameters:
         self._channel, self._step = channel, 0
 
     def on_all_ranks(self, own: list[int]) -> set[int]:
-        """Return the indices in `own` that all other ranks report too. Call this in every step."""
+        """Return which of this rank's unused parameters no rank used. Call this in every step."""
         channel, common = self._channel, set(own)
         self._step += 1
         channel.send_to_others(Unused(self._step, torch.tensor(own, dtype=torch.int64)))
