@@ -36,7 +36,7 @@ _FINISH_LOOP = "ranks take different numbers of batches, so iterate until the lo
 
 
 class BatchLoop(SharedLoop[Any]):
-    """Yields this rank's batches, then those that other workers have not reached.
+    """Yields this rank's batches, then those that other workers have not reached, then its tail.
 
     Workers claim whole *windows*, the batches between two optimizer steps, whose size they observe.
     A shard's *tail*, an incomplete last window, stays with its owner and comes after all others.
@@ -46,7 +46,7 @@ class BatchLoop(SharedLoop[Any]):
     the owner draws a *surplus* window, whose optimizer steps are skipped.
 
     Fast and slow ranks step their schedulers different numbers of times. The first worker to reach
-    its tail therefore publishes its counts and hyperparameters as "end", and the others catch up.
+    its tail therefore publishes its *end state* under the key "end", and the others catch up to it.
     """
 
     def __init__(self, shards: Shards, prefetcher: Prefetcher, balancing: str) -> None:
@@ -54,13 +54,14 @@ class BatchLoop(SharedLoop[Any]):
         self._shards, self._prefetcher = shards, prefetcher
         self._batches = shards.batches(shards.index)
         self._drawn = self._claimed = self._failed_loads = 0
+        """Counts of batches: yielded, claimed from this rank's shard, and failed to load."""
         self._undrawn = 0
         """After this rank's own batches, the number that it has claimed but not yet drawn."""
         self._tail = len(self._batches)
         """The index at which this rank's tail begins, or the shard's length if it has none."""
         self._is_surplus = self._is_in_tail = self._has_finished_own = False
         self._drawn_at_step: dict[Optimizer, list[int]] = {}
-        """The number of batches that had been drawn at each step."""
+        """For each optimizer, the number of batches that had been drawn at each of its steps."""
         self._schedules: dict[Optimizer, LoopSchedule] = {}
         self._scheduler_steps = Counter[LRScheduler]()
         self._scheduler_lines: list[str] = []
@@ -77,7 +78,8 @@ class BatchLoop(SharedLoop[Any]):
     def join(self, job: SharingJob) -> None:
         """Start sharing at the first optimizer step, and claim the batches drawn so far."""
         shards = self._shards
-        if shards.count % job.workers or shards.index * job.workers // shards.count != job.worker:
+        shard_owner = shards.index * job.workers // shards.count
+        if shards.count % job.workers or shard_owner != job.worker:
             raise ValueError(
                 f"the sampler of {self.location} has rank={shards.index} and num_replicas="
                 f"{shards.count}, but this is worker {job.worker} of {job.workers}; to share "
@@ -88,7 +90,7 @@ class BatchLoop(SharedLoop[Any]):
             return
         super().join(job)
         self._earlier_batches, job.batches = job.batches, job.batches + len(self)
-        job.advice = (  # `_finish` clears it if the loop runs to its end.
+        job.advice = (  # `_finish_pass` clears it if the loop runs to its end.
             f"sharing may have saved no time, because rank 0 left the loop of {self.location} "
             f"early; {_FINISH_LOOP}{self.alternative}"
         )
@@ -97,7 +99,7 @@ class BatchLoop(SharedLoop[Any]):
         self._reserve = Reserve(self.store, lambda count: [*self._own_shard.claim_front(count)])
         self._claimed = len(self._reserve.take(self._drawn))
         self._is_surplus = self._claimed == 0
-        if self._is_surplus:
+        if self._is_surplus:  # Others took the whole shard, so draw just one window.
             self._claimed = json.loads(self.store.get(f"{self.number}/end"))["window"]
         elif self._claimed < self._drawn:
             say(f"worker {job.worker} skipped its first step, so some batches are used twice")
@@ -117,13 +119,13 @@ class BatchLoop(SharedLoop[Any]):
 
     def _require_same_partition(self) -> None:
         """Raise CannotShare if this rank's sampler settings differ from the first published."""
-        own = f"{len(self)} batches{self._shards.partition}"
-        if (first := self.store.compare_set(f"{self.number}/partition", "", own)) != own:
+        ours = f"{len(self)} batches{self._shards.partition}"
+        if (first := self.store.compare_set(f"{self.number}/partition", "", ours)) != ours:
             self.was_refused = True
             raise CannotShare(
                 f"in the shared loop of {self.location}, one rank has {first}, but another has "
-                f"{own}; give all ranks the same dataset, batch size and sampler seed, and call "
-                "set_epoch on all of them"
+                f"{ours}; give all ranks the same dataset, batch size and sampler seed, and "
+                "call set_epoch on all of them"
             )
 
     def _names(self) -> list[str]:
@@ -137,10 +139,10 @@ class BatchLoop(SharedLoop[Any]):
         self._prefetcher.cancel()
         self._prefetcher.request(self._batches)
         try:
-            while self._has_own_batch():
+            while self._claim_own_batch():
                 yield from self._draw(1)
             if self.has_joined:
-                yield from self._finish()
+                yield from self._finish_pass()
         except GeneratorExit:
             if self.has_joined and not self.was_refused:
                 self._note_early_exit()
@@ -186,53 +188,65 @@ class BatchLoop(SharedLoop[Any]):
             f"{self.alternative}"
         )
 
-    def _has_own_batch(self) -> bool:
-        """Return whether an own batch remains before the tail, claiming a window if necessary."""
+    def _claim_own_batch(self) -> bool:
+        """Claim a window if necessary, and return whether an own batch remains before the tail."""
         if not self.has_joined:
             return self._drawn < len(self)
-        if self._claimed <= self._drawn < len(self) and not self._is_surplus:
+        needs_claim = self._claimed <= self._drawn < len(self)
+        if needs_claim and not self._is_surplus:
             self._claimed += len(self._reserve.take(self._window))
             if self._claimed == len(self) and len(self) - self._drawn < self._window:
                 self._tail = self._drawn  # Only an incomplete window is left.
                 return False
         return self._drawn < self._claimed
 
-    def _finish(self) -> Iterator[Any]:
+    def _finish_pass(self) -> Iterator[Any]:
         """Yield batches taken over from other workers, then this rank's tail."""
-        store, key, self._has_finished_own = self.store, f"{self.number}/end", True
+        self._has_finished_own = True
         self._tail = min(self._tail, self._own_shard.unclaimed.tail)
         self._undrawn = len(self) - self._tail
         self._prefetcher.cancel()
-        steps = min(self._drawn_at_step.values(), key=len)
-        # If another worker took some of this rank's batches, "end" is already set: a worker
-        # publishes or reads it before it takes over any.
-        if self._drawn >= self._tail:
-            end_state = self._end_state(len(steps))
-            store.submit(functools.partial(store.compare_set, key, "", end_state))
-        else:
-            end_state = store.get(key)
+        steps = self._rarest_steps()  # This list grows with each further step.
+        end_state = self._share_end_state(len(steps))
         self.job.could_share |= len(steps) > 1 or self._drawn < self._tail
-        if len(steps) > 1:
-            yield from self._take_over(range(steps[0], self._tail))
-        if breaks := [event for event in store.events(self.number) if event.startswith("broke")]:
-            raise self.refusal(
-                f"worker {breaks[0].split()[1]} left the shared loop of {self.location} through a "
-                f"break or an error, but worker {self.job.worker} did not; {_FINISH_LOOP}"
-            )
+        if len(steps) > 1:  # It takes two steps to observe the window.
+            yield from self._take_over(range(steps[0], self._tail))  # After the first window.
+        self._require_no_early_exit()
         for schedule in self._schedules.values():
-            store.submit(schedule.exchange)
+            self.store.submit(schedule.exchange)
         self._catch_up(end_state)
         missed_steps = (self._tail - self._drawn) // json.loads(end_state)["window"]
         self._is_in_tail, self._is_surplus, self.job.advice = True, False, None
         self._prefetcher.request(self._batches[self._tail :])
         yield from self._draw(len(self) - self._tail)
         if not self._scheduler_steps.total():
-            self._catch_up(end_state)  # Correct a schedule computed from a wrong batch index.
+            # Undo a learning rate that the script computed from this rank's count of batches.
+            self._catch_up(end_state)
         self.count_steps(len(steps), len(steps) + missed_steps, has_ended=True)
         self.job.end_overrun()
         # The script may take one more step after the loop, for an incomplete window.
         for optimizer, job in self.optimizers.items():
-            job.schedule = functools.partial(self.job_schedule(optimizer).after, self.job.loops)
+            overall = self.job_schedule(optimizer)
+            job.schedule = functools.partial(overall.settings_after, self.job.loops)
+
+    def _share_end_state(self, steps: int) -> str:
+        """Return the end state, and publish it if this rank has reached its tail by itself."""
+        key = f"{self.number}/end"
+        if self._drawn < self._tail:
+            # Another worker took some of this rank's batches, and the key was set before it did.
+            return self.store.get(key)
+        end_state = self._end_state(steps)
+        self.store.submit(functools.partial(self.store.compare_set, key, "", end_state))
+        return end_state
+
+    def _require_no_early_exit(self) -> None:
+        """Raise CannotShare if a worker has published "broke N" in `_note_early_exit`."""
+        events = self.store.events(self.number)
+        if workers := [event.split()[1] for event in events if event.startswith("broke")]:
+            raise self.refusal(
+                f"worker {workers[0]} left the shared loop of {self.location} through a "
+                f"break or an error, but worker {self.job.worker} did not; {_FINISH_LOOP}"
+            )
 
     def _take_over(self, shareable: range) -> Iterator[Any]:
         """Claim and yield other workers' batches at the indices `shareable`, until none is left."""
@@ -244,7 +258,7 @@ class BatchLoop(SharedLoop[Any]):
 
         def spare() -> int:
             """Claim ahead to keep the loader's workers busy, but not the last few batches."""
-            return min(self._prefetcher.depth, search.left // self.store.workers)
+            return min(self._prefetcher.depth, search.remaining // self.store.workers)
 
         reserve = Reserve(self.store, search.claim, load)
         while batches := reserve.take(self._window, spare):
@@ -269,7 +283,7 @@ class BatchLoop(SharedLoop[Any]):
         if self._is_surplus:
             return nullcontext(True)
         if self._is_in_tail:
-            return applying(optimizer, overall.after(loops), script_settings)
+            return applying(optimizer, overall.settings_after(loops), script_settings)
         if optimizer not in self._schedules:
             index = len(self._schedules)
             self._schedules[optimizer] = LoopSchedule(self.store, overall, self.number, index)
@@ -285,22 +299,26 @@ class BatchLoop(SharedLoop[Any]):
             self.was_refused = True
             raise
         self.count_steps(len(self._drawn_at_step[optimizer]), self.position + 1)
-        due = overall.overriding(self.number, self.position, loops) or schedule.at(self.position)
-        return applying(optimizer, due, script_settings)
+        override = overall.overriding(self.number, self.position, loops)
+        return applying(optimizer, override or schedule.at(self.position), script_settings)
+
+    def _rarest_steps(self) -> list[int]:
+        """Return the entry of `_drawn_at_step` for the optimizer that steps least often."""
+        return min(self._drawn_at_step.values(), key=len)
 
     def _count_step(self, optimizer: Optimizer) -> None:
         """Record a step, and infer the window from the optimizer that steps least often."""
         steps = self._drawn_at_step.setdefault(optimizer, [])
-        is_short = bool(steps) and 0 < self._drawn - steps[-1] < self._window
-        is_rarest = len(steps) == min(map(len, self._drawn_at_step.values()))
-        if is_short and is_rarest and self._drawn == len(self) and not self._is_in_tail:
+        is_mid_window = bool(steps) and 0 < self._drawn - steps[-1] < self._window
+        is_rarest = len(steps) == len(self._rarest_steps())
+        if is_mid_window and is_rarest and self._drawn == len(self) and not self._is_in_tail:
             raise self.refusal(
                 f"{user_line()} steps after batch {len(self)}, in the middle of a window of "
                 f"{self._window} batches; with shared batches, len(loader) is not a rank's last "
                 "batch, so take the step for an incomplete window after the loop"
             )
         steps.append(self._drawn)
-        rarest = min(self._drawn_at_step.values(), key=len)
+        rarest = self._rarest_steps()
         if self._drawn <= self._tail and len(rarest) <= OBSERVED_STEPS:
             gaps = [b - a for a, b in pairwise(rarest) if b > a]
             # Take the most common gap, because a batch that has failed to load lengthens one.
@@ -313,7 +331,8 @@ class BatchLoop(SharedLoop[Any]):
             self._scheduler_lines.append(user_line())
             if not is_allowed:
                 raise self._irregular_scheduler_error(user_line())
-        self._scheduler_steps[scheduler] += is_allowed and not has_arguments
+        # Count only calls without arguments, since `_step_schedulers` can repeat no others.
+        self._scheduler_steps[scheduler] += 1 if is_allowed and not has_arguments else 0
         return is_allowed
 
     def _irregular_scheduler_error(self, line: str) -> CannotShare:
@@ -323,15 +342,20 @@ class BatchLoop(SharedLoop[Any]):
         )
 
     def _end_state(self, steps: int) -> str:
-        """Return the schedulers' step counts and the hyperparameters at the tail, as JSON."""
-        lost_steps = self._tail // self._window - steps if self._failed_loads else 0
-        # Make up for batches that failed to load, so that all ranks' schedulers end alike. A count
-        # that is not a multiple of `steps` belongs to a scheduler that steps after every batch.
-        counts = [
-            count + (self._failed_loads if count % steps else count // steps * max(0, lost_steps))
-            for count in self._scheduler_steps.values()
-        ]
-        self._step_schedulers(counts if self._failed_loads else [])
+        """Return the state at the tail, after `steps` optimizer steps, as JSON.
+
+        "counts" and "lines" have each scheduler's number of steps and its line in the script, and
+        "settings" has each optimizer's hyperparameters.
+        """
+        if self._failed_loads:
+            # Step the schedulers for the missing batches, so that all ranks end alike. A count that
+            # is not a multiple of `steps` belongs to a scheduler that steps after every batch.
+            lost_steps = max(0, self._tail // self._window - steps)
+            counts = [
+                count + (self._failed_loads if count % steps else count // steps * lost_steps)
+                for count in self._scheduler_steps.values()
+            ]
+            self._step_schedulers(counts)
         return json.dumps(
             {
                 "counts": [*self._scheduler_steps.values()],
@@ -349,11 +373,11 @@ class BatchLoop(SharedLoop[Any]):
                     scheduler.step()
                     self._scheduler_steps[scheduler] += 1
 
-    def _catch_up(self, text: str) -> None:
+    def _catch_up(self, end_state: str) -> None:
         """Advance schedulers and hyperparameters to where DDP has them before the tail."""
-        end = json.loads(text)
-        if missed := end["lines"][len(self._scheduler_steps) :]:
-            raise self._irregular_scheduler_error(missed[0])
+        end = json.loads(end_state)
+        if unseen_schedulers := end["lines"][len(self._scheduler_steps) :]:
+            raise self._irregular_scheduler_error(unseen_schedulers[0])
         self._step_schedulers(end["counts"])
         for optimizer, values in zip(self._drawn_at_step, end["settings"], strict=False):
             assign(optimizer, values)

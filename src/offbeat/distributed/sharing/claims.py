@@ -7,6 +7,9 @@ checksum of the shard's batches. A missing key means that no batch has been clai
 
 A *shard* is the list of one worker's batches. A *window* is the batches of one optimizer step, and
 the *tail* is an incomplete last window. `BatchLoop` makes its claims through a `Reserve`.
+
+Workers also publish events for each loop: "empty N" when worker N's shard has no window left to
+take over, and "left N" when worker N has left the loop.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ class Unclaimed(NamedTuple):
 
 
 class Shard:
-    """One worker's batches, and their state in the store."""
+    """One worker's batches, and the `value` of their key in the store, as last seen."""
 
     def __init__(
         self, store: JobStore, loop: int, owner: int, batches: list[Any], value: str = ""
@@ -57,21 +60,22 @@ class Shard:
     def claim_front(self, count: int) -> range:
         """Claim up to `count` batches as the owner."""
         before, after = self._change(lambda u: u._replace(front=min(u.front + count, u.back)))
-        if before.front < after.front == after.back:
+        if after.front > before.front and after.front == after.back:  # It took the last batch.
             self._store.note(self._loop, f"empty {self.owner}")
         return range(before.front, after.front)
 
     def claim_back(self, count: int, window: int, shareable: range) -> range:
         """Claim up to `count` batches, in whole windows, from the end of `shareable`."""
 
-        def claimed(now: Unclaimed) -> Unclaimed:
+        def after_claim(now: Unclaimed) -> Unclaimed:
             # The first claim from the back sets the tail, and later ones keep it.
             tail = shareable.stop if now.back == len(self.batches) else now.tail
             back = min(now.back, tail)
-            taken = min(count, back - max(now.front, shareable.start)) // window * window
+            available = back - max(now.front, shareable.start)
+            taken = min(count, available) // window * window
             return Unclaimed(now.front, back - taken, tail) if taken > 0 else now
 
-        before, after = self._change(claimed)
+        before, after = self._change(after_claim)
         return range(after.back, min(before.back, after.tail)) if after != before else range(0)
 
     def _change(self, change: Callable[[Unclaimed], Unclaimed]) -> tuple[Unclaimed, Unclaimed]:
@@ -102,10 +106,11 @@ class Search:
     ) -> None:
         self._store, self._loop, self._shards = store, loop, shards
         self._window, self._shareable = window, shareable
-        self._owners = [(store.worker + n) % store.workers for n in range(1, store.workers)]
+        self._candidates = [(store.worker + n) % store.workers for n in range(1, store.workers)]
         self._shard: Shard | None = None
         self._allowed = shareable
-        self.left = 0
+        """The batches of `_shard` that may be claimed, which can include its first window."""
+        self.remaining = 0
         """The number of batches that remained in the shard after the last claim."""
 
     def claim(self, count: int) -> list[Any]:
@@ -113,7 +118,7 @@ class Search:
         while (shard := self._shard or self._next_shard()) is not None:
             if claimed := shard.claim_back(count, self._window, self._allowed):
                 self._shard = shard
-                self.left = claimed.start - max(shard.unclaimed.front, self._allowed.start)
+                self.remaining = claimed.start - max(shard.unclaimed.front, self._allowed.start)
                 return shard.batches[claimed.start : claimed.stop]
             self._shard = None
             self._store.note(self._loop, f"empty {shard.owner}")
@@ -122,22 +127,25 @@ class Search:
     def _next_shard(self) -> Shard | None:
         """Return the next worker's shard that may have an unclaimed window, or None."""
         store, shards = self._store, self._shards
-        while self._owners:
+        while self._candidates:
             events = store.events(self._loop)
-            self._owners = [owner for owner in self._owners if f"empty {owner}" not in events]
-            if not self._owners:
+            self._candidates = [
+                owner for owner in self._candidates if f"empty {owner}" not in events
+            ]
+            if not self._candidates:
                 break
-            owner = self._owners.pop(0)
+            owner = self._candidates.pop(0)
             value = store.get(f"{self._loop}/shard/{owner}")
             front, back = map(int, value.split()[:2]) if value else (0, self._window)
-            if back - front < self._window:
+            if back - front < self._window:  # Never true of a shard without claims.
                 store.note(self._loop, f"empty {owner}")
                 continue
             # A worker that has yet to leave the previous loop does not keep its first window.
-            earlier = store.events(self._loop - 1) if front == 0 else ()
-            is_late = f"left {store.worker}" in earlier and f"left {owner}" not in earlier
+            previous = store.events(self._loop - 1) if front == 0 else ()
+            is_late = f"left {store.worker}" in previous and f"left {owner}" not in previous
             takes_first = is_late and self._shareable.start == self._window
             self._allowed = range(self._shareable.stop) if takes_first else self._shareable
+            # If each rank of a worker has its own shard, take that of the owner's matching rank.
             per_worker = shards.count // store.workers
             batches = shards.batches(owner * per_worker + shards.index % per_worker)
             return Shard(store, self._loop, owner, batches, value)
@@ -163,7 +171,7 @@ class Reserve(Generic[T]):
         self._is_exhausted = False
         self.items: list[T] = []
 
-    def take(self, window: int, spare: Callable[[], int] = int) -> list[T]:
+    def take(self, window: int, spare: Callable[[], int] = lambda: 0) -> list[T]:
         """Return the items of one step, or fewer if there are no more.
 
         Args:

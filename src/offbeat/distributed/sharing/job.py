@@ -22,7 +22,7 @@ from .store import JobStore
 if TYPE_CHECKING:
     from ..rank_trainer import RankTrainer
 
-_DRIFTS = (
+_WHAT_DRIFTS = (
     "checkpoints, moving averages, learning rates and limits that go by the script's own count"
 )
 
@@ -59,18 +59,19 @@ class SharingJob:
     advice: str | None = None
     """A notice about an unfinished loop, which is printed at the end of training."""
     samplers: dict[type, bool] = field(default_factory=dict[type, bool])
-    """Whether each class of samplers can be shared."""
+    """For each tested subclass of `DistributedSampler`, whether its batches can be shared."""
     schedules: list[JobSchedule] = field(default_factory=list[JobSchedule])
     """The schedule of each optimizer that steps in the loops."""
     schedule: Callable[[], str | None] | None = None
     """Returns the hyperparameters for the first step after a loop. None after that step."""
     overrun: Patch | None = None
-    """Explains an `IndexError` while this rank is beyond the length of its loader."""
+    """The patch of `sys.excepthook` that explains an `IndexError` after `len(loader)` batches."""
 
     @functools.cached_property
     def store(self) -> JobStore:
         assert self.ranks is not None
-        if self.ranks.rank // (self.ranks.size // self.workers) != self.worker:
+        ranks_per_worker = self.ranks.size // self.workers
+        if self.ranks.rank // ranks_per_worker != self.worker:
             raise ValueError(
                 f"rank {self.ranks.rank} belongs to worker {self.worker}, but sharing batches "
                 "needs workers of consecutive ranks; shard over the last dimension of the mesh"
@@ -82,13 +83,14 @@ class SharingJob:
             say(text)
 
     def note_drift(self, own: int, ddp: int, advice: str) -> None:
-        """Warn once if the step count differs from DDP's. The arguments cover the current loop."""
-        own, ddp = self.steps[0] + own, self.steps[1] + ddp
+        """Warn once if the step count drifts. `own` and `ddp` count steps in the current loop."""
+        earlier_own, earlier_ddp = self.steps
+        own, ddp = earlier_own + own, earlier_ddp + ddp
         if own != ddp and not self.has_drifted:
             self.has_drifted = True
             self.say_on_rank_0(
                 f"rank 0 is at its step {own:,}, while the job is at DDP's step {ddp:,}, so "
-                f"{_DRIFTS} drift too; {advice}"
+                f"{_WHAT_DRIFTS} drift too; {advice}"
             )
 
     def end_overrun(self) -> None:
@@ -97,18 +99,19 @@ class SharingJob:
             self.overrun = None
 
     def finish(self, trainer: RankTrainer, *, succeeded: bool) -> None:
-        """End the block, and tell the user how sharing went.
+        """End the trainer, check that all ranks ran the same loops, and report how sharing went.
 
         Raises:
             CannotShare: If another rank has begun more loops.
         """
-        loops, self.loops, can_finish_together = self.loops, 0, succeeded and not self.loops
+        loops, self.loops = self.loops, 0  # Zero lets collectives run even if a loop is still open.
+        can_finish_together = succeeded and not loops
         try:
             if succeeded and loops:
                 self.end_overrun()
                 self.store.wait()
-                for schedule in self.schedules[:1]:
-                    schedule.finish(loops)
+                if self.schedules:
+                    self.schedules[0].finish(loops)  # One optimizer suffices to compare loops.
                 can_finish_together = True
         finally:
             if loops:

@@ -25,7 +25,7 @@ from ...util.random_state import keeping_random_state
 from ...util.torch_private import KEPT_ITERATOR, PREFETCH
 
 SHAREABLE = "a plain DataLoader with a DistributedSampler"
-_PERSISTENT = WeakKeyDictionary[DataLoader[Any], DataLoader[Any]]()
+_PERSISTENT_COPIES = WeakKeyDictionary[DataLoader[Any], DataLoader[Any]]()
 """The copy of each loader whose worker processes outlive an epoch."""
 
 
@@ -34,7 +34,7 @@ class Shards:
     """How an epoch is partitioned.
 
     Args:
-        index: The number of this rank's shard.
+        index: The number of this rank's *shard*, the batches that its sampler yields.
         batches: Returns the sample indices of each batch of a shard.
         partition: A description of the sampler's settings, which must be the same on all ranks.
         subclass: The sampler's class, if it is not known to compute other ranks' shards.
@@ -49,7 +49,8 @@ class Shards:
     def obstacle(self, own: list[Any], ranks: Rendezvous, key: str) -> str | None:
         """Return why the shards cannot be shared, or None if they can. This is a collective.
 
-        Each rank computes the next rank's batches, and compares checksums with that rank.
+        `own` is this rank's batches. Each rank also computes the next shard, and the checksums of
+        those guesses must equal the actual ones.
         """
         next_index, guess = (self.index + 1) % self.count, None
         with suppress(Exception):  # A subclass need not expect its rank to change.
@@ -122,21 +123,23 @@ class Prefetcher:
     """Loads requested batches in order, as far ahead as the loader would."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
+        # The copy of the loader gets its indices from `_Requests` instead of the user's sampler.
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        if (loader_copy := _PERSISTENT.get(loader)) is None:
+        if (loader_copy := _PERSISTENT_COPIES.get(loader)) is None:
             require(KEPT_ITERATOR)
             loader_copy = copy.copy(loader)
             vars(loader_copy).update(
                 {name: _Requests(), "in_order": True, KEPT_ITERATOR.name: None}
             )
             if loader.persistent_workers:
-                _PERSISTENT[loader] = loader_copy
+                _PERSISTENT_COPIES[loader] = loader_copy
         self.depth: int = loader.num_workers * (loader.prefetch_factor or 0)
+        """The number of batches that the loader's processes work on at a time."""
         self._requests: _Requests = getattr(loader_copy, name)
         self._requests.clear()
         self._iterator: Iterator[Any] = iter(loader_copy)
         self._pending = self._cancelled = 0
-        """The batches that are still to come from the iterator, and how many of them to skip."""
+        """The batches in `_requests` or in flight in the iterator, and how many of them to skip."""
 
     def request(self, batches: Iterable[Any]) -> None:
         for indices in batches:

@@ -32,10 +32,10 @@ OBSERVED_STEPS = 8
 """The number of steps from which a loop's pattern of accumulation is inferred."""
 LOOPS: list[SharedLoop[Any]] = []
 """The unfinished loops of this process, in the order of their latest items."""
-DRIFT = 10
+DRIFT_WARNING_STEPS = 10
 """The difference from DDP's number of steps that is reported before a loop has ended."""
 _BALANCEABLE = ("barrier", "monitored_barrier", "all_reduce", "reduce", "broadcast")
-"""Collectives that scripts use for logging and saving, rather than to gather samples."""
+"""Collectives for logging and saving, which would work with balanced instead of shared batches."""
 
 
 @dataclass
@@ -60,8 +60,10 @@ class SharedLoop(ABC, Generic[T]):
     """The number of this loop in the job, from 1. All ranks must run the same loops in order."""
 
     def __init__(self, balancing: str = "") -> None:
-        self.location, self.alternative = user_line(), balancing and f", or {balancing}"
+        self.location = user_line()
+        self.alternative = f", or {balancing}" if balancing else ""
         self.has_joined = self.is_declined = False
+        """A loop is declined if its sampler cannot be shared. It then runs as a plain loop."""
         self.has_new_item = False
         """Whether an item was drawn since the last optimizer step."""
         self.in_scheduler = self.was_refused = False
@@ -77,7 +79,7 @@ class SharedLoop(ABC, Generic[T]):
         try:
             with self._cleanup:
                 for item in self._items():
-                    if torch.is_grad_enabled():
+                    if torch.is_grad_enabled():  # Otherwise the item is for evaluation.
                         self.has_new_item = True
                         LOOPS.append(LOOPS.pop(LOOPS.index(self)))  # Move to the end.
                     yield item
@@ -99,23 +101,25 @@ class SharedLoop(ABC, Generic[T]):
         self.store.tidy(functools.partial(self.store.leave, self.number, self._names()))
 
     def job_schedule(self, optimizer: Optimizer) -> JobSchedule:
-        """Return the optimizer's schedule, creating it on first use. Order of use identifies it."""
-        if (index := [*self.optimizers].index(optimizer)) == len(self.job.schedules):
+        """Return the job's n-th schedule for the n-th optimizer to step in this loop."""
+        index = [*self.optimizers].index(optimizer)
+        if index == len(self.job.schedules):
             self.job.schedules.append(JobSchedule(self.store, index, self.alternative))
         return self.job.schedules[index]
 
     def count_steps(self, own: int, ddp: int, *, has_ended: bool = False) -> None:
-        """Compare this rank's steps in the loop with DDP's."""
-        if has_ended or abs(own - ddp) >= DRIFT:
+        """Warn if this rank's `own` steps in the loop differ from the number that DDP takes."""
+        if has_ended or abs(own - ddp) >= DRIFT_WARNING_STEPS:
             self.job.note_drift(own, ddp, f"do such things between shared loops{self.alternative}")
         if has_ended:
             self.job.steps = self.job.steps[0] + own, self.job.steps[1] + ddp
 
     def _on_collective(self, call: CollectiveCall) -> None:
         """Raise CannotShare for a collective that spans more than one worker."""
-        ranks, size = dist.get_process_group_ranks(call.group), self.store.worker_size
+        ranks = dist.get_process_group_ranks(call.group)
+        workers = {rank // self.store.worker_size for rank in ranks}
         # `loops` is reset to zero when training ends, after which collectives are allowed again.
-        if self.job.loops and len({rank // size for rank in ranks}) > 1:
+        if self.job.loops and len(workers) > 1:
             raise self.collective_refusal(call.operation, call.location)
 
     def refusal(self, text: str) -> CannotShare:
@@ -124,6 +128,7 @@ class SharedLoop(ABC, Generic[T]):
         return CannotShare(text + self.alternative)
 
     def collective_refusal(self, collective: str, location: str) -> CannotShare:
+        """Return the error for a collective such as "all_reduce" or offbeat's "consensus()"."""
         self.was_refused, advice = True, "move the call after that loop"
         if is_called_from("torch.nn.modules._functions"):
             collective, advice = "SyncBatchNorm", f"use plain batch norm{self.alternative}"
@@ -187,7 +192,11 @@ def current_loop() -> SharedLoop[Any] | None:
 
 
 def stepping(optimizer: Optimizer, job: SharingJob) -> AbstractContextManager[bool | None]:
-    """Return the shared loop's context for a step. If several loops feed it, only one is shared."""
+    """Return the context that sets a step's hyperparameters. Its value is True to skip the step.
+
+    The loops that have yielded an item since the last step *feed* this one. If none of them is
+    shared yet, the latest joins the job.
+    """
     feeding = [loop for loop in LOOPS if loop.has_new_item]
     for loop in feeding:
         loop.has_new_item = False

@@ -25,11 +25,11 @@ from ...util.errors import RunError
 from ..model.trained_parameters import from_json, settings_of, to_json
 from .store import JobStore
 
-MAX_LAG = 16
+MAX_LAG_STEPS = 16
 """A step that the job has passed by more than this many steps takes the job's latest settings."""
 STEPS_PER_KEY = 16
 _UNCHECKED = " "
-"""Marks settings that may differ between ranks, because their worker failed to load a batch."""
+"""Put before settings that may differ between ranks, because a batch has failed to load."""
 
 
 class CannotShare(RunError):
@@ -58,7 +58,8 @@ class JobSchedule:
         self._value, self._latest, self._read_at = "", Latest(), -math.inf
         self._pending: Future[None] | None = None
         self._line = user_line()
-        self._rates, self._was_constant = list[float](), False
+        self._own_rates, self._was_constant = list[float](), False
+        """The learning rates at the last step on own batches, and whether they were unchanged."""
         self._change_at: int | None = None
         """The batch of a change of learning rate that `check_change` expects to see repeated."""
 
@@ -72,18 +73,20 @@ class JobSchedule:
 
     def advance(self, loop: int, position: int, settings: str) -> None:
         """Publish a step, unless the job has passed it, and read the job's latest step."""
-        own = Latest(loop, position, settings)
-        self._change(
-            lambda now: own._replace(last_loop=now.last_loop) if own[:2] > now[:2] else now
-        )
+
+        def publish_if_further(now: Latest) -> Latest:
+            is_further = (loop, position) > (now.loop, now.position)
+            return Latest(loop, position, settings, now.last_loop) if is_further else now
+
+        self._change(publish_if_further)
         if 0 < self._latest.last_loop < loop:
-            raise self._uneven(self._latest.last_loop)
+            raise self._uneven_loops_error(self._latest.last_loop)
 
     def finish(self, loops: int) -> None:
         """Publish the end of training. Raise CannotShare if the ranks' loop counts differ."""
         self._change(lambda now: now._replace(last_loop=now.last_loop or loops))
         if self._latest.loop > loops or self._latest.last_loop != loops:
-            raise self._uneven(min(loops, self._latest.last_loop))
+            raise self._uneven_loops_error(min(loops, self._latest.last_loop))
 
     def _change(self, change: Callable[[Latest], Latest]) -> None:
         """Apply `change` to the latest step in the store, retrying after a race, and read it."""
@@ -107,12 +110,12 @@ class JobSchedule:
             loops: The number of loops that this rank has begun, of which several may be open.
         """
         latest = self._latest
-        is_behind = latest.loop == loop and latest.position > position + MAX_LAG
+        is_behind = latest.loop == loop and latest.position > position + MAX_LAG_STEPS
         return latest.settings if is_behind or latest.loop > loops else None
 
-    def after(self, loops: int) -> str | None:
-        """Return `overriding` for a step after the loop, such as one on leftover micro-batches."""
-        self.refresh(lambda: self._change(lambda now: now))
+    def settings_after(self, loops: int) -> str | None:
+        """Return the settings for a step at or after a loop's end, if the job is in a later one."""
+        self.refresh(lambda: self._change(lambda now: now))  # An empty change only reads.
         return self.overriding(loops, math.inf, loops)
 
     def check_change(self, settings: str, batch: int, window: int, *, is_own: bool) -> None:
@@ -124,14 +127,16 @@ class JobSchedule:
 
         Args:
             batch: The lengths of the earlier loops, plus the batches drawn in this one.
+            window: The number of batches per step.
+            is_own: Whether the step is on this worker's own batches.
         """
-        rates = _rates(settings)
-        has_changed = rates != self._rates
+        rates = _rates_of(settings)
+        has_changed = rates != self._own_rates
         if not is_own:
             if has_changed and self._was_constant and self._change_at is None:
                 self._change_at = batch
             return
-        self._rates, self._was_constant = rates, not has_changed
+        self._own_rates, self._was_constant = rates, not has_changed
         if self._change_at is not None and batch > self._change_at - window:
             if has_changed:
                 self._change_at = None
@@ -145,7 +150,7 @@ class JobSchedule:
             f"compute the rate with a formula of the loop's own indices{self._alternative}"
         )
 
-    def _uneven(self, loops: int) -> CannotShare:
+    def _uneven_loops_error(self, loops: int) -> CannotShare:
         return CannotShare(
             f"one rank has left training after {loops} shared epoch{'s' if loops > 1 else ''}, but "
             "another has continued; each rank counts different steps, so stop after a fixed number "
@@ -158,6 +163,9 @@ class LoopSchedule:
 
     The first worker to take its n-th step publishes its hyperparameters as those of DDP's n-th
     step. Each step uses the published values for the job's progress instead of its own.
+
+    The store's key "LOOP/settingsINDEX" counts the steps of all workers. "LOOP/settingsINDEX/N" is
+    the N-th *table*, which has one line of settings for each of `STEPS_PER_KEY` steps.
     """
 
     def __init__(self, store: JobStore, overall: JobSchedule, loop: int, index: int) -> None:
@@ -167,7 +175,7 @@ class LoopSchedule:
         """The script's settings at each step on this worker's own batches."""
         self._steps = self._published = 0
         self._tables: dict[int, str] = {}
-        """The last known value of each key, which has a line for each of `STEPS_PER_KEY` steps."""
+        """The last known text of each table."""
         self._counted = 0, -1
         """How many of this rank's steps the store has counted, and the position of the last."""
 
@@ -191,20 +199,21 @@ class LoopSchedule:
         if position >= len(self._own):
             # This rank has not got that far, so search the published tables backwards.
             for number in range(position // STEPS_PER_KEY, len(self._own) // STEPS_PER_KEY - 1, -1):
-                lines = self._tables.get(number, "").splitlines()
-                if lines and number * STEPS_PER_KEY + len(lines) > len(self._own):
-                    return lines[: position - number * STEPS_PER_KEY + 1][-1]
+                start, lines = number * STEPS_PER_KEY, self._tables.get(number, "").splitlines()
+                if lines and start + len(lines) > len(self._own):
+                    return lines[min(position - start, len(lines) - 1)]
         return self._own[min(position, len(self._own) - 1)] if self._own else None
 
     def exchange(self) -> None:
         """Publish and count this rank's steps, and read the settings that it lacks."""
         store, steps, key = self._store, self._steps, f"{self._loop}/{self._name}"
-        if steps == self._counted[0]:
+        counted, _ = self._counted
+        if steps == counted:
             return
-        known = len(self._own)  # The training thread may add more meanwhile.
-        while self._published < known:
+        own_count = len(self._own)  # The training thread may add more meanwhile.
+        while self._published < own_count:
             self._publish(key, self._published // STEPS_PER_KEY)
-        position = (store.add(key, steps - self._counted[0]) - 1) // store.workers
+        position = (store.add(key, steps - counted) - 1) // store.workers
         number, line = divmod(position, STEPS_PER_KEY)
         if position >= len(self._own) and line >= len(self._tables.get(number, "").splitlines()):
             self._tables[number] = store.get(f"{key}/{number}")
@@ -219,15 +228,16 @@ class LoopSchedule:
             longer = "\n".join(lines + own[len(lines) :])
             table = self._tables[number] = self._store.compare_set(f"{key}/{number}", table, longer)
         # Compare the learning rates of the steps that were not checked before.
-        for pair in [*zip(lines, own, strict=False)][self._published - start :]:
-            if pair[0] != pair[1] and not any(each.startswith(_UNCHECKED) for each in pair):
-                for one, other in zip(*map(_rates, pair), strict=True):
-                    if not math.isclose(one, other, rel_tol=1e-6):
-                        raise self._job_schedule.disagreement(f"{one:g} and {other:g}")
+        for theirs, ours in [*zip(lines, own, strict=False)][self._published - start :]:
+            if theirs == ours or theirs.startswith(_UNCHECKED) or ours.startswith(_UNCHECKED):
+                continue
+            for their_rate, our_rate in zip(_rates_of(theirs), _rates_of(ours), strict=True):
+                if not math.isclose(their_rate, our_rate, rel_tol=1e-6):
+                    raise self._job_schedule.disagreement(f"{their_rate:g} and {our_rate:g}")
         self._published = start + len(own)
 
 
-def _rates(settings: str) -> list[float]:
+def _rates_of(settings: str) -> list[float]:
     return [group.get("lr", 0) for group in from_json(settings)]
 
 
@@ -246,7 +256,7 @@ def assign(optimizer: Optimizer, settings: str) -> None:
 
 @contextmanager
 def applying(optimizer: Optimizer, settings: str | None, own: str) -> Generator[None]:
-    """Replace the optimizer's settings, which are `own`, for one step."""
+    """Use `settings`, if there are any, for one step. Then restore the script's `own` ones."""
     if not settings or settings == own:
         yield
         return
