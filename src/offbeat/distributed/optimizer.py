@@ -76,25 +76,26 @@ class DistributedOptimizer(Optimizer):
     def __init__(
         self, module: nn.Module, optimizer: Optimizer, method: Method, **options: Any
     ) -> None:
-        checked = Options(method=method, **options)
+        checked_options = Options(method=method, **options)
         require(UNSCALES)
         self._user_optimizer = optimizer
-        # The base class's constructor would create new groups and state.
+        # Do not call the base class's constructor, which would create new groups and state.
         self.defaults = getattr(optimizer, "defaults", {})
         enable_hooks(self)
-        self._trainer, ranks = _open_trainer(module, optimizer, self, checked)
+        self._trainer, all_ranks = _open_trainer(module, optimizer, self, checked_options)
         self.rank, self.world_size = self._trainer.rank, self._trainer.size
         self._sharing = SharingJob(
-            method=method, ranks=ranks, worker=self.rank, workers=self.world_size
+            method=method, ranks=all_ranks, worker=self.rank, workers=self.world_size
         )
         self.local_rank, self.step_was_skipped = self._trainer.local_rank, False
         self._counters, self._monitor = Counters(), None
         self._balancer: Balancer | None = None
-        if checked.output is not None and ranks is not None and self.local_rank == 0:
+        output = checked_options.output
+        if output is not None and all_ranks is not None and self.local_rank == 0:
             from .monitoring.monitor import Monitor
 
             try:
-                arguments = ranks, method, optimizer, checked.output, self.rank, self.world_size
+                arguments = all_ranks, method, optimizer, output, self.rank, self.world_size
                 self._monitor = Monitor(*arguments, has_resumed=self.completed_steps > 0)
             except BaseException:
                 self._trainer.end(succeeded=False)
@@ -207,12 +208,12 @@ class DistributedOptimizer(Optimizer):
                 self._counters.before_step(self.host)
             self.step_was_skipped = not trainer.step(loss)
             if STEP_OBSERVERS:
-                figures = self._counters.after_step(self.host)
+                sent, staleness, recorded = self._counters.after_step(self.host)
                 for observer in STEP_OBSERVERS:
-                    observer(self._user_optimizer, *figures)
+                    observer(self._user_optimizer, sent, staleness, recorded)
         return loss
 
-    _observed_step = Optimizer.profile_hook_step(_step)
+    _observed_step = Optimizer.profile_hook_step(_step)  # Also runs step hooks and the profiler.
 
     def _current_trainer(self, what: str) -> RankTrainer:
         """Return the trainer, after restarting it if the optimizer has new parameters."""
@@ -307,16 +308,16 @@ class DistributedOptimizer(Optimizer):
         self._trainer.require_training("balance()")
         if not isinstance(cast(object, loader), DataLoader):
             raise TypeError(f"balance() takes a DataLoader, got {type(loader).__name__}")
-        fixed = None if speeds is None else tuple(speeds)
-        settings = Balance(speeds=fixed, max_batch_size=max_batch_size, loss=loss)
+        fixed_speeds = None if speeds is None else tuple(speeds)
+        settings = Balance(speeds=fixed_speeds, max_batch_size=max_batch_size, loss=loss)
         options, trained, job = self._trainer.options, self._trainer.trained, self.rendezvous
         require_balanceable(options.method)
         if job is None or options.mesh is not None or trained.mesh is not None:
             raise ValueError("balance() does not support min_workers or a sharded model; omit it")
         if self._balancer is None:
-            store, size = PrefixStore("balance", job.store), job.size // self.world_size
+            store, worker_size = PrefixStore("balance", job.store), job.size // self.world_size
             ranks = Rank(rank=job.rank, size=job.size, store=store)
-            self._balancer = Balancer(ranks, settings, options.method, size)
+            self._balancer = Balancer(ranks, settings, options.method, worker_size)
             self._balancer.add_model(trained.module)
         self._balancer.add_loader(loader, settings)
         return loader
@@ -326,9 +327,9 @@ class DistributedOptimizer(Optimizer):
 
         Returns:
             A dict in which `steps` is `completed_steps`, and `seconds`, `wait_seconds` and `bytes`
-            are totals since training started. `learning_rate` is that of the latest step. With
-            `out`, so are `loss` and `staleness`, and rank 0 has the latest `consensus` distance.
-            Unknown values are NaN. Values of `node.record` are included.
+            are totals since training started. `learning_rate` is the latest one. With `out`, `loss`
+            and `staleness` describe the latest step, and rank 0 has the latest `consensus`
+            distance. Unknown values are NaN. Values of `node.record` are included.
         """
         figures = self._counters.totals(self.host if self.local_rank == 0 else None)
         rate = float(self.param_groups[0].get("lr") or 0)
@@ -415,11 +416,11 @@ class DistributedOptimizer(Optimizer):
             return self._user_optimizer.state_dict()
         if exact:
             require_outside_loop("state_dict(exact=True)")
-        for before in hooks_of(self, "state_dict", "pre"):
-            before(self)
+        for hook in hooks_of(self, "state_dict", "pre"):
+            hook(self)
         saved = self._trainer.state_dict(exact=exact)
-        for after in hooks_of(self, "state_dict", "post"):
-            saved = after(self, saved) or saved
+        for hook in hooks_of(self, "state_dict", "post"):
+            saved = hook(self, saved) or saved
         return saved
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -439,14 +440,14 @@ class DistributedOptimizer(Optimizer):
             return
         require_outside_loop("load_state_dict()")
         trainer = self._current_trainer("load_state_dict()")
-        for before in hooks_of(self, "load_state_dict", "pre"):
+        for hook in hooks_of(self, "load_state_dict", "pre"):
             state_dict = dict(state_dict)
-            state_dict = before(self, state_dict) or state_dict
+            state_dict = hook(self, state_dict) or state_dict
         trainer.load_state_dict(state_dict)
         if self._monitor is not None:
             self._monitor.note_resume()
-        for after in hooks_of(self, "load_state_dict", "post"):
-            after(self)
+        for hook in hooks_of(self, "load_state_dict", "post"):
+            hook(self)
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Include a scheduler, data loader or other object in the state that a joining rank gets.
@@ -503,8 +504,9 @@ class DistributedOptimizer(Optimizer):
     def _end(self, succeeded: bool) -> None:
         """End the block. `SharingJob.finish` ends the trainer, even if nothing was shared."""
         at_exit.unregister(self._end)
+        exception = sys.exception()
         # The error for the job's record. It is cleared below if training finishes.
-        error = str(e) if isinstance(e := sys.exception(), RunError) else "the script failed"
+        error = str(exception) if isinstance(exception, RunError) else "the script failed"
         try:
             if self._balancer is not None:
                 self._balancer.leave()
@@ -522,15 +524,15 @@ class DistributedOptimizer(Optimizer):
 
 
 def _open_trainer(
-    module: nn.Module, optimizer: Optimizer, proxy: Optimizer, options: Options
+    module: nn.Module, optimizer: Optimizer, wrapper: Optimizer, options: Options
 ) -> tuple[RankTrainer, Rendezvous | None]:
     """Connect to the other ranks and start the method. This is a collective.
 
     Returns:
-        The trainer, and the `Rendezvous` of all ranks, which is None in an elastic job.
+        The trainer, and the `Rendezvous` of all ranks, which is None with `min_workers`.
     """
     require_types(module, optimizer)
-    arguments = module, optimizer, proxy
+    arguments = module, optimizer, wrapper
     has_min_workers = min_workers_of(options.method) is not None
     with as_one_job(is_elastic=has_min_workers) as launched:
         options = with_worker_size(options, worker_mesh(module.parameters()), launched)
@@ -541,18 +543,19 @@ def _open_trainer(
             membership = ElasticMembership()
         if (worker_size := options.ranks_per_worker or 1) == 1:
             return MethodTrainer(*arguments, options, membership), membership.all_ranks
-        # Each worker has several ranks, and only the first of them runs the method.
+        # Each worker has several ranks, and only the first of them, its leader, runs the method.
         from .ddp_group.trainer import DDPGroupTrainer
 
-        job = None
+        all_ranks = None
         if membership.is_elastic:
             connect = find_store(options.timeout, options.access)
             worker, worker_ranks = worker_rendezvous(connect, worker_size, options.timeout)
         else:
-            job = Rendezvous.of_job(options.timeout, options.access)
-            worker_ranks, leaders = split(job, worker_size)
+            all_ranks = Rendezvous.of_job(options.timeout, options.access)
+            worker_ranks, leaders = split(all_ranks, worker_size)
             worker, membership = leaders.rank, FixedMembership(leaders)
         open_leader = functools.partial(MethodTrainer, *arguments, options, membership)
-        return DDPGroupTrainer(
+        trainer = DDPGroupTrainer(
             *arguments, options, job=worker_ranks, worker=worker, open_trainer=open_leader
-        ), job
+        )
+        return trainer, all_ranks

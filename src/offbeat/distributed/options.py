@@ -84,7 +84,8 @@ class Options:
 
     def silence_limit(self, rank: int) -> float:
         """Return the seconds after which a silent rank on another machine counts as failed."""
-        if self.method.survives_loss and rank >= self.method.server_count:
+        runs_server = rank < self.method.server_count
+        if self.method.survives_loss and not runs_server:  # The job can continue without it.
             if self.patience is not None:
                 return self.patience
             if self.tolerate_failures:
@@ -97,12 +98,12 @@ class Options:
 
     @property
     def follows_wrapper(self) -> bool:
-        """Whether a DDP wrapper turns on `sync_gradients`."""
+        """Whether `sync_gradients` is turned on if the module turns out to be wrapped in DDP."""
         return self.sync_gradients is None and not self.needs_local_gradients
 
     @property
     def copy_reason(self) -> str | None:
-        """Why copies of the user's optimizer take the steps, or None if it takes them itself."""
+        """A phrase for why each node must step a copy of the user's optimizer, or usually None."""
         method, name = self.method, type(self.method).__name__
         if self.record is not None:
             return "a recorded job"  # The replay has only gradients and hyperparameters.

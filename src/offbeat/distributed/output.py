@@ -1,4 +1,4 @@
-"""The settings for recording a job, and the metrics that are parsed from the script's output."""
+"""Parts of recording a job with `out=`: its settings, error handling and `--metric` patterns."""
 
 from __future__ import annotations
 
@@ -85,27 +85,31 @@ def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | No
     For each match of a pattern, `on_value` gets its name and the number in its group, or None.
     """
     compiled = {name: re.compile(pattern) for name, pattern in patterns.items()}
-
     is_writing, process = ContextVar("is_writing", default=False), os.getpid()
 
+    def search(line: str) -> None:
+        if line.startswith("offbeat: "):
+            return
+        for name, pattern in compiled.items():
+            if match := pattern.search(line):
+                number = _NUMBER.search(match[1] or "")
+                on_value(name, float(number[0]) if number else None)
+
     def watch(stream: Any) -> None:
-        unfinished = ""
+        partial_line = ""
 
         def write(original: Callable[[str], int], text: Any) -> int:
-            nonlocal unfinished
-            # One watched stream may pass its text to another, and a loader's workers inherit both.
+            nonlocal partial_line
+            # Skip text that another watched stream passes on, and that of a loader's processes.
             if is_writing.get() or os.getpid() != process or not isinstance(text, str):
                 return original(text)
-            *lines, unfinished = re.split(r"[\r\n]", unfinished[-10_000:] + text)
-            for line in (_TERMINAL_CODE.sub("", line) for line in lines):
-                for name, pattern in compiled.items() if not line.startswith("offbeat: ") else ():
-                    if match := pattern.search(line):
-                        number = _NUMBER.search(match[1] or "")
-                        on_value(name, float(number[0]) if number else None)
+            *lines, partial_line = re.split(r"[\r\n]", partial_line[-10_000:] + text)
+            for line in lines:
+                search(_TERMINAL_CODE.sub("", line))
             with marked(is_writing):
                 return original(text)
 
-        # Logging handlers already hold the stream, so it cannot be replaced as a whole.
+        # Patch `write` instead of replacing the stream, which logging handlers already hold.
         with suppress(AttributeError):  # It may be None, or not allow new attributes.
             wrap(stream, "write", write, "Find the values of `--metric` in the script's output")
 

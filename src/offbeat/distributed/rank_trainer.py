@@ -47,9 +47,9 @@ REFUSALS = {
 class RankTrainer(ABC):
     """One rank's training of a fixed set of parameters, from connecting to the final consensus.
 
-    `MethodTrainer` runs the method. If a worker has several replicas, each of its ranks has a
-    `DDPGroupTrainer`, and the first one wraps a `MethodTrainer`. Methods without a docstring
-    implement the `DistributedOptimizer` method of the same name.
+    `MethodTrainer` runs the method. With `ranks_per_worker`, each of a worker's ranks has a
+    `DDPGroupTrainer`, and the first one wraps a `MethodTrainer`. Members without a docstring
+    implement the `DistributedOptimizer` member of the same name, and `size` is its `world_size`.
 
     Args:
         optimizer: The user's optimizer.
@@ -85,7 +85,7 @@ class RankTrainer(ABC):
         self.cleanup.callback(self._discarded.close)
 
     def _disable_ddp(self, on_found: Callable[[int, bool], None]) -> None:
-        """Let the averager do the work of the module's DDP wrappers; see `DisabledWrappers`."""
+        """Let `averager` all-reduce `.grad` in place of DDP wrappers; see `DisabledWrappers`."""
         wrappers = DisabledWrappers(
             self.trained.parameters,
             on_found=on_found,
