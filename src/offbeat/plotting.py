@@ -49,11 +49,13 @@ def plot(
         x: the horizontal axis of runs: "seconds" (the default), "samples", "epoch", "steps",
             "bytes" or another metric.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
-        yscale: the same; by default, linear unless a loss-like metric spans a factor of 50.
+        yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
+            factor of 50.
         xlabel: the label of the horizontal axis.
         ylabel: the label of the vertical axis.
         labels: new names for the series, in order or by their current names.
-        size: the width and height in inches. Defaults to a paper's column, or two for panels.
+        size: the width and height in inches. Defaults to one column of a paper, or to two columns
+            if there are several panels.
         target: a target to mark, such as 0.9 or "loss=0.3". Defaults to a comparison's own.
         ax: existing axes to draw all the metrics on. They keep their size and fonts.
 
@@ -69,7 +71,7 @@ def plot(
         if len(chart.panels) > 1:
             raise ValueError(f"this figure has {len(chart.panels)} panels; call plot without ax")
         draw_on(ax, chart)
-        root: Any = ax.figure.figure
+        root: Any = ax.figure.figure  # `ax.figure` may be a subfigure.
         return root
     figure = draw(chart, pyplot.figure(dpi=150))
     if "inline" in mpl.get_backend():
@@ -117,7 +119,7 @@ def _exhibits(
     if isinstance(results, Rows):
         refuse(run_options)
         return results.exhibits(metrics)
-    # `offbeat.studies` is slow to import, and a `StudyResult` can exist only if it already is.
+    # Avoid the slow import of `offbeat.studies`. If it is not loaded, no `StudyResult` exists.
     if (studies := sys.modules.get("offbeat.studies")) and isinstance(results, studies.StudyResult):
         from .studies.report.panels import study_charts
 

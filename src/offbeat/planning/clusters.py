@@ -29,7 +29,7 @@ def with_model(
 ) -> Cluster:
     """Replace the model, and scale costs such as `optimizer_seconds` by the change in its size."""
     old_count = sum(map(math.prod, cluster.shapes))
-    if parameters == old_count:
+    if parameters == old_count:  # The size is unchanged, so the known shapes still apply.
         shapes = cluster.shapes
     resized = replace(cluster, parameters=parameters, shapes=shapes)
     factor = parameter_count(resized) / old_count if old_count else 1.0
@@ -43,6 +43,7 @@ def has_jitter(cluster: Cluster) -> bool:
 
 def has_compute(cluster: Cluster) -> bool:
     """Return whether compute times were specified instead of left at their default."""
+    # `Cluster.compute` is the default object. `computes` has per-worker overrides.
     return cluster.compute is not Cluster.compute or len(cluster.computes) == cluster.workers
 
 
@@ -51,16 +52,16 @@ def with_step_seconds(cluster: Cluster, seconds: float) -> Cluster:
     if cluster.compute is Cluster.compute:
         return replace(cluster, compute=Constant(seconds=seconds))
     factor = seconds / mean_seconds(cluster.compute)
-    computes = {rank: _scaled(compute, factor) for rank, compute in cluster.computes.items()}
+    computes = {rank: _scale_compute(compute, factor) for rank, compute in cluster.computes.items()}
     faults = cluster.faults
     if _has_preset_faults(cluster):  # A preset's fault times are relative to its step time.
         faults = tuple(replace(f, at=f.at * factor, until=f.until * factor) for f in faults)
     return replace(
-        cluster, compute=_scaled(cluster.compute, factor), computes=computes, faults=faults
+        cluster, compute=_scale_compute(cluster.compute, factor), computes=computes, faults=faults
     )
 
 
-def _scaled(compute: Any, factor: float) -> ComputeTime:
+def _scale_compute(compute: Any, factor: float) -> ComputeTime:
     if isinstance(compute, Recorded):
         return Recorded(seconds=tuple(time * factor for time in compute.times))
     if isinstance(compute, Normal):

@@ -31,14 +31,15 @@ def train_proxy(
         experiment: Builds the experiment from `method` and `cluster`.
         goal: The target. Its value defaults to the best that more than half of the methods reach.
         rates: Learning rates to search. If empty, the optimizer's learning rate is used.
+        done: Reports progress. It is called with a description of each trained method.
     """
     entries: list[Entry] = []
     with torch.random.fork_rng(devices=[]):
         tensors = sum(p.requires_grad for p in problem.model().parameters())
-    # The search chose its fragments for the full model, and the proxy may have fewer tensors.
-    refragmented = [
-        r.name for r in rows if r.is_tuned and vars(r.deployment.method)["fragments"] > tensors
-    ]
+    # The tuned method's fragments were chosen for the full model. Each needs at least one tensor,
+    # so reduce their number if the proxy has too few.
+    tuned = (row for row in rows if row.is_tuned)
+    refragmented = [r.name for r in tuned if vars(r.deployment.method)["fragments"] > tensors]
     for row in rows:
         method = row.deployment.method
         method = replace(method, fragments=tensors) if row.name in refragmented else method

@@ -45,15 +45,15 @@ def merge_local_steps(method: Any) -> tuple[Method, tuple[int, ...]]:
 
     Returns:
         The method to simulate, and the number of steps that each of its gradients represents,
-        as a pattern that repeats.
+        as a pattern that repeats. `DiLoCo(local_steps=50)` gives `DiLoCo(local_steps=1), (50,)`.
     """
     if type(method) is SparseLoCo:
         method = replace(method, outer_warmup=0)  # Predictions are for the steps after warm-up.
     if is_one_of(method, FIXED_INTERVAL):
         return replace(method, local_steps=1), (method.local_steps,)
     if type(method) is StreamingDiLoCo:
-        count, overlap = method.fragments, method.overlap
-        offsets = [p * method.local_steps // count for p in range(count + 1)]
+        fragments, overlap = method.fragments, method.overlap
+        offsets = [p * method.local_steps // fragments for p in range(fragments + 1)]
         gaps = [end - start for start, end in pairwise(offsets)]
         if overlap < min(gaps):
             # Between the starts of two fragments, one gradient stands for the steps that overlap
@@ -61,7 +61,7 @@ def merge_local_steps(method: Any) -> tuple[Method, tuple[int, ...]]:
             weights = tuple(steps for gap in gaps for steps in (overlap, gap - overlap) if steps)
             merged = replace(method, local_steps=len(weights), overlap=min(overlap, 1))
             has_equal_gaps = len(set(gaps)) == 1
-            return merged, weights[: len(weights) // count] if has_equal_gaps else weights
+            return merged, weights[: len(weights) // fragments] if has_equal_gaps else weights
     return method, (1,)
 
 
@@ -71,13 +71,14 @@ def cycle_of(method: Method, cluster: Cluster) -> Cycle:
     try:
         hash(method)
     except TypeError:  # Bypass the cache for an unhashable method.
-        cycle = _observe.__wrapped__(method, workers)
+        cycle = _observe_cycle.__wrapped__(method, workers)
     else:
-        cycle = _observe(method, workers)
+        cycle = _observe_cycle(method, workers)
     period = cycle.period
     if not cluster.uniform:  # The rounds of a time-varying topology use different links.
         topologies = (value for _, value in settings_of(method) if isinstance(value, Topology))
         period *= math.lcm(*(topology.period(cluster.workers) or 1 for topology in topologies))
+    # Extend the warm-up until a method that overlaps steps with transfers has filled its pipeline.
     return Cycle(max(cycle.warmup, 1 + 2 * largest_setting(method, "overlap")), period)
 
 
@@ -96,25 +97,26 @@ class _Probe(DryRun):
     def __init__(self, method: Method, workers: int, gradients: int) -> None:
         cluster = Cluster(workers=workers, compute=Constant(seconds=1.0))
         super().__init__(method, cluster, gradients)
-        self.used: defaultdict[int, set[object]] = defaultdict(set)
+        self.operations: defaultdict[int, set[object]] = defaultdict(set)
         """The kinds of operation that worker 0 used, by its number of gradients at the time."""
 
     def send(self, node: Node, to: int, message: Any) -> None:
         if node.rank == 0:
-            self.used[node.requests].add("send")
+            self.operations[node.requests].add("send")
         super().send(node, to, message)
 
     def all_reduce(
         self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
     ) -> Awaitable[Tensor]:
         if node.rank == 0:
-            # Tell all-reduces apart by their group and key, and by whether they end in consensus.
-            self.used[node.requests].add((tag[0], self.method.agreed(node.round)))
+            # Tell all-reduces apart by their group and key, which `tag[0]` hashes, and by whether
+            # they end in consensus.
+            self.operations[node.requests].add((tag[0], self.method.agreed(node.round)))
         return super().all_reduce(node, values, group, tag)
 
 
 @functools.lru_cache(maxsize=256)
-def _observe(method: Method, workers: int) -> Cycle:
+def _observe_cycle(method: Method, workers: int) -> Cycle:
     """Simulate longer and longer runs until the second half of a run is periodic."""
     if workers == 1 and not method.server_count:
         return Cycle(0, 1)
@@ -122,13 +124,16 @@ def _observe(method: Method, workers: int) -> Cycle:
     while True:
         probe = _Probe(method, workers, length + 2)
         probe.complete()
-        used = [probe.used[step + 1] for step in range(length)]
-        second_half = used[length // 2 :]
+        operations = [probe.operations[step + 1] for step in range(length)]
+        second_half = operations[length // 2 :]
         exchanges = sum(map(bool, second_half))
-        for period in range(1, length // 6 + 1) if exchanges else ():
+        # A period must repeat at least three times in the second half.
+        candidate_periods = range(1, length // 6 + 1) if exchanges else ()
+        for period in candidate_periods:
             if second_half[period:] == second_half[:-period]:
                 # The warm-up ends after the last step that breaks the pattern.
-                irregular = (k + 1 for k in range(length // 2) if used[k] != used[k + period])
+                first_half = range(length // 2)
+                irregular = (k + 1 for k in first_half if operations[k] != operations[k + period])
                 return Cycle(max(irregular, default=0), period)
         if exchanges >= 16 or length >= MAX_PROBE:
             # Communication is random or absent. Use the mean interval.

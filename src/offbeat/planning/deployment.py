@@ -70,7 +70,8 @@ class Deployment:
     def _all_reduce(self) -> str | None:
         """The `all_reduce` argument of `distribute`, or None for its default.
 
-        High-latency links get "ring", because only offbeat's own transport can saturate them.
+        The cluster's own default, "ring", counts as no choice. It is passed on only for links with
+        high latency, where it selects offbeat's transport, because NCCL cannot saturate them.
         """
         if self.cluster.all_reduce != "ring":
             return self.cluster.all_reduce
@@ -92,7 +93,8 @@ class Deployment:
         """Return the cluster to simulate, with achieved bandwidths, overheads and buckets.
 
         Args:
-            caution: Scales the overheads and the time on the links. 0 gives nominal bandwidths.
+            caution: 1 gives the expected cluster. 2 doubles the estimated overheads and halves the
+                bandwidths. 0 adds no overheads and keeps the nominal bandwidths.
         """
         method, cluster = self.method, self.cluster
         size = parameter_count(cluster)
@@ -124,19 +126,20 @@ class Deployment:
             return 1
         nbytes = parameter_count(cluster) * model_dtype(cluster).itemsize
         is_elastic = min_workers_of(method) is not None
-        if is_elastic or not cluster.backward:  # Buckets are reduced one after another.
-            if nbytes < LARGE:
+        if is_elastic or not cluster.backward:  # Without overlap, buckets are reduced in turn.
+            if nbytes < LARGE:  # A small model is not split.
                 return 1
             fragment_bytes = nbytes // getattr(method, "fragments", 1)
             streams = links.connections(2 * links.longest_latency(cluster))
-            count = bucket_count(fragment_bytes, cluster.workers, streams)
-            # One more ring agrees on the bucket size. The commit's two hops are paid only once.
-            return 1 + count * (1 - 1 / cluster.workers) if is_elastic else count
+            buckets = bucket_count(fragment_bytes, cluster.workers, streams)
+            # With `min_workers`, one more all-reduce agrees on the bucket size. The simulated
+            # all-reduce also includes two hops to commit its result, which no bucket repeats.
+            return 1 + buckets * (1 - 1 / cluster.workers) if is_elastic else buckets
         if cluster.bucket_size == "auto":
             return 1
         # During backward, several gradient buckets are in flight at once and share the wait.
-        size = min(nbytes, cluster.bucket_size)
-        return bucket_count(size, cluster.workers) / min(IN_FLIGHT, nbytes // size)
+        bucket_bytes = min(nbytes, cluster.bucket_size)
+        return bucket_count(bucket_bytes, cluster.workers) / min(IN_FLIGHT, nbytes // bucket_bytes)
 
     @property
     def options(self) -> dict[str, Any]:
@@ -196,7 +199,11 @@ class Deployment:
 
     @property
     def command(self) -> str | None:
-        """The shell command for each machine, or None. With torchrun, the script needs `code`."""
+        """The shell command for each machine, or None if no new command is needed.
+
+        `offbeat launch` runs an unchanged script. If the command is torchrun, the script must
+        contain `code`.
+        """
         balances = self.cluster.balance_batches
         if (self.keeps and not balances) or not runs_in_script(self.method):
             return None
@@ -240,8 +247,8 @@ def deploy(method: Method, cluster: Cluster, gpus: int = 1) -> Deployment:
         if method.colocated or method.synchronous or method.keeps_pace or method.servers > 1:
             method = replace(method, colocated=True)
         else:
-            # Give the server its own link. Otherwise worker 0 would reach it for free, and its
-            # many steps would inflate the throughput.
+            # Give the server its own link. Otherwise worker 0 would reach the server for free, and
+            # take so many steps that it inflates the throughput.
             cluster = _with_server_beside_worker(cluster)
     if not _can_overlap(method):
         cluster = replace(cluster, backward=0.0)
@@ -281,6 +288,7 @@ def _can_overlap(method: Method) -> bool:
 
 
 def compresses(method: Method) -> bool:
+    """Return whether the method, or a method or compressor in its settings, compresses messages."""
     parts = (method, *(value for _, value in settings_of(method)))
     kinds = Compressor | PowerSGD | DeMo | SparseLoCo
     return any(isinstance(p, kinds) and not isinstance(p, Identity) for p in parts)

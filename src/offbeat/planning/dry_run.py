@@ -45,7 +45,10 @@ def settings_of(value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def assumed_states(method: Method) -> list[str]:
-    """Return the names of Adam's optimizer states, unless `state_steps` names other states."""
+    """Return the names of the optimizer states that a dry run pretends to have.
+
+    They are Adam's, unless the method's `state_steps` setting asks to average other states.
+    """
     adam = ["exp_avg", "exp_avg_sq"]
     configured = [
         name for key, steps in settings_of(method) if key == "state_steps" for name in steps or ()
@@ -106,7 +109,7 @@ class _ConstantGradients(Gradients):
 
     def take(self, request: GradientRequest) -> PendingGradient:
         """Return the fixed gradient as a computation that has already finished."""
-        job = PendingGradient(self._gradient, self._gradient, 0)
+        job = PendingGradient(self._gradient, self._gradient, 0)  # Nothing reads these inputs.
         job.vector, job.loss, job.known_finite = self._gradient.clone(), 0.0, True
         return job
 
@@ -160,12 +163,12 @@ class DryRun(Simulation):
                 optimizer=functools.partial(torch.optim.SGD, lr=_LR),
                 budget=Budget(samples=gradients * cluster.workers),
                 seed=seed,
-                evaluate_every=1 << 62,
+                evaluate_every=1 << 62,  # Never.
                 evaluator="serial",
             )
         )
-        scale = 1.0 if self.costs is None else self.costs.model.cost_scale
-        self.optimizer_seconds: float = cluster.optimizer_seconds * scale
+        size_ratio = 1.0 if self.costs is None else self.costs.model.cost_scale
+        self.optimizer_seconds: float = cluster.optimizer_seconds * size_ratio
         self.gradients = _ConstantGradients(self.setup, weights, self.optimizer_seconds)
         setup = self.setup
         self._optimizer = _PlainSGD(setup.initial.clone(), setup.layout, setup.make_optimizer)

@@ -24,7 +24,8 @@ def model_settings(model: str | Path) -> dict[str, Any]:
     """
     path = Path(model).expanduser()
     path = path / "config.json" if path.is_dir() else path
-    settings = _read(path) if path.exists() or path.suffix == ".json" else None
+    is_local = path.exists() or path.suffix == ".json"  # Anything else is a name on the Hub.
+    settings = _read(path) if is_local else None
     try:
         transformers = importlib.import_module("transformers")
     except ImportError:
@@ -68,10 +69,11 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _build(transformers: Any, config: Any) -> Any:
+    """Build the architecture that the config names, or else a causal or plain `AutoModel`."""
     for name in config.architectures or ():
-        kind: Any = getattr(transformers, name, None)
-        if isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel):
-            return kind(config)
+        model_class: Any = getattr(transformers, name, None)
+        if isinstance(model_class, type) and issubclass(model_class, transformers.PreTrainedModel):
+            return model_class(config)
     is_causal = type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
     auto = transformers.AutoModelForCausalLM if is_causal else transformers.AutoModel
     return auto.from_config(config, trust_remote_code=False)

@@ -77,5 +77,5 @@ def achieved(cluster: Cluster, *, on_backend: bool, crossing: int) -> Cluster:
         bandwidth=rate(cluster.bandwidth, cluster.latency),
         access={rank: achieved_access(link) for rank, link in cluster.access.items()},
         backbone=backbone,
-        network="measured",
+        network="measured",  # Prevents reducing the bandwidths a second time.
     )

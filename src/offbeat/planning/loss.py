@@ -1,7 +1,8 @@
 """Estimate the DiLoCo family's loss gap to DDP, and the additional steps that close it.
 
-Estimates come from published pretraining runs, or from the `communication` benchmark for models
-of about its size. The code calls these results the evidence.
+Estimates come from published pretraining runs. For a tiny model, they come from offbeat's own
+`communication` benchmark instead. Both are in published_losses.toml, and the code calls them the
+evidence.
 """
 
 from __future__ import annotations
@@ -66,9 +67,10 @@ class Fit:
         """
         size_factor = (parameters / 1e9) ** self.size_exponent
         penalty = self.scale * size_factor * math.log2(workers) ** self.worker_exponent
-        gap, unit = penalty + self.offset, 0.01 + penalty
+        gap, error_scale = penalty + self.offset, 0.01 + penalty
         doublings = max(0, math.log2(local_steps / 30)) + four_bits
-        return gap - unit * self.spread, gap, gap + unit * (self.spread + self.widening * doublings)
+        upper_spread = self.spread + self.widening * doublings
+        return gap - error_scale * self.spread, gap, gap + error_scale * upper_spread
 
 
 @functools.cache
@@ -135,22 +137,23 @@ def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> Loss
     """Return the estimate for a job within the evidence, or None for a method without data."""
     if is_baseline(method):
         return LossEstimate()
-    if not (type(method) is DiLoCo or type(method) is StreamingDiLoCo) or not _is_like_runs(method):
+    if not (type(method) is DiLoCo or type(method) is StreamingDiLoCo) or not _is_covered(method):
         return None
     size, four_bits = parameter_count(cluster), isinstance(method.compressor, E3M0)
     if _is_near_benchmark(parameters=size):
         return _benchmark_estimate(method, "Muon" if "muon" in optimizer.lower() else "AdamW")
     if not (0.4 <= method.outer_lr <= 1 and 0.6 <= method.outer_momentum <= 0.9):
-        return None
+        return None  # The outer optimizer differs too much from those of the published runs.
     low, gap, high = packaged_fit().gaps(size, cluster.workers, method.local_steps, four_bits)
     steps = steps_factor(low, size), steps_factor(high, size)
     return LossEstimate(gap, (low, high), steps_factor(gap, size), steps, "published")
 
 
-def _benchmark_estimate(method: DiLoCo | StreamingDiLoCo, inner: str) -> LossEstimate | None:
+def _benchmark_estimate(method: DiLoCo | StreamingDiLoCo, optimizer: str) -> LossEstimate | None:
     """Return the benchmark's result for these outer settings, with its range over the seeds."""
     for run in packaged("benchmark")["runs"]:
-        is_same = (run["method"], run["inner"]) == (type(method).__name__, inner) and all(
+        # `run["outer"]` has the method's settings, such as {"outer_lr": 1.0}.
+        is_same = (run["method"], run["inner"]) == (type(method).__name__, optimizer) and all(
             getattr(method, name) == value for name, value in run["outer"].items()
         )
         if is_same and _is_near_benchmark(local_steps=method.local_steps):
@@ -159,7 +162,7 @@ def _benchmark_estimate(method: DiLoCo | StreamingDiLoCo, inner: str) -> LossEst
     return None
 
 
-def _is_like_runs(method: DiLoCo | StreamingDiLoCo) -> bool:
+def _is_covered(method: DiLoCo | StreamingDiLoCo) -> bool:
     """Return whether the method's settings are within the range that the evidence covers."""
     if isinstance(method, StreamingDiLoCo) and (method.overlap > 5 or method.mixing > 0.5):
         return False

@@ -48,12 +48,12 @@ def fit(
     Raises:
         ValueError: If none fits.
     """
-    total, outer = _peak(deployment, dtype, optimizer)
+    total, outer_bytes = _peak_bytes(deployment, dtype, optimizer)
     method, gpus = deployment.method, deployment.gpus
     layouts = [(deployment, total)]
-    if outer and can_offload(method):
-        layouts.append((replace(deployment, offload_outer=True), total - outer))
-    if deployment.keeps:
+    if outer_bytes and can_offload(method):
+        layouts.append((replace(deployment, offload_outer=True), total - outer_bytes))
+    if deployment.keeps:  # The method is plain DDP, so FSDP can replace it.
         total -= dtype.itemsize * parameter_count(deployment.cluster)  # FSDP has no bucket copy.
         machines = deployment.cluster.workers
         if gpus > 1:
@@ -70,7 +70,7 @@ def fit(
     raise ValueError(f"{least / 1e9:.3g} GB per GPU exceed the usable {usable / 1e9:.3g} GB")
 
 
-def _peak(
+def _peak_bytes(
     deployment: Deployment, dtype: torch.dtype, optimizer: OptimizerClass
 ) -> tuple[float, float]:
     """Return the peak bytes without activations, and the outer optimizer's part of them.
@@ -85,30 +85,32 @@ def _peak(
     cycle = cycle_of(method, cluster)
     # `cycle_of` cannot tell compressed fragments apart, so its period may not cover all of them.
     period = max(cycle.period, method.local_steps if isinstance(method, StreamingDiLoCo) else 0)
-    # Low-rank factors must be small relative to their matrix, as in a large model.
+    # Widen the layers for a low-rank method, so that its factors are small, as in a large model.
     width = min(1024, max(20, 128 * largest_setting(method, "rank"))) if workers <= 2 else 20
     run = DryRun(method, cluster, cycle.warmup + period + 1, width=width)
     run.complete()
     sent_dtype = model_dtype(deployment.cluster)
-    optimizer_bytes = _optimizer_state(run, optimizer) * dtype.itemsize
+    optimizer_bytes = _optimizer_copies(run, optimizer) * dtype.itemsize
     ranks_with_optimizer = set(run.trace.steps["node"].tolist())
     # The process of each node. Under `distribute`, servers run in the workers' processes.
     hosts = [h % workers for h in run.setup.hosts] if runs_in_script(method) else run.setup.hosts
-    totals, outer = [0.0] * len(hosts), 0.0
+    # The sizes in this loop are in bytes per parameter of the model.
+    host_bytes, outer_bytes = [0.0] * len(hosts), 0.0
     for node in run.nodes:
         # The parameters, their gradient, and a converted copy if another dtype is sent.
         base_bytes = 2 * dtype.itemsize + (sent_dtype.itemsize if sent_dtype != dtype else 0)
         base_bytes += optimizer_bytes if node.rank in ranks_with_optimizer else 0
         model_share = 1 / method.server_count if node.is_server else 1
-        outer_copies, copies = (count / node.parameters.numel() for count in _method_state(node))
-        copies += _temporaries(deployment, node)
-        totals[hosts[node.rank]] += model_share * (base_bytes + copies * sent_dtype.itemsize)
-        outer = max(outer, outer_copies * sent_dtype.itemsize)
+        outer_copies, copies = (count / node.parameters.numel() for count in _state_elements(node))
+        copies += _temporary_copies(deployment, node)
+        host_bytes[hosts[node.rank]] += model_share * (base_bytes + copies * sent_dtype.itemsize)
+        outer_bytes = max(outer_bytes, outer_copies * sent_dtype.itemsize)
     count = parameter_count(deployment.cluster)
-    return max(totals[:workers]) * count + min(BUFFERS, sent_dtype.itemsize * count), outer * count
+    buffer_bytes = min(BUFFERS, sent_dtype.itemsize * count)
+    return max(host_bytes[:workers]) * count + buffer_bytes, outer_bytes * count
 
 
-def _temporaries(deployment: Deployment, node: Node) -> float:
+def _temporary_copies(deployment: Deployment, node: Node) -> float:
     """Return how many temporary copies of its parameters a node holds while it communicates.
 
     The counts follow the methods' code, and `benchmarks/accuracy/planned_memory.py` checks them.
@@ -130,13 +132,13 @@ def _temporaries(deployment: Deployment, node: Node) -> float:
         copies += 3 if isinstance(getattr(method, "compressor", None), Half) else 7
         if isinstance(method, OuterCompression) and not method._scatters:
             copies += workers - 2  # Every worker's vector is decoded.
-    if isinstance(method, StreamingDiLoCo):
+    if isinstance(method, StreamingDiLoCo):  # Only the fragments in flight are copied.
         in_flight = max(1, math.ceil(method.overlap * method.fragments / method.local_steps))
         return copies * in_flight / method.fragments
     return copies
 
 
-def _optimizer_state(run: DryRun, factory: OptimizerClass) -> float:
+def _optimizer_copies(run: DryRun, factory: OptimizerClass) -> float:
     """Return the elements of optimizer state per parameter."""
     experiment = replace(run.experiment, optimizer=factory)
     layout = Layout(("weight",), ((256, 256),))
@@ -144,25 +146,26 @@ def _optimizer_state(run: DryRun, factory: OptimizerClass) -> float:
         torch.ones(layout.size), layout, lambda named: make_optimizer(experiment, layout, named)
     )
     optimizer.step(torch.ones(layout.size))
-    return _elements(optimizer.states()) / layout.size
+    return _count_elements(optimizer.states()) / layout.size
 
 
-def _method_state(node: Node) -> tuple[int, int]:
+def _state_elements(node: Node) -> tuple[int, int]:
     """Return the number of tensor elements in the outer optimizers, and in all method state."""
     outer = [(o.parameters, o._optimizer.states()) for o in node._outer.values()]
-    states = [
+    states = [  # `_tensors` looks inside dataclasses and dicts, but not inside other objects.
         s if dataclasses.is_dataclass(s) else getattr(s, "__dict__", s)
         for s in node.states.values()
     ]
-    return _elements(outer), _elements([outer, states])
+    return _count_elements(outer), _count_elements([outer, states])
 
 
-def _elements(value: Any) -> int:
+def _count_elements(value: Any) -> int:
     """Return the number of elements in all tensors within `value`, counting shared ones once."""
     return sum({tensor.data_ptr(): tensor.numel() for tensor in _tensors(value)}.values())
 
 
 def _tensors(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors in nested containers and dataclasses, except for scalars."""
     if isinstance(value, Tensor):
         if value.numel() > 1:
             yield value

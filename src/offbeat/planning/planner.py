@@ -58,7 +58,7 @@ from .search import search
 from .suggestions import suggest
 
 BACKWARD = 2 / 3
-"""Backward takes about twice as long as forward."""
+"""The share of a step that backward takes, which is about twice that of forward."""
 GRID = tuple(product((1.0, 2.0, 4.0), (0.01, 0.1, 1.0, 10.0, 100.0)))
 """The cells of the winner map, as (slowdown of the slowest worker, bandwidth multiplier)."""
 MAX_MESSAGES_PER_ROUND = 3000
@@ -66,7 +66,7 @@ MAX_MESSAGES_PER_ROUND = 3000
 SEARCHED = "Tuned StreamingDiLoCo"
 """The display name of the tuned method until the search has chosen its settings."""
 UNEVEN = 1.1
-"""Fast workers must take more batches if the slowest one's steps take this many times the mean."""
+"""The plan assumes shared batches if the slowest worker's steps take this many times the mean."""
 BATCH_SIZE = 32
 """The default batch size per GPU for predictions with balanced batches."""
 MAX_WORKERS = 1 << 14
@@ -189,7 +189,8 @@ def plan(
         raise ValueError(
             f"steps is {steps:,}; the limit for {cluster.workers} workers is {limit:,}"
         )
-    cluster = _with_steps(_with_model(cluster, parameters, model, problem), step_seconds, overlap)
+    cluster = _with_model(cluster, parameters, model, problem)
+    cluster = _with_step_time(cluster, step_seconds, overlap)
     cluster = replace(cluster, network=links.network_of(cluster), balance_batches=False)
     cluster = _with_buckets(cluster, bucket_size)
     if optimizer is None:
@@ -219,11 +220,12 @@ def plan(
     map_predictions: dict[str, list[Prediction]] = {}
     with count_runs(progress, "plan", len(tasks) * (1 if problem is None else 2)) as done:
         with parallel_map(min(jobs, len(tasks))) as map_tasks:
-            for name, outcome, grid in map_tasks(plan_method, tasks):
-                if isinstance(outcome, str):
-                    failures[name] = outcome
+            for name, rows_or_error, grid in map_tasks(plan_method, tasks):
+                if isinstance(rows_or_error, str):
+                    failures[name] = rows_or_error
                 else:  # The search may choose a method that is already among the defaults.
-                    rows += [new for new in outcome if all(new.name != row.name for row in rows)]
+                    planned_names = {row.name for row in rows}
+                    rows += [row for row in rows_or_error if row.name not in planned_names]
                 if grid:
                     map_predictions[name] = grid
                 done(name)
@@ -311,7 +313,7 @@ def _with_buckets(cluster: Cluster, bucket_size: int | str | None) -> Cluster:
     return cluster if bucket_size is None else replace(cluster, bucket_size=bucket_size)
 
 
-def _with_steps(cluster: Cluster, step_seconds: float | str | None, overlap: bool) -> Cluster:
+def _with_step_time(cluster: Cluster, step_seconds: float | str | None, overlap: bool) -> Cluster:
     """Set the compute time of a step, and the share of it that communication can overlap."""
     if step_seconds is not None:
         seconds = parse_seconds(step_seconds, "step_seconds")
@@ -330,7 +332,10 @@ def _with_steps(cluster: Cluster, step_seconds: float | str | None, overlap: boo
 
 @dataclass(frozen=True, kw_only=True)
 class _MethodPlanner:
-    """Runs all simulations of one method per call, possibly in another process."""
+    """Runs all simulations of one method per call, possibly in another process.
+
+    The fields are `plan`'s arguments. `gpus` is per machine, and `capacity` is a GPU's bytes.
+    """
 
     cluster: Cluster
     gpus: int
@@ -351,7 +356,7 @@ class _MethodPlanner:
         try:
             row, grid = self._plan(name, method)
             # Add a second row with balanced batches, if those make the method faster.
-            balanced = self._balanced(self.cluster)
+            balanced = self._balance_if_uneven(self.cluster)
             if row.deployment.can_balance and balanced.balance_batches:
                 other, _ = replace(self, cluster=balanced, winner_map=False)._plan(name, method)
                 if other.deployment.can_balance and _is_faster(other.prediction, row.prediction):
@@ -369,9 +374,10 @@ class _MethodPlanner:
         method = deploy(self._search(), self.cluster).method
         return self._simulate(label(method), method, is_tuned=True)
 
-    def _balanced(self, cluster: Cluster) -> Cluster:
+    def _balance_if_uneven(self, cluster: Cluster) -> Cluster:
         """Return the cluster with balanced batches, if one worker is slower than the rest."""
         seconds = worker_seconds(cluster)
+        # With perfectly balanced batches, a step takes the harmonic mean of the workers' times.
         if max(seconds) <= (1 + TIE) * statistics.harmonic_mean(seconds):
             return cluster
         return replace(cluster, balance_batches=True, timed_batch_size=self.batch_size)
@@ -419,6 +425,7 @@ class _MethodPlanner:
         prediction = predict_on(deployment.timed())
 
         def predict_with(other: Method, variant: Cluster, steps: int | None = None) -> Prediction:
+            """Predict for this deployment with its method and nominal cluster replaced."""
             if variant == cluster and label(other) == label(method):
                 return prediction
             timed = replace(deployment, method=other, cluster=variant).timed()
@@ -451,7 +458,7 @@ class _MethodPlanner:
             for slowdown, factor in (GRID if self.winner_map else ())
         )
         if deployment.can_balance:
-            variations = map(self._balanced, variations)
+            variations = map(self._balance_if_uneven, variations)
         map_steps = math.ceil(self.steps / 4)
         try:
             return row, [predict_with(method, variant, map_steps) for variant in variations]

@@ -107,7 +107,7 @@ class _Windows:
     rate: NDArray[np.float64]
     notes: tuple[str, ...] = ()
 
-    def frequency(self, workers: NDArray[Any], times: NDArray[Any]) -> NDArray[np.float64]:
+    def rate_weights(self, workers: NDArray[Any], times: NDArray[Any]) -> NDArray[np.float64]:
         """Return 1 / duration for each event inside its worker's interval, and 0 for the others.
 
         A sum with these weights is a rate. For example, message sizes give bytes per second.
@@ -131,9 +131,10 @@ class _SteadyRun(DryRun):
         self._period = period = math.lcm(cycle.period, len(weights))
         # Asynchronous workers start in lockstep, and take a few exchanges to spread out.
         self._window_start = max(cycle.warmup, 1 if method.synchronous else 2 * period)
+        # Cover `steps` with whole periods, and measure at least two unless `steps` is below 16.
         periods = max(min(2, steps // 8), math.ceil(steps / self._steps_per_gradient / period))
         self._window_end = self._window_start + periods * period
-        self._latest_boundary = 0
+        self._latest_boundary = 0  # The latest step at which any worker has completed a period.
         self._unmeasured = set(range(cluster.workers))  # Workers without a whole period so far.
         # Fast asynchronous workers use up the shared budget, so leave room for the slow ones.
         budget = (self._window_end + 1) * (1 if method.synchronous else 8)
@@ -143,14 +144,16 @@ class _SteadyRun(DryRun):
         """Start a gradient. At the end of a period, stop early if enough has been measured."""
         super().request_gradient(task, request)
         step = request.step
-        if step <= self._window_start or (step - self._window_start) % self._period:
+        ends_period = step > self._window_start and (step - self._window_start) % self._period == 0
+        if not ends_period:
             return
         has_many_messages = len(self.trace.rows["messages"]) > MAX_MESSAGES
         if not self.method.synchronous:
             self._unmeasured.discard(task.node.rank)
+            # `_granted` counts the gradients that all workers together have started.
             has_enough_gradients = self._granted >= (self._window_end + 1) * len(self.setup.workers)
             if not self._unmeasured and (has_enough_gradients or has_many_messages):
-                self._end("samples")
+                self._end("samples")  # Stop as if the budget of samples were used up.
         elif step > self._latest_boundary:
             self._latest_boundary = step
             if has_many_messages and step < self._window_end:
@@ -198,6 +201,7 @@ class _FaultRun(DryRun):
         super().request_gradient(task, request)
 
     def windows(self) -> _Windows:
+        """Return windows that span the whole run, or raise RunError if training stopped early."""
         if not self._ended_at:
             raise RunError(f"training stops after {self.last_gradient / SECOND:.3g} s")
         workers = len(self.setup.workers)
@@ -210,20 +214,22 @@ class _FaultRun(DryRun):
 
 
 def _summarize(run: DryRun, windows: _Windows) -> Prediction:
+    """Compute the step time, utilization, traffic and staleness from the events in `windows`."""
     cluster, trace = run.experiment.cluster, run.trace
     workers, gradients, messages = cluster.workers, trace.gradients, trace.messages
     durations = (gradients["end_ns"] - gradients["start_ns"]) / SECOND
     runs_optimizer = np.isin(gradients["node"], trace.steps["node"])
     durations = durations + runs_optimizer * run.optimizer_seconds
-    busy_workers = float(durations @ windows.frequency(gradients["node"], gradients["start_ns"]))
+    busy_workers = float(durations @ windows.rate_weights(gradients["node"], gradients["start_ns"]))
 
-    # Count only messages between processes, and charge those of a server to their receiver.
+    # Count only messages between processes. Ranks from `workers` on are servers, whose messages
+    # are charged to the receiver.
     hosts = np.array(run.setup.hosts)
     messages = messages[hosts[messages["source"]] != hosts[messages["to"]]]
     owner = np.where(messages["source"] < workers, messages["source"], messages["to"] % workers)
     # A message sent at the start of a gradient belongs to the step before it.
     sent = np.maximum(messages["sent_ns"] - 1, 0)
-    traffic = messages["bytes"] * windows.frequency(owner, sent)
+    traffic = messages["bytes"] * windows.rate_weights(owner, sent)  # In bytes per second.
     link, load = _busiest_link(run, messages, traffic)
 
     notes, slowdown = windows.notes, 1.0
@@ -271,7 +277,7 @@ def _busiest_link(
             loads.append(("server" if host in servers else "worker", rate / bandwidth))
     if cluster.backbone is not None:
         sites = np.array([cluster.site_of(host) for host in range(len(hosts))])
-        pairs = sites[source] * len(hosts) + sites[to]
+        pairs = sites[source] * len(hosts) + sites[to]  # One number per ordered pair of sites.
         rates = np.bincount(pairs, traffic * (sites[source] != sites[to]), minlength=1)
         loads.append(("backbone", float(rates.max()) / cluster.backbone.bandwidth))
     return max(loads, key=lambda load: load[1])

@@ -28,7 +28,7 @@ MARGIN = 0.2
 """The gain in throughput below which a method without a loss estimate is not worth its risk."""
 BALANCED = " (balanced)"
 """The suffix of the name of a row with balanced batches, where slow workers get fewer samples."""
-_PREDICTED = (
+_PREDICTION_COLUMNS = (
     "step_seconds",
     "throughput",
     "utilization",
@@ -132,9 +132,9 @@ def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: flo
     """Return the method to recommend. All-reduce SGD is kept if it reaches `goal`.
 
     `goal` is the target utilization. A method suffices if it reaches `goal`, or if its step time
-    is within `MARGIN` of the shortest. If a method with a loss estimate suffices, the time to
-    DDP's loss decides. Otherwise the winner is the first that suffices of all-reduce SGD, the
-    tuned method and the method with the shortest step time.
+    is within `MARGIN` of the shortest. The time to DDP's loss decides if some methods have a loss
+    estimate, and one of them or DDP suffices. Otherwise the winner is the first method that
+    suffices, in this order: all-reduce SGD, the tuned method, and the others from the fastest.
     """
     seconds = {name: prediction.step_seconds for name, prediction in predictions.items()}
     candidates = (row for row in rows if row.name in predictions)
@@ -162,6 +162,7 @@ def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: flo
 
 def _first_to_loss(rows: Sequence[Row], seconds: Mapping[str, float]) -> Row | None:
     """Return the row that is expected to reach DDP's loss first. The tuned method wins a tie."""
+    # Times that agree to three significant digits count as a tie.
     times = {r.name: float(f"{r.loss.steps_factor * seconds[r.name]:.3g}") for r in rows if r.loss}
     estimated = (row for row in rows if row.loss)
     return min(estimated, key=lambda row: (times[row.name], not row.is_tuned), default=None)
@@ -243,7 +244,7 @@ class Plan:
             records.append(
                 {
                     "method": row.name,
-                    **{name: getattr(row.prediction, name) for name in _PREDICTED},
+                    **{name: getattr(row.prediction, name) for name in _PREDICTION_COLUMNS},
                     "bucketed_step_seconds": row.bucketed_step_seconds,
                     "memory_bytes": row.memory_bytes,
                     "bottleneck": row.bottleneck,

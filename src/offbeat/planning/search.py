@@ -58,15 +58,16 @@ def search(
     """Return the first stage that reaches `goal`, or else the first that ties with the fastest.
 
     Args:
+        goal: The target utilization.
         fits: Returns whether a method fits in GPU memory.
     """
     pairs = zip(worker_seconds(cluster), batch_shares(cluster), strict=True)
     compute_seconds = max(seconds * share for seconds, share in pairs) + cluster.optimizer_seconds
     tried: list[tuple[Method, float]] = []
-    # At these local steps, overlap already hides the transfers, so more compression gains nothing.
-    hidden_steps: set[int] = set()
+    # Values of `local_steps` at which overlap hides the transfers, so compression gains nothing.
+    sufficient_local_steps: set[int] = set()
     for method, stall, is_hidden in _stages(cluster, compute_seconds, min_workers):
-        if method.local_steps in hidden_steps or not fits(method):
+        if method.local_steps in sufficient_local_steps or not fits(method):
             continue
         seconds = compute_seconds + stall
         if compute_seconds / seconds >= goal:  # Only promising stages are simulated.
@@ -76,7 +77,7 @@ def search(
             seconds = prediction.step_seconds
         tried.append((method, seconds))
         if is_hidden:
-            hidden_steps.add(method.local_steps)
+            sufficient_local_steps.add(method.local_steps)
     if not tried:
         raise ValueError("no setting fits in GPU memory")
     limit = (1 + TIE) * min(seconds for _, seconds in tried)
@@ -84,15 +85,15 @@ def search(
 
 
 def _stages(
-    cluster: Cluster, compute: float, min_workers: int | None
+    cluster: Cluster, compute_seconds: float, min_workers: int | None
 ) -> Iterator[tuple[StreamingDiLoCo, float, bool]]:
-    """Yield each stage's best method, its stall, and whether its overlap has `HEADROOM`."""
+    """Yield each stage's best method, its stall, and whether slower transfers stay hidden."""
     size = parameter_count(cluster)
     largest_tensor = max(map(math.prod, cluster.shapes or transformer_shapes(size)))
     max_fragments = min(MAX_FRAGMENTS, size // largest_tensor)  # Fragments hold whole tensors.
 
     @functools.cache
-    def transfer(fragments: int, compressor: Compressor) -> float:
+    def fragment_seconds(fragments: int, compressor: Compressor) -> float:
         method = StreamingDiLoCo(
             fragments=fragments, compressor=compressor, min_workers=min_workers
         )
@@ -103,8 +104,9 @@ def _stages(
         return seconds + round_trips * 2 * longest_latency(cluster)
 
     def stall(method: StreamingDiLoCo, slowdown: float = 1) -> float:
-        seconds = slowdown * transfer(method.fragments, method.compressor)
-        return max(0, seconds - method.overlap * compute) * method.fragments / method.local_steps
+        seconds = slowdown * fragment_seconds(method.fragments, method.compressor)
+        wait_per_fragment = max(0, seconds - method.overlap * compute_seconds)
+        return wait_per_fragment * method.fragments / method.local_steps
 
     for steps, compressor in STAGES:
         if compressor.quantizes and cluster.workers > MAX_COMPRESSING:
@@ -123,7 +125,7 @@ def _stages(
             if steps % fragments == 0 and overlap < steps // fragments
         )
         best = min(candidates, key=lambda method: (stall(method), stall(method, HEADROOM)))
-        yield best, stall(best), not stall(best, HEADROOM)
+        yield best, stall(best), not stall(best, slowdown=HEADROOM)
 
 
 def _transfer_seconds(cluster: Cluster, size: int, compressor: Compressor) -> float:
@@ -133,5 +135,6 @@ def _transfer_seconds(cluster: Cluster, size: int, compressor: Compressor) -> fl
     algorithm = ALGORITHMS["shared" if compressor.quantizes else "ring"]
     hosts = range(cluster.workers)
     example = torch.empty(1, dtype=torch.uint8).expand(nbytes)  # Has the size without the memory.
-    price = algorithm.price(network_of(cluster, len(hosts)), hosts, [0] * len(hosts), example)
+    start_times = [0] * len(hosts)
+    price = algorithm.price(network_of(cluster, len(hosts)), hosts, start_times, example)
     return max(price.finished) / SECOND

@@ -14,6 +14,7 @@ from ..util.labels import changed_settings
 
 
 def arguments_of(settings: dict[str, Any], imports: set[str]) -> str:
+    """Return the source of keyword arguments, such as `local_steps=30, overlap=1`."""
     return ", ".join(f"{name}={source_of(value, imports)}" for name, value in settings.items())
 
 

@@ -26,7 +26,7 @@ MAX_UNMERGED = 8192
 def suggest(
     deployment: Deployment, target: float, predict: Callable[[Method, Cluster], Prediction]
 ) -> list[Suggestion]:
-    """Return the local steps, overlap or bandwidth needed for `target`, without faults."""
+    """Return the local steps, overlap or bandwidth for utilization `target`, ignoring faults."""
     method: Any = deployment.method
     cluster = without_faults(deployment.cluster)
 
@@ -54,9 +54,10 @@ def suggest(
     suggestions: list[Suggestion] = []
     if _has_integer_field(method, "local_steps"):
         # Many local steps are cheap to simulate only if they merge into one gradient.
-        can_merge = accepts("local_steps", MAX_LOCAL_STEPS) and (
-            merge_local_steps(replace(method, local_steps=MAX_LOCAL_STEPS))[1] != (1,)
-        )
+        can_merge = False
+        if accepts("local_steps", MAX_LOCAL_STEPS):
+            _, steps_per_gradient = merge_local_steps(replace(method, local_steps=MAX_LOCAL_STEPS))
+            can_merge = steps_per_gradient != (1,)
         unmerged_limit = min(512, MAX_UNMERGED // cluster.workers)
         suggestions += search("local_steps", MAX_LOCAL_STEPS if can_merge else unmerged_limit)
     if _has_integer_field(method, "overlap"):
@@ -94,11 +95,12 @@ def _smallest(
         # Idle time per step is roughly inversely proportional to the setting.
         guess = math.ceil(value * (1 / utilization - 1) / (1 / target - 1))
         if attempts > 4:  # Guessing has not converged, so bisect.
-            if predict_at(best).utilization < target:
+            if predict_at(best).utilization < target:  # Even the largest value is not enough.
                 return best
             guess = min(2 * low, (low + high) // 2)
         nearest = sorted(range(low, high + 1), key=lambda v, guess=guess: abs(v - guess))
-        if (value := next(filter(accepts, nearest), -1)) < 0:
+        value = next(filter(accepts, nearest), -1)
+        if value < 0:  # No value is left to try.
             return best
 
 
@@ -112,7 +114,8 @@ def _suggest_bandwidth(
     """
     lowest = lowest_bandwidth(cluster)
     predict_at = functools.cache(lambda cost: predict(scale_bandwidth(cluster, 1 / cost / lowest)))
-    unit = mean_seconds(cluster.compute) / parameter_count(cluster)  # The scale of `cost`.
+    # At a cost of `unit`, sending one byte per parameter takes as long as computing a step.
+    unit = mean_seconds(cluster.compute) / parameter_count(cluster)
     unlimited = predict_at(1e-9 * unit)
     if unlimited.utilization >= target:
         # 1 / utilization is convex in the seconds per byte, so secants approach from the slow side.
@@ -121,6 +124,8 @@ def _suggest_bandwidth(
         while predict_at(cost).utilization < target:
             rise = 1 / predict_at(previous).utilization - 1 / predict_at(cost).utilization
             step = (1 / predict_at(cost).utilization - aim) * (previous - cost) / max(rise, 1e-12)
-            previous, cost = cost, min(0.999 * cost, cost - step) if step < cost else cost / 2
+            # Always make progress, and keep the cost positive.
+            next_cost = min(0.999 * cost, cost - step) if step < cost else cost / 2
+            previous, cost = cost, next_cost
         return Suggestion("bandwidth", 1 / cost, predict_at(cost), reached=True)
     return Suggestion("bandwidth", math.inf, unlimited, reached=False)

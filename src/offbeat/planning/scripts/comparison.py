@@ -30,7 +30,7 @@ from ..planner import plan
 from ..results import BALANCED
 from .jobs import Jobs, ScriptFailed, final_value
 
-_LOCAL_TIMES = ("compute_seconds", "wait_seconds")
+_TIME_METRICS = ("compute_seconds", "wait_seconds")
 
 
 @dataclass(kw_only=True)
@@ -39,6 +39,7 @@ class Result:
 
     Args:
         rate: The tuned learning rate, or None if the script sets its own.
+        at_edge: Whether that rate is at an end of the searched range.
         is_predicted: Whether the runs have the cluster's times instead of this machine's.
     """
 
@@ -57,6 +58,7 @@ class Result:
 
 def with_balanced(methods: Mapping[str, Method]) -> dict[str, Method]:
     """Add an entry with balanced batches after each method that supports them."""
+    # Asynchronous methods, which can share batches, cannot balance them.
     return {
         label + suffix: method
         for label, method in methods.items()
@@ -77,7 +79,7 @@ def train(
     goal: Target,
     progress: Callable[[str], None],
 ) -> Result:
-    """Tune one method, and run it with each seed.
+    """Tune one method's learning rate for the final value of `goal.metric`, then run each seed.
 
     Raises:
         ScriptFailed: If the script has not worked with any method so far.
@@ -117,7 +119,10 @@ def train(
 
 
 def _with_description(run: Run, jobs: Jobs, result: Result, seed: int) -> Run:
-    """Replace the script's actual arguments, which differ between runs, with the command."""
+    """Return a copy of `run` that records its label, seed, learning rate and `jobs.command`.
+
+    The command replaces the script's actual arguments, which differ between the runs of a method.
+    """
     info = run.description
     rate = result.rate or info.learning_rate
     config = info.config | {"problem": {"script": jobs.command}, "seed": seed}
@@ -137,10 +142,10 @@ def _copy(run: Run, **changes: object) -> Run:
 def require_equal_steps(results: Sequence[Result]) -> None:
     counts = {run.metrics[-1].steps: result.label for result in results for run in result.runs}
     if len(counts) > 1:
-        (one, first), (other, second), *_ = counts.items()
+        (steps_a, label_a), (steps_b, label_b), *_ = counts.items()
         raise ValueError(
-            f"the workers took {one:,} steps under {first} and {other:,} under {second}, so the "
-            "losses are not comparable; give the script a fixed number of steps, and its "
+            f"the workers took {steps_a:,} steps under {label_a} and {steps_b:,} under {label_b}, "
+            "so the losses are not comparable; give the script a fixed number of steps, and its "
             "checkpoints a place in {out}"
         )
 
@@ -173,6 +178,7 @@ def depends_on_timing(method: Method) -> bool:
         return depends_on_timing(inner)
     if isinstance(method, StochasticGradientPush):
         return method.overlap > 0
+    # A method that `absorbs` messages may leave some unread, depending on when they arrive.
     return not method.synchronous or bool(method.absorbs)
 
 
@@ -186,8 +192,8 @@ def with_predicted_times(
     """
     runs = [run for result in results for run in result.runs]
     methods = {r.label: r.method for r in results if r.runs and not depends_on_timing(r.method)}
-    plain = {label.removesuffix(BALANCED): method for label, method in methods.items()}
-    planned = _step_times(plain, runs, cluster, step_seconds) if methods else {}
+    unbalanced = {label.removesuffix(BALANCED): method for label, method in methods.items()}
+    planned = _step_times(unbalanced, runs, cluster, step_seconds) if methods else {}
     # A plan has a balanced row only if that saves time.
     times = {name: planned.get(name, planned[name.removesuffix(BALANCED)]) for name in methods}
     return [
@@ -220,11 +226,12 @@ def _step_times(
 
 
 def _with_step_time(run: Run, step_seconds: float) -> Run:
+    """Return a copy of `run` in which every step takes `step_seconds`, without measured times."""
     rows = [
         replace(
             row,
             seconds=row.steps / run.description.workers * step_seconds,
-            extra={name: value for name, value in row.extra.items() if name not in _LOCAL_TIMES},
+            extra={name: value for name, value in row.extra.items() if name not in _TIME_METRICS},
         )
         for row in run.metrics
     ]

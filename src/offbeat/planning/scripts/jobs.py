@@ -32,6 +32,7 @@ from ..results import BALANCED
 from .workspace import anchored, working_copy
 
 MANIFEST = "script.json"
+"""The file that records a comparison's settings, so that resuming with other ones is an error."""
 _ROUTINE = re.compile(
     r"training with |the model that the script evaluates |balancing batches |recorded the job"
     r"|step [\d,]+\b|\w+: (rank|worker|no|batch sizes) "
@@ -138,6 +139,8 @@ class Jobs:
     def run(self, method: str, rate: float | None, seed: int) -> Run:
         """Run a job unless it has already finished, and return its `Run` with a smoothed loss.
 
+        `method` is the value of `--method`, followed by `BALANCED` to balance the batches.
+
         Raises:
             ScriptFailed: If the job has no usable result.
         """
@@ -168,14 +171,15 @@ class Jobs:
         """
         first = _first_loss(run)
         spans = ((_first_loss(other), final_value(other)) for other in self.finished)
-        # The other loss fell by over 20%, and this one starts within the last fifth of that fall.
+        # "Near" means that the other run's loss fell by over 20%, and that this run starts at least
+        # four fifths of the way down.
         is_warm = any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)
         return RESUMED in run.notes or is_warm
 
-    def _launch(self, method: str, folder: Path, values: dict[str, str], seed: int) -> None:
+    def _launch(self, method: str, folder: Path, placeholders: dict[str, str], seed: int) -> None:
         """Run the script once, in a copy of the working directory unless it takes {out}."""
         words = self._words
-        for placeholder, value in (values | {"{out}": str(folder / "out")}).items():
+        for placeholder, value in (placeholders | {"{out}": str(folder / "out")}).items():
             words = [word.replace(placeholder, value) for word in words]
         method_spec = method.removesuffix(BALANCED)
         options = [f"--method={method_spec}", f"--seed={seed}", f"--out={folder / 'run'}"]

@@ -13,19 +13,20 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 MAX_BYTES, MAX_FILES = 10**9, 20_000
+"""The limits on the working directory, above which it is not copied."""
 
 
 def _entries(folder: Path, skipped: str) -> Iterator[Path]:
     """Yield the paths to copy, parents first. Omit directories that contain the file `skipped`."""
     for path in sorted(folder.iterdir()):
-        if _is_linked(path) or path.is_file():
+        if _should_link(path) or path.is_file():
             yield path
         elif path.is_dir() and not (path / skipped).exists():
             yield path
             yield from _entries(path, skipped)
 
 
-def _is_linked(path: Path) -> bool:
+def _should_link(path: Path) -> bool:
     """Return whether to link instead of copy: for symlinks, and directories like .git or .venv."""
     is_tool = path.is_dir() and (path.name.startswith(".") or (path / "pyvenv.cfg").exists())
     return path.is_symlink() or is_tool
@@ -54,7 +55,7 @@ def working_copy(place: Path, skipped: str) -> Generator[Path]:
     try:
         for path in entries:
             copy = place / path.relative_to(here)
-            if _is_linked(path):
+            if _should_link(path):
                 copy.symlink_to(path)
             elif path.is_dir():
                 copy.mkdir()
@@ -72,5 +73,5 @@ def working_copy(place: Path, skipped: str) -> Generator[Path]:
 
 
 def anchored(word: str) -> str:
-    """Make a path that starts with `..` absolute, including the value in `--option=../path`."""
-    return re.sub(r"(^|=)(?=\.\.(/|$))", lambda found: f"{found[1]}{os.getcwd()}/", word, count=1)
+    """Make `../path` or `--option=../path` absolute, so that it still works from the copy."""
+    return re.sub(r"(^|=)(?=\.\.(/|$))", lambda match: f"{match[1]}{os.getcwd()}/", word, count=1)
