@@ -23,7 +23,8 @@ IGNORED = -100
 def as_batch(collated: Any) -> Batch:
     """Split the result of a collate function into inputs and targets.
 
-    The last element of a tuple is the target. A batch without targets serves as both.
+    `(x, y)` gives `x, y`, and `(a, b, y)` gives `(a, b), y`. A dict gives itself and its entry
+    under one of `TARGET_KEYS`. A batch without targets serves as both inputs and targets.
     """
     if isinstance(collated, Mapping):
         entries = dict[str, Any](collated)
@@ -41,8 +42,9 @@ def call_model(model: nn.Module, inputs: Any) -> Any:
     """Run `model` on the inputs of a batch.
 
     A tuple or list is unpacked if `forward` takes several arguments. A dict supplies the keyword
-    arguments that `forward` accepts. If none of its keys match, the model receives the only entry
-    besides the target, or the whole dict if there are more or the argument is named `batch`.
+    arguments that `forward` accepts. If none of its keys match, the model receives the dict's only
+    entry besides the target. It receives the whole dict if there are several such entries, or if
+    `forward` has an argument named `batch`.
 
     Under `torch.no_grad()`, a model that raises RuntimeError is run again with gradients, because
     it may differentiate in its forward pass. Its outputs are then detached.
@@ -111,7 +113,7 @@ def map_tensors(function: Callable[[Any], Any], value: Any) -> Any:
         return function(value)
     if isinstance(value, tuple | list):
         items = [map_tensors(function, item) for item in value]
-        return getattr(value, "_make", type(value))(items)
+        return getattr(value, "_make", type(value))(items)  # `_make` builds a named tuple.
     return value
 
 

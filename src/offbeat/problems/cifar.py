@@ -231,14 +231,14 @@ class CIFARFiles(ImageFiles):
     size: int = 32
 
     def read(self) -> tuple[Split, Split]:
-        unpacked = self._unpacked()
-        if unpacked is not None:
-            self._require_all(unpacked)
-        archive = None if unpacked is not None else self._archive()
+        extracted_folder = self._extracted_folder()
+        if extracted_folder is not None:
+            self._require_all(extracted_folder)
+        archive = None if extracted_folder is not None else self._obtain_archive()
         parts: list[Split] = []
-        for name, records in (*self._train, self.published.test):
-            if unpacked is not None:
-                path = unpacked / name
+        for name, records in (*self._train_files, self.published.test):
+            if extracted_folder is not None:
+                path = extracted_folder / name
                 content = path.read_bytes()
             else:
                 assert archive is not None
@@ -248,9 +248,9 @@ class CIFARFiles(ImageFiles):
         *batches, test = parts
         images = torch.cat([batch.inputs for batch in batches])
         labels = torch.cat([batch.targets for batch in batches])
-        return self._reduced(images, labels), self._reduced(test.inputs, test.targets)
+        return self._apply_limits(images, labels), self._apply_limits(test.inputs, test.targets)
 
-    def _reduced(self, images: Tensor, labels: Tensor) -> Split:
+    def _apply_limits(self, images: Tensor, labels: Tensor) -> Split:
         """Apply `num_classes`, `limit` and `size`."""
         if self.num_classes is not None:
             selected = labels < self.num_classes
@@ -267,20 +267,20 @@ class CIFARFiles(ImageFiles):
 
     def available(self) -> bool:
         """Return whether the archive or all required files exist."""
-        unpacked = self._unpacked()
-        if unpacked is not None:
-            return not self._lacking(unpacked)
+        extracted_folder = self._extracted_folder()
+        if extracted_folder is not None:
+            return not self._missing_files(extracted_folder)
         return present([self.published.archive], self._folders())
 
     @property
-    def _train(self) -> tuple[tuple[str, int], ...]:
+    def _train_files(self) -> tuple[tuple[str, int], ...]:
         return self.published.train[: self.batches]
 
     def _folders(self) -> list[Path]:
         published = self.published
         return folders_of(published.name, self.data_dir, published.subfolders)
 
-    def _archive(self) -> Path:
+    def _obtain_archive(self) -> Path:
         published = self.published
         return obtain(
             published.name,
@@ -289,7 +289,7 @@ class CIFARFiles(ImageFiles):
             subfolders=published.subfolders,
         )[0]
 
-    def _unpacked(self) -> Path | None:
+    def _extracted_folder(self) -> Path | None:
         """Return the first folder with an extracted file, or None if the archive is found first."""
         names = [name for name, _ in (*self.published.train, self.published.test)]
         for folder in self._folders():
@@ -299,22 +299,22 @@ class CIFARFiles(ImageFiles):
                 return folder
         return None
 
-    def _lacking(self, folder: Path) -> list[str]:
-        names = [name for name, _ in (*self._train, self.published.test)]
+    def _missing_files(self, folder: Path) -> list[str]:
+        names = [name for name, _ in (*self._train_files, self.published.test)]
         return [name for name in names if not (folder / name).is_file()]
 
     def _require_all(self, folder: Path) -> None:
-        """Raise DataError if a file is missing. Suggest using the training files before it."""
-        lacking = self._lacking(folder)
-        if not lacking:
+        """Raise DataError if a file is missing. Suggest a smaller `batches` if that could help."""
+        missing_names = self._missing_files(folder)
+        if not missing_names:
             return
-        exists = [(folder / name).is_file() for name, _ in self._train]
-        usable = exists.index(False) if False in exists else 0
-        fewer_would_help = usable and lacking[0] != self.published.test[0]
-        hint = f"set batches to {usable}, or " if fewer_would_help else ""
+        exists = [(folder / name).is_file() for name, _ in self._train_files]
+        usable_batches = exists.index(False) if False in exists else 0
+        fewer_would_help = usable_batches and missing_names[0] != self.published.test[0]
+        hint = f"set batches to {usable_batches}, or " if fewer_would_help else ""
         archive = self.published.archive
         raise DataError(
-            f"{self.published.name} in {folder} is missing {', '.join(lacking)}: {hint}get "
+            f"{self.published.name} in {folder} is missing {', '.join(missing_names)}: {hint}get "
             f"{archive.wanted} from {archive.urls[0]}"
         )
 

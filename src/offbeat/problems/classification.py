@@ -33,9 +33,9 @@ def class_beyond(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:
     `outputs` (b, classes, ...) count as logits if there are at least two classes and `targets`
     (N, ...) are integers with one dimension fewer. Otherwise the result is None.
     """
-    integers = not (targets.is_floating_point() or targets.is_complex())
-    fits = outputs.ndim == targets.ndim + 1 and outputs.shape[2:] == targets.shape[1:]
-    if not (integers and fits) or targets.numel() == 0 or outputs.shape[1] < 2:
+    are_integers = not (targets.is_floating_point() or targets.is_complex())
+    shapes_match = outputs.ndim == targets.ndim + 1 and outputs.shape[2:] == targets.shape[1:]
+    if not (are_integers and shapes_match) or targets.numel() == 0 or outputs.shape[1] < 2:
         return None
     wrong = ((targets < 0) & (targets != IGNORED)) | (targets >= outputs.shape[1])
     if not wrong.any():

@@ -76,12 +76,13 @@ class DatasetSplit(_LazySplit):
     ) -> None:
         super().__init__(dataset, collate_fn, num_workers)
         self._subset: Tensor | None = None
+        """The indices in `dataset` of this split's samples, or None for all of them."""
 
     def __len__(self) -> int:
         return len(self.dataset if self._subset is None else self._subset)
 
     def batch(self, indices: Tensor) -> Batch:
-        keys: list[int] = self._keys(indices).tolist()
+        keys: list[int] = self._dataset_indices(indices).tolist()
         samples: list[Any] = []
         read_many = getattr(self.dataset, "__getitems__", None)
         try:
@@ -97,7 +98,7 @@ class DatasetSplit(_LazySplit):
         return self._collate(samples)
 
     def take(self, indices: Tensor) -> Self:
-        return self._with(_subset=self._keys(indices))
+        return self._with(_subset=self._dataset_indices(indices))
 
     def known_labels(self) -> Tensor | None:
         if getattr(self.dataset, "target_transform", None) is None:
@@ -107,7 +108,7 @@ class DatasetSplit(_LazySplit):
                     return labels if self._subset is None else labels[self._subset]
         return None
 
-    def _keys(self, indices: Tensor) -> Tensor:
+    def _dataset_indices(self, indices: Tensor) -> Tensor:
         return indices if self._subset is None else self._subset[indices]
 
 
@@ -157,11 +158,11 @@ class StreamSplit(_LazySplit):
         return self._with(_seed=seed)
 
     def batch(self, indices: Tensor) -> Batch:
-        epoch, first = divmod(_first(indices), len(self))
+        epoch, first = divmod(_first_index(indices), len(self))
         first += self._start
         # Reuse the open pass that is closest before this batch, so each worker keeps at most one.
-        behind = [p for p in self._passes if (p.epoch, p.position) <= (epoch, first)]
-        current = max(behind, key=lambda p: (p.epoch, p.position), default=None)
+        earlier = [p for p in self._passes if (p.epoch, p.position) <= (epoch, first)]
+        current = max(earlier, key=lambda p: (p.epoch, p.position), default=None)
         if current is not None:
             self._passes.remove(current)
         if current is None or current.epoch != epoch:
@@ -186,7 +187,7 @@ class StreamSplit(_LazySplit):
         return Samples.batches(self._with(_length=len(self)), size)
 
     def take(self, indices: Tensor) -> Self:
-        return self._with(_start=self._start + _first(indices), _length=len(indices))
+        return self._with(_start=self._start + _first_index(indices), _length=len(indices))
 
     def _count(self) -> int:
         whole = _Pass(self.dataset, self._seed, epoch=0)
@@ -201,7 +202,7 @@ class StreamSplit(_LazySplit):
 
 
 class _Pass:
-    """One iteration over a stream."""
+    """One epoch's iterator over a stream, with its random state and its next sample's position."""
 
     def __init__(self, dataset: Any, seed: int, epoch: int) -> None:
         self.epoch = epoch
@@ -215,13 +216,13 @@ def _iterate(dataset: Any, epoch: int) -> Iterator[Any]:
     # Copy the dataset and its lists, because it may store its position or shuffle in place.
     dataset = copy.copy(dataset)
     attributes: dict[str, Any] = getattr(dataset, "__dict__", {})
-    attributes.update({key: held[:] for key, held in attributes.items() if type(held) is list})
+    attributes.update({key: value[:] for key, value in attributes.items() if type(value) is list})
     if hasattr(dataset, "set_epoch"):
         dataset.set_epoch(epoch)
     yield from dataset
 
 
-def _first(indices: Tensor) -> int:
+def _first_index(indices: Tensor) -> int:
     """Return the first of `indices`, which must be consecutive."""
     if not bool((indices.diff() == 1).all()):
         raise DataError("an IterableDataset can only be read in order; use a map-style Dataset")
@@ -236,7 +237,7 @@ def _check_workers(num_workers: int) -> None:
 def as_samples(
     name: str, data: Any, collate_fn: Collate | None = None, num_workers: int | None = None
 ) -> Samples:
-    """Wrap the dataset passed as argument `name`, without reading it."""
+    """Wrap the user's dataset as `Samples`, without reading it. Errors refer to it as `name`."""
     if isinstance(data, DataLoader):
         raise ValueError(f"{name} is a DataLoader; pass its dataset, batch_size and collate_fn")
     _check_workers(num_workers or 0)
@@ -248,6 +249,7 @@ def as_samples(
         return data
     if isinstance(data, IterableDataset):
         return StreamSplit(data, collate_fn, num_workers=num_workers or 0)
+    # These types have a length and can be indexed, but their items may not be samples.
     ambiguous = isinstance(data, Tensor | np.ndarray | tuple | Mapping | str | PathLike)
     if ambiguous or not (isinstance(data, Sized) and hasattr(data, "__getitem__")):
         raise ValueError(

@@ -60,7 +60,7 @@ class Digits(Classification):
 def read_digits() -> tuple[NDArray[np.float64], NDArray[np.int64]]:
     """Return the pixels (1797, 64), from 0 to 16, and classes (1797,), as `load_digits` does.
 
-    scikit-learn's file is read directly, because importing it takes a second in every process.
+    scikit-learn's file is read directly, because importing scikit-learn takes a second.
     """
     scikit = find_spec("sklearn")
     assert scikit is not None

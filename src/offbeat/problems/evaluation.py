@@ -57,10 +57,11 @@ def evaluation_batch_size(problem: Problem, model: nn.Module, samples: Samples) 
     if not isinstance(samples, Split):
         return problem.batch_size
     inputs, targets = next(samples.batches(min(problem.batch_size, MAX_BATCH)))
-    size = _concatenable_bytes(call_model(model, inputs))
-    if size is None:
+    output_bytes = _concatenable_bytes(call_model(model, inputs))
+    if output_bytes is None:
         return problem.batch_size
-    return min(MAX_BATCH, max(problem.batch_size, MAX_OUTPUT_BYTES * len(targets) // max(size, 1)))
+    samples_that_fit = MAX_OUTPUT_BYTES * len(targets) // max(output_bytes, 1)
+    return min(MAX_BATCH, max(problem.batch_size, samples_that_fit))
 
 
 def mean_metrics(
@@ -73,7 +74,7 @@ def mean_metrics(
 ) -> dict[str, float]:
     """Return the weighted means of `problem.evaluate`, and update the accumulators."""
     parts: list[BatchMean[dict[str, float]] | None] = []
-    for outputs, targets, count in _outputs(model, samples, batch_size):
+    for outputs, targets, count in _output_chunks(model, samples, batch_size):
         for accumulator in accumulators:
             if isinstance(accumulator, nn.Module):
                 accumulator.to(device_of(outputs))
@@ -110,8 +111,11 @@ def as_number(name: str, value: Any) -> float:
     return float(value)
 
 
-def _outputs(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:
-    """Yield outputs, targets and sample counts; small outputs of a `Split` are concatenated."""
+def _output_chunks(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:
+    """Run the model on batches of `size`, and yield chunks as (outputs, targets, sample count).
+
+    A chunk is one batch, or for an in-memory `Split`, as many as fit in `MAX_OUTPUT_BYTES`.
+    """
     pending: list[Any] = []
     start = stop = pending_bytes = 0
     for inputs, targets in samples.batches(size):

@@ -86,10 +86,10 @@ def obtain(
 def folders_of(data_set: str, data_dir: str | None, subfolders: Sequence[str]) -> list[Path]:
     """Return the folders to search. The last one is the cache, unless `data_dir` is given."""
     if data_dir is not None:
-        return _below(data_dir, subfolders)
-    named = os.environ.get(DATA_VARIABLE)
+        return _subfolder_paths(data_dir, subfolders)
+    variable_dir = os.environ.get(DATA_VARIABLE)
     cache = Path.home() / ".cache" / "offbeat" / data_set
-    return [*(_below(named, subfolders) if named else ()), cache]
+    return [*(_subfolder_paths(variable_dir, subfolders) if variable_dir else ()), cache]
 
 
 def present(files: Sequence[PublishedFile], folders: Sequence[Path]) -> bool:
@@ -107,7 +107,7 @@ def find(file: PublishedFile, folders: Sequence[Path]) -> Path | None:
     if located is None:
         return None
     path, expected = located
-    _check(path, expected or _recorded_checksum(path), file.urls)
+    _verify_checksum(path, expected or _recorded_checksum(path), file.urls)
     return path
 
 
@@ -125,10 +125,10 @@ def download(file: PublishedFile, folder: Path) -> Path:
             failures.append(f"{url}: {error}")
         else:
             return folder / file.name
-    known = "" if file.sha256 is None else f" (sha256 {file.sha256})"
+    checksum_note = "" if file.sha256 is None else f" (sha256 {file.sha256})"
     raise DataError(
         f"cannot download {file.name} into {folder} ({'; '.join(failures)}): download it manually"
-        f"{known} and set data_dir or {DATA_VARIABLE} to its directory"
+        f"{checksum_note} and set data_dir or {DATA_VARIABLE} to its directory"
     )
 
 
@@ -136,8 +136,8 @@ def _download_missing(file: PublishedFile, folders: Sequence[Path]) -> Path:
     try:
         return download(file, folders[-1])
     except DataError as error:
-        looked = ", ".join(map(str, folders))
-        raise DataError(f"{file.name} is missing in {looked}; {error}") from error
+        searched = ", ".join(map(str, folders))
+        raise DataError(f"{file.name} is missing in {searched}; {error}") from error
 
 
 def _download(url: str, file: PublishedFile, folder: Path) -> None:
@@ -149,13 +149,13 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
             urllib.request.urlopen(url, timeout=_TIMEOUT_SECONDS) as response,
             part.open("wb") as out,
         ):
-            announced = response.length
+            content_length = response.length
             while chunk := response.read(_CHUNK_BYTES):
                 digest.update(chunk)
                 size += len(chunk)
                 out.write(chunk)
-        if announced is not None and size != announced:
-            raise DataError(f"received {size} of {announced} bytes")
+        if content_length is not None and size != content_length:
+            raise DataError(f"received {size} of {content_length} bytes")
         if file.sha256 is None:
             _record_checksum(digest.hexdigest(), url, folder / file.name)
         elif digest.hexdigest() != file.sha256:
@@ -173,11 +173,12 @@ def _record_checksum(sha256: str, url: str, path: Path) -> None:
 
 
 def _recorded_checksum(path: Path) -> str | None:
-    beside = path.with_name(path.name + RECORDED)
-    return beside.read_text(encoding="utf-8").split()[0] if beside.is_file() else None
+    checksum_file = path.with_name(path.name + RECORDED)
+    return checksum_file.read_text(encoding="utf-8").split()[0] if checksum_file.is_file() else None
 
 
 def _locate(file: PublishedFile, folders: Sequence[Path]) -> tuple[Path, str | None] | None:
+    """Return the path of the first copy of `file` and its published SHA-256, or None."""
     for folder in folders:
         for name, expected in file.copies():
             if (folder / name).is_file():
@@ -185,7 +186,7 @@ def _locate(file: PublishedFile, folders: Sequence[Path]) -> tuple[Path, str | N
     return None
 
 
-def _check(path: Path, expected: str | None, urls: tuple[str, ...]) -> None:
+def _verify_checksum(path: Path, expected: str | None, urls: tuple[str, ...]) -> None:
     if expected is None:
         return
     with path.open("rb") as content:
@@ -197,7 +198,7 @@ def _check(path: Path, expected: str | None, urls: tuple[str, ...]) -> None:
         )
 
 
-def _below(root: str, subfolders: Sequence[str]) -> list[Path]:
+def _subfolder_paths(root: str, subfolders: Sequence[str]) -> list[Path]:
     return [Path(root).expanduser() / subfolder for subfolder in subfolders]
 
 

@@ -1,4 +1,8 @@
-"""Settings, networks and label checks shared by the image datasets."""
+"""Base classes, augmentation and label checks for the MNIST and CIFAR problems.
+
+An `Images` problem holds the user's settings. It delegates reading to an `ImageFiles`, which holds
+only the settings that affect the data, so that problems with different networks share one copy.
+"""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace

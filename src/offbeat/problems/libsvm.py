@@ -36,16 +36,16 @@ class LIBSVMSet:
     features: int
 
 
-def _published(features: int, *names: str) -> LIBSVMSet:
+def _describe_dataset(features: int, *names: str) -> LIBSVMSet:
     files = [PublishedFile(name=name, urls=(BASE + name,), sha256=None) for name in names]
     return LIBSVMSet(files=tuple(files), features=features)
 
 
 SETS: dict[Name, LIBSVMSet] = {
-    "a9a": _published(123, "a9a", "a9a.t"),
-    "w8a": _published(300, "w8a", "w8a.t"),
+    "a9a": _describe_dataset(123, "a9a", "a9a.t"),
+    "w8a": _describe_dataset(300, "w8a", "w8a.t"),
     # rcv1's test file is not used, because its 677,399 documents take 6.6 GB once `pack` pads them.
-    "rcv1": _published(47_236, "rcv1_train.binary.bz2"),
+    "rcv1": _describe_dataset(47_236, "rcv1_train.binary.bz2"),
 }
 
 
@@ -126,7 +126,7 @@ class LIBSVM(Problem):
         return self.train is not None or present(SETS[self.name].files, self._folders())
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        if outputs.ndim > targets.ndim:
+        if outputs.ndim > targets.ndim:  # There is one score per class.
             multiclass = F.multi_margin_loss if self.objective == "hinge" else F.cross_entropy
             return multiclass(outputs, targets)
         if self.objective == "hinge":
@@ -188,7 +188,8 @@ def _load(source: _Source) -> tuple[Data, int, int]:
     """Return the data, the number of features and the number of classes."""
     rows = read_svmlight_files(source.paths(), source.features, binary=source.name is not None)
     parts = [as_split(part) for part in rows]
-    whole, test = parts if len(parts) == 2 else hold_out(parts[0], TEST_FRACTION)
+    has_test_file = len(parts) == 2
+    whole, test = parts if has_test_file else hold_out(parts[0], TEST_FRACTION)
     train, held = hold_out(whole, source.validation)
     features = source.features or max(part.features for part in rows)
     return Data(train=train, validation=held, test=test), features, len(rows[0].labels)

@@ -25,6 +25,7 @@ from offbeat.problems.problem import Problem
 
 T = TypeVar("T")
 CHECKED_BATCHES = 3
+"""The number of batches that `batch_dependence` tests."""
 
 
 class LossObserver(TorchFunctionMode):
@@ -56,13 +57,15 @@ class LossObserver(TorchFunctionMode):
         if isinstance(targets, Tensor) and not targets.is_floating_point():
             for _, seen, options in self._calls:
                 index = options["ignore_index"]
+                # Use only a call that has seen these targets, since the loss may have other terms.
                 if index != IGNORED and seen.flatten().equal(targets.flatten().to(seen)):
                     return targets.long().masked_fill(targets.long() == index, IGNORED)
         return targets
 
 
 def _denominator(logits: torch.Size, targets: Tensor, options: Mapping[str, Any]) -> float:
-    if targets.is_floating_point():  # Class weights do not normalize the loss of probabilities.
+    """Return the number by which one call of `cross_entropy` or `nll_loss` divides its sum."""
+    if targets.is_floating_point():  # With class probabilities, it is the number of predictions.
         return logits.numel() // logits[1 if len(logits) > 1 else 0]
     classes = targets.long()[targets.long() != options["ignore_index"]]
     weight: Tensor | None = options["weight"]
@@ -86,8 +89,11 @@ class BatchMean(Generic[T]):
 def batch_mean(
     function: Callable[[Any, Any], T], outputs: Any, targets: Any, samples: int
 ) -> BatchMean[T] | None:
-    """Call a loss function or `Problem.evaluate`. Return None if every target is ignored."""
-    problem = getattr(function, "__self__", None)
+    """Call a loss function or `Problem.evaluate`, and return its value with the batch's weights.
+
+    Return None if every target is ignored. `samples` is the weight if targets cannot be counted.
+    """
+    problem = getattr(function, "__self__", None)  # The object of a bound method.
     counter = problem.evaluation_weight if isinstance(problem, Problem) else count_targets
     if (count := counter(outputs, targets)) == 0:
         return None
@@ -146,7 +152,7 @@ def batch_dependence(
     for batch in islice(batches, CHECKED_BATCHES):
         size = sample_count(batch)
         if size < 2 or any(getattr(x, "shape", ())[:1] != (size,) for x in leaves(batch)):
-            continue
+            continue  # Slicing needs two samples, and one row per sample in every entry.
         # Use parts of unequal size. Avoid a first part of one sample, which batch norm rejects.
         cuts = sorted({0, size // 8, size // 2, size} - ({1} if size > 3 else set[int]()))
         try:

@@ -43,10 +43,10 @@ class IDXSet:
     deviation: float
 
 
-def _published(
-    mirrors: Sequence[str], sums: Sequence[tuple[str, str]]
+def _describe_files(
+    mirrors: Sequence[str], checksums: Sequence[tuple[str, str]]
 ) -> tuple[PublishedFile, ...]:
-    """Describe the four files. `sums` has each one's SHA-256, compressed and decompressed."""
+    """Describe the four files. `checksums` has each one's SHA-256, compressed and decompressed."""
     return tuple(
         PublishedFile(
             name=name,
@@ -54,13 +54,13 @@ def _published(
             sha256=packed,
             unpacked_sha256=unpacked,
         )
-        for name, (packed, unpacked) in zip(NAMES, sums, strict=True)
+        for name, (packed, unpacked) in zip(NAMES, checksums, strict=True)
     )
 
 
 MNIST_SET = IDXSet(
     name="mnist",
-    files=_published(
+    files=_describe_files(
         (
             "https://ossci-datasets.s3.amazonaws.com/mnist/",
             "http://yann.lecun.com/exdb/mnist/",
@@ -91,7 +91,7 @@ MNIST_SET = IDXSet(
 
 FASHION_MNIST_SET = IDXSet(
     name="fashion-mnist",
-    files=_published(
+    files=_describe_files(
         (
             "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/",
             "https://raw.githubusercontent.com/zalandoresearch/fashion-mnist/master/data/fashion/",

@@ -78,7 +78,7 @@ class Dirichlet(Partition):
                 parts, samples.tensor_split(torch.from_numpy(cuts)), strict=True
             ):
                 part.append(piece)
-        return _shuffled(parts, generator)
+        return _join_and_shuffle(parts, generator)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +119,7 @@ class ByLabel(Partition):
             raise ValueError(
                 f"{workers} workers with {per_worker} classes each cannot cover all {len(classes)} "
                 f"classes: classes_per_worker must be at least "
-                f"{-(-len(classes) // workers)}"
+                f"{math.ceil(len(classes) / workers)}"
             )
         class_order = generator.permutation(len(classes)).tolist()
         holders: list[list[int]] = [[] for _ in classes]
@@ -135,7 +135,7 @@ class ByLabel(Partition):
                 )
             for worker, piece in zip(held_by, samples.tensor_split(len(held_by)), strict=True):
                 parts[worker].append(piece)
-        return _shuffled(parts, generator)
+        return _join_and_shuffle(parts, generator)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,13 +154,14 @@ class ByGroup(Partition):
                 "partition ByGroup needs each sample's group: pass Supervised(groups=ids), or "
                 "name a column of a table with problem.group"
             )
-        ids, numbers = groups.unique(return_inverse=True)
+        ids, group_of_sample = groups.unique(return_inverse=True)
         if len(ids) < workers:
             raise ValueError(
                 f"the training split has {len(ids):,} groups, too few for {workers:,} workers: "
                 f"set cluster.workers to at most {len(ids)}"
             )
-        owners = numbers % workers
+        owners = group_of_sample % workers
+        # Sort the samples by their worker, and cut the result into one piece per worker.
         return list(owners.argsort(stable=True).split(owners.bincount().tolist()))
 
 
@@ -215,10 +216,10 @@ def shard(
         if values is not None and len(values) != len(targets):
             raise ValueError(f"the data has {len(values)} {name} for {len(targets)} samples")
     shards = partition.shards(targets, workers, seed, **accepted)
-    return _checked(partition, shards, workers, len(targets))
+    return _check_shards(partition, shards, workers, len(targets))
 
 
-def _checked(partition: Partition, returned: Any, workers: int, samples: int) -> list[Tensor]:
+def _check_shards(partition: Partition, returned: Any, workers: int, samples: int) -> list[Tensor]:
     """Validate the result of `partition.shards`, and convert it to int64 tensors."""
     name, shards = type(partition).__name__, [torch.as_tensor(part) for part in returned]
     if len(shards) != workers:
@@ -242,7 +243,7 @@ def _checked(partition: Partition, returned: Any, workers: int, samples: int) ->
 
 def even_parts(order: Tensor, count: int) -> tuple[LazyList[Tensor], list[int]]:
     """Return `order.tensor_split(count)` with each view made on first use, and the sizes."""
-    size, longer = divmod(len(order), count)
+    size, longer = divmod(len(order), count)  # The first `longer` parts get one more sample.
     sizes = [size + 1] * longer + [size] * (count - longer)
     return LazyList(count, lambda k: order.narrow(0, k * size + min(k, longer), sizes[k])), sizes
 
@@ -258,16 +259,16 @@ def top_up(shards: Sequence[Tensor], least: int) -> tuple[list[Tensor], list[int
     if sum(sizes) < least * len(sizes) or not short:
         return list(shards), []
     extra: list[list[Tensor]] = [[] for _ in shards]
-    largest = [(-size, worker) for worker, size in enumerate(sizes) if size > least]
-    heapq.heapify(largest)
+    donors = [(-size, worker) for worker, size in enumerate(sizes) if size > least]
+    heapq.heapify(donors)  # The sizes are negated, so the largest shard is popped first.
     for worker in short:
         for _ in range(least - len(shards[worker])):
-            _, donor = heapq.heappop(largest)
+            _, donor = heapq.heappop(donors)
             sizes[donor] -= 1
             extra[worker].append(shards[donor][sizes[donor] : sizes[donor] + 1])
-            heapq.heappush(largest, (-sizes[donor], donor))
+            heapq.heappush(donors, (-sizes[donor], donor))
     kept = (part[:size] for part, size in zip(shards, sizes, strict=True))
-    return [torch.cat([own, *more]) for own, more in zip(kept, extra, strict=True)], short
+    return [torch.cat([part, *added]) for part, added in zip(kept, extra, strict=True)], short
 
 
 class Batches:
@@ -331,6 +332,7 @@ class _Shuffler(threading.local):
     def __init__(self) -> None:
         self._bits = np.random.Philox(key=0)
         self._state: Any = {**self._bits.state, "buffer": (0, 0, 0, 0)}
+        """A template of the generator's state, in which `shuffled` sets the key and counter."""
         self._shuffle = np.random.Generator(self._bits).shuffle
 
     def shuffled(
@@ -388,11 +390,11 @@ def _by_class(
             "not one class index per sample: use partition IID"
         )
     order = torch.from_numpy(generator.permutation(len(targets)))
-    _, numbers = targets.unique(return_inverse=True)
-    return [order[numbers[order] == c] for c in range(int(numbers.max()) + 1)]
+    _, classes = targets.unique(return_inverse=True)  # Renumbered from 0, without gaps.
+    return [order[classes[order] == c] for c in range(int(classes.max()) + 1)]
 
 
-def _shuffled(parts: list[list[Tensor]], generator: np.random.Generator) -> list[Tensor]:
+def _join_and_shuffle(parts: list[list[Tensor]], generator: np.random.Generator) -> list[Tensor]:
     """Join and shuffle each worker's pieces, so that `top_up` does not take from only one class."""
     whole = [torch.cat(pieces) for pieces in parts]
     return [part[torch.from_numpy(generator.permutation(len(part)))] for part in whole]

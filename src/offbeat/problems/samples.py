@@ -81,9 +81,10 @@ class Split(Samples):
     targets: Tensor
 
     def __post_init__(self) -> None:
+        # Do not flatten a list, so that a list of samples is rejected below.
         inputs = [self.inputs] if isinstance(self.inputs, list) else leaves(self.inputs)
-        given: dict[str, list[Any]] = {"targets": [self.targets], "inputs": inputs}
-        for what, values in given.items():
+        tensors_by_field: dict[str, list[Any]] = {"targets": [self.targets], "inputs": inputs}
+        for what, values in tensors_by_field.items():
             for value in values:
                 if not isinstance(value, Tensor):
                     raise ValueError(
@@ -122,8 +123,8 @@ class Split(Samples):
 
 def _rows(tensor: Tensor, indices: Tensor | slice) -> Tensor:
     """Return `tensor[indices]`. `index_select` copies images up to ten times faster."""
-    is_list = isinstance(indices, Tensor) and indices.ndim == 1 and indices.dtype == torch.int64
-    if is_list and tensor.ndim == 4 and tensor.is_cpu and tensor.is_contiguous():
+    is_vector = isinstance(indices, Tensor) and indices.ndim == 1 and indices.dtype == torch.int64
+    if is_vector and tensor.ndim == 4 and tensor.is_cpu and tensor.is_contiguous():
         with suppress(IndexError, RuntimeError):  # index_select rejects negative indices.
             return torch.index_select(tensor, 0, torch.as_tensor(indices))
     return tensor[indices]

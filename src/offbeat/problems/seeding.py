@@ -19,7 +19,10 @@ from ..util.random_state import (
 
 
 class GlobalRandomState:
-    """A private state for the global CPU generators of torch, NumPy and `random`."""
+    """A private state for the global CPU generators of torch, NumPy and `random`.
+
+    The integers in `key`, such as a seed and an epoch, together determine the initial state.
+    """
 
     def __init__(self, *key: int) -> None:
         self._seeds = np.random.SeedSequence(key).generate_state(3).tolist()

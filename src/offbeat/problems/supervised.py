@@ -71,8 +71,9 @@ class Supervised(Problem):
                 f"such as `lambda: {type(self.model_factory).__name__}(...)`"
             )
         if isinstance(self.loss_function, type):
-            made = self.loss_function.__name__
-            raise ValueError(f"loss_function is the class {made}; pass an instance, as in {made}()")
+            name = self.loss_function.__name__
+            raise ValueError(f"loss_function is the class {name}; pass an instance, as in {name}()")
+        # Replace each dataset with its `Samples` wrapper, although the dataclass is frozen.
         for name in ("train", "validation", "test"):
             source = getattr(self, name)
             if name == "validation" and isinstance(source, Real):
@@ -83,7 +84,7 @@ class Supervised(Problem):
         if self.groups is not None:
             object.__setattr__(self, "groups", group_numbers(self.groups, len(vars(self)["train"])))
         for name, metric in (self.metrics or {}).items():
-            if not (callable(metric) or _accumulates(metric)):
+            if not (callable(metric) or _is_accumulator(metric)):
                 raise ValueError(
                     f"metric {name!r} must be a function or have update() and compute(), "
                     f"got {type(metric).__name__}"
@@ -94,8 +95,8 @@ class Supervised(Problem):
 
     def data(self) -> Data:
         sources: list[Any] = [self.train, self.test, self.validation]
-        data = _divide(*sources)
-        if isinstance(groups := self.groups, Tensor):
+        data = _make_splits(*sources)
+        if isinstance(groups := self.groups, Tensor):  # Omit the groups of held-out samples.
             data = replace(data, groups=groups if data.indices is None else groups[data.indices])
         return data if self.augment is None else replace(data, augment=self.augment)
 
@@ -123,16 +124,17 @@ class Supervised(Problem):
                     "call torch.autograd.grad in the model's forward and return the derivative"
                 ) from error
         logits = outputs if isinstance(outputs, Tensor) else output_named(outputs, "logits")
-        if _has_classes(logits, classes := observer.masked(targets)):
+        classes = observer.masked(targets)
+        if _has_classes(logits, classes):
             means["accuracy"] = accuracy(logits, classes)
         for name, metric in (self.metrics or {}).items():
-            if not _accumulates(metric):
+            if not _is_accumulator(metric):
                 means[name] = as_number(name, metric(outputs, targets))
         return means
 
     def accumulators(self) -> Mapping[str, Accumulator]:
         metrics = (self.metrics or {}).items()
-        copies = {name: copy.deepcopy(metric) for name, metric in metrics if _accumulates(metric)}
+        copies = {name: copy.deepcopy(m) for name, m in metrics if _is_accumulator(m)}
         for metric in copies.values():
             if hasattr(metric, "reset"):
                 metric.reset()
@@ -149,21 +151,21 @@ def _on_device_of(outputs: Any, function: Callable[..., Tensor]) -> Callable[...
     device = device_of(outputs) or tensors[0].device
     if tensors[0].device == device:
         return function
-    return _moved(function, device, *((id(tensor), tensor._version) for tensor in tensors))
+    return _copy_to_device(function, device, *((id(tensor), tensor._version) for tensor in tensors))
 
 
 @lru_cache(maxsize=4)
-def _moved(module: nn.Module, device: torch.device, *versions: object) -> nn.Module:
+def _copy_to_device(module: nn.Module, device: torch.device, *versions: object) -> nn.Module:
     """Copy `module` to `device`. `versions` invalidates the cache when its tensors change."""
     return copy.deepcopy(module).to(device)
 
 
-def _accumulates(metric: object) -> bool:
+def _is_accumulator(metric: object) -> bool:
     return hasattr(metric, "update") and hasattr(metric, "compute")
 
 
 def _has_classes(logits: object, targets: object) -> bool:
-    """Return whether there are several logits, including one for every target class."""
+    """Return whether accuracy applies: `logits` is (N, classes), and `targets` index into it."""
     if not (isinstance(logits, Tensor) and isinstance(targets, Tensor) and is_classes(targets)):
         return False
     return logits.ndim == 2 and logits.shape[1] > 1 and class_beyond(logits, targets) is None
@@ -171,7 +173,7 @@ def _has_classes(logits: object, targets: object) -> bool:
 
 # The cache is small because it keeps the user's tensors alive.
 @lru_cache(maxsize=2)
-def _divide(train: Samples, test: Samples, validation: float | Samples) -> Data:
+def _make_splits(train: Samples, test: Samples, validation: float | Samples) -> Data:
     """Return the three splits. If `validation` is a fraction, hold it out from `train`."""
     if isinstance(validation, Samples):
         return Data(train, validation, test)

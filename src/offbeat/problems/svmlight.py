@@ -20,9 +20,9 @@ from offbeat.problems.batch import Batch, to_device
 from offbeat.problems.samples import Samples, Split
 from offbeat.textio.text import DataError, read_lines, read_text
 
-_MOST_FEATURES = 1 << 24
+_MAX_FEATURES = 1 << 24
 """Indices are stored as float32, which represents integers exactly up to this value."""
-_MOST_PADDING = 32
+_MAX_PADDING_FACTOR = 32
 """The largest factor by which padding may increase the size of a dataset."""
 
 
@@ -79,13 +79,14 @@ def read_svmlight_files(
     from scipy.sparse import csr_matrix
 
     parsed = [_parse(path) for path in paths]
-    base = 0 if any((matrix.indices == 0).any() for matrix, _ in parsed) else 1
-    labels = labels or _labels(paths[0], parsed[0][1], binary)
-    max_features = min(features or _MOST_FEATURES, _MOST_FEATURES)
+    base = 0 if any((matrix.indices == 0).any() for matrix, _ in parsed) else 1  # The first index.
+    _, train_targets = parsed[0]
+    labels = labels or _labels(paths[0], train_targets, binary)
+    max_features = min(features or _MAX_FEATURES, _MAX_FEATURES)
     parts: list[SparseRows] = []
     for path, (matrix, targets) in zip(paths, parsed, strict=True):
         if (entry := _first_true(matrix.indices - base >= max_features)) is not None:
-            row = int(np.searchsorted(matrix.indptr, entry, side="right")) - 1
+            row = int(np.searchsorted(matrix.indptr, entry, side="right")) - 1  # The entry's row.
             numbering = "" if base else ", which are numbered from 0"
             raise _error(
                 path,
@@ -105,7 +106,10 @@ def read_svmlight_files(
 
 @dataclass(frozen=True, eq=False)
 class RaggedSplit(Samples):
-    """Sparse samples without padding. The inputs of a batch are those of `SparseLinear`."""
+    """Sparse samples without padding, for `SparseLinear`.
+
+    A batch's inputs are the (index, value) pairs (nnz, 2) of all its rows, and each row's length.
+    """
 
     rows: SparseRows
     device: str = "cpu"
@@ -144,7 +148,7 @@ def as_split(rows: SparseRows) -> Samples:
     """Return a padded split, which is faster, unless the rows differ too much in length."""
     lengths = np.diff(rows.matrix.indptr)
     padded, needed = len(lengths) * int(lengths.max()), rows.matrix.nnz + len(lengths)
-    return pack(rows) if padded <= _MOST_PADDING * needed else RaggedSplit(rows)
+    return pack(rows) if padded <= _MAX_PADDING_FACTOR * needed else RaggedSplit(rows)
 
 
 def pack(rows: SparseRows) -> Split:
@@ -182,7 +186,7 @@ def _parse(path: Path) -> tuple[Any, Any]:
             raise ValueError("not all values are finite")
     except (ValueError, OverflowError) as error:
         # scikit-learn does not report the line.
-        for number, words in _samples(path):
+        for number, words in _sample_lines(path):
             if fault := _syntax_error(words):
                 raise DataError(f"{path}, line {number}: {fault}") from error
         raise DataError(f"{path}: {' '.join(str(error).split())}") from error
@@ -193,11 +197,11 @@ def _parse(path: Path) -> tuple[Any, Any]:
 
 def _labels(path: Path, targets: Any, binary: bool) -> tuple[float, ...]:
     """Return the sorted distinct labels, or raise DataError if they cannot be classes."""
-    labels, firsts = np.unique(targets, return_index=True)
+    labels, first_rows = np.unique(targets, return_index=True)
     if len(labels) == 1:
         raise DataError(f"{path} has only one label, {labels[0]:g}; expected at least two classes")
     if len(labels) > 2 and binary:
-        rows = np.sort(firsts)[:3]
+        rows = np.sort(first_rows)[:3]
         a, b, c = targets[rows]
         raise _error(path, rows[2], f"label {c:g} is neither {a:g} nor {b:g}: expected two classes")
     if len(labels) > 2 and (row := _first_true(targets % 1 != 0)) is not None:
@@ -211,7 +215,7 @@ def _first_true(mask: Any) -> int | None:
     return int(mask.argmax()) if mask.any() else None
 
 
-def _samples(path: Path) -> Iterator[tuple[int, list[str]]]:
+def _sample_lines(path: Path) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and the words of each sample."""
     for number, line in enumerate(read_lines(path), 1):
         if words := line.partition("#")[0].split():
@@ -219,7 +223,8 @@ def _samples(path: Path) -> Iterator[tuple[int, list[str]]]:
 
 
 def _error(path: Path, row: int, message: str) -> DataError:
-    number, _ = next(islice(_samples(path), row, None))
+    """Return an error that names the line of sample `row`, which may follow comments or blanks."""
+    number, _ = next(islice(_sample_lines(path), row, None))
     return DataError(f"{path}, line {number}: {message}")
 
 
@@ -245,8 +250,8 @@ def _syntax_error(words: list[str]) -> str | None:
         if index <= previous:
             order = "is repeated" if index == previous else f"comes after {previous}"
             return f"index {index} {order}: indices must increase"
-        if index > _MOST_FEATURES:
-            return f"index {index} exceeds the {_MOST_FEATURES} features"
+        if index > _MAX_FEATURES:
+            return f"index {index} exceeds the {_MAX_FEATURES} features"
         if not math.isfinite(value):
             return f"{word[:40]!r} has a non-finite value"
         previous = index

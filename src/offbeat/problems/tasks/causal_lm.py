@@ -108,7 +108,10 @@ class CausalLM(Problem):
 
 @contextmanager
 def _loading(what: str, name: str) -> Generator[tuple[Any, str]]:
-    """Yield the library and the model's location; report failures as one-line errors."""
+    """Yield the `transformers` module and the path or Hub name to pass to `from_pretrained`.
+
+    An exception in the `with` block becomes a one-line DataError: "cannot load {what} {name}".
+    """
     transformers = import_extra("transformers", "hf")
     folder = Path(name).expanduser()
     if folder.is_dir() or folder.is_absolute() or name.startswith("."):
@@ -133,8 +136,8 @@ def _config(name: str) -> Any:
     with _loading("model", name) as (transformers, location):
         config = transformers.AutoConfig.from_pretrained(location, trust_remote_code=False)
     # AutoModelForCausalLM also loads encoders such as BERT, which would see their own targets.
-    masked = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
-    if config.is_encoder_decoder or (masked and not getattr(config, "is_decoder", False)):
+    is_masked_lm = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
+    if config.is_encoder_decoder or (is_masked_lm and not getattr(config, "is_decoder", False)):
         raise DataError(
             f"{name} is a {config.model_type} model; CausalLM needs a decoder-only model "
             "such as distilbert/distilgpt2"
