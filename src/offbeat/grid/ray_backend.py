@@ -8,7 +8,7 @@ import os
 import pickle
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -21,7 +21,7 @@ from .tasks import Batch
 
 RETRIES = 3
 """How often Ray reruns a batch whose process or node died."""
-MAX_PENDING = 4096
+MAX_PENDING_BATCHES = 4096
 POLL_SECONDS = 5.0
 
 
@@ -33,8 +33,8 @@ def ray_pool(settings: Ray, jobs: int) -> Generator[Submit]:
 
         def submit(batches: Sequence[Batch]) -> Finished:
             nonlocal driver
-            if driver is None:
-                cpus = max(resources(settings, batch)["CPU"] for batch in batches)
+            if driver is None:  # Connect only when there is something to run.
+                cpus = max(_required_resources(settings, batch)["CPU"] for batch in batches)
                 ray = stack.enter_context(connected(settings, math.ceil(jobs * cpus)))
                 driver = _Driver(ray, settings)
                 stack.callback(driver.cancel)
@@ -43,7 +43,7 @@ def ray_pool(settings: Ray, jobs: int) -> Generator[Submit]:
         yield submit
 
 
-def resources(settings: Ray, batch: Batch) -> dict[str, float]:
+def _required_resources(settings: Ray, batch: Batch) -> dict[str, float]:
     """Return the resources to reserve for a batch."""
     threads = max((experiment.threads for experiment in batch.experiments), default=1)
     cuda = any(experiment.device.startswith("cuda") for experiment in batch.experiments)
@@ -53,6 +53,11 @@ def resources(settings: Ray, batch: Batch) -> dict[str, float]:
     }
 
 
+class _Upload(NamedTuple):
+    tensor: Tensor  # Kept alive, so that no other tensor gets its `id`.
+    reference: Any  # To the copy in Ray's object store.
+
+
 class _Driver:
     """Submits batches to a connected Ray cluster, and saves their results as they finish."""
 
@@ -60,52 +65,56 @@ class _Driver:
         self._ray = ray
         self._settings = settings
         self._cpu_function = ray.remote(max_retries=RETRIES)(_entry_point())
-        # A reused worker would keep its first GPU. `options()` cannot set `max_calls`.
+        # A reused worker process would keep its first GPU, so each GPU batch gets a new one. That
+        # takes a second remote function, because `options()` cannot set `max_calls`.
         self._gpu_function = ray.remote(max_retries=RETRIES, max_calls=1)(_entry_point())
-        self._code = ray.put(pickle.dumps(UserCode()))
-        self._tensors: dict[int, tuple[Tensor, Any]] = {}
+        self._user_code = ray.put(pickle.dumps(UserCode()))
+        self._uploads: dict[int, _Upload] = {}
         self._pending: dict[Any, tuple[Batch, RemoteCall]] = {}
+        """The submitted batches, by the Ray reference to their result."""
         self._checked_resources: list[dict[str, float]] = []
-        # With Ray Client, the head node's own address need not be reachable from here.
+        # `run` probes the head node, except under Ray Client, where it need not be reachable.
         is_client = ray.util.client.ray.is_connected()
-        self._head: str | None = None if is_client else ray.get_runtime_context().gcs_address
+        self._head_node: str | None = None if is_client else ray.get_runtime_context().gcs_address
 
     def run(self, batches: Sequence[Batch]) -> Finished:
+        """Yield each batch with its results, in the order in which they finish."""
         waiting = iter(batches)
         while True:
-            for batch in itertools.islice(waiting, MAX_PENDING - len(self._pending)):
+            for batch in itertools.islice(waiting, MAX_PENDING_BATCHES - len(self._pending)):
                 self._start(batch)
             if not self._pending:
                 return
             ready, _ = self._ray.wait(list(self._pending), timeout=POLL_SECONDS)
             if ready:
                 yield self._collect(ready[0])
-            elif self._head is not None:
-                require_reachable(self._head)
+            elif self._head_node is not None:
+                require_reachable(self._head_node)
 
     def cancel(self) -> None:
         for reference in self._pending:
             self._ray.cancel(reference, force=True)
 
     def _start(self, batch: Batch) -> None:
-        needed = resources(self._settings, batch)
+        needed = _required_resources(self._settings, batch)
         if needed not in self._checked_resources:
             self._check_capacity(needed)
             self._checked_resources.append(needed)
         call = RemoteCall(run_remotely, batch)
         for tensor in call.tensors:  # In-memory data is uploaded once, not with every batch.
-            if id(tensor) not in self._tensors:
-                self._tensors[id(tensor)] = tensor, self._ray.put(tensor)
-        tensors = [self._tensors[id(tensor)][1] for tensor in call.tensors]
+            if id(tensor) not in self._uploads:
+                self._uploads[id(tensor)] = _Upload(tensor, self._ray.put(tensor))
+        tensors = [self._uploads[id(tensor)].reference for tensor in call.tensors]
         function = self._gpu_function if needed["GPU"] else self._cpu_function
         function = function.options(num_cpus=needed["CPU"], num_gpus=needed["GPU"])
-        self._pending[function.remote(self._code, call.request, *tensors)] = batch, call
+        self._pending[function.remote(self._user_code, call.request, *tensors)] = batch, call
 
     def _check_capacity(self, needed: dict[str, float]) -> None:
         """If no node has these resources, raise on a local cluster and warn on any other."""
         nodes = [node for node in self._ray.nodes() if node["Alive"]]
-        if any(all(n["Resources"].get(k, 0) >= v for k, v in needed.items()) for n in nodes):
-            return
+        for node in nodes:
+            if all(node["Resources"].get(name, 0) >= amount for name, amount in needed.items()):
+                return
         problem = f"no Ray node has the {needed['CPU']:g} CPUs and {needed['GPU']:g} GPUs of a cell"
         if all(node["NodeManagerAddress"] in ("127.0.0.1", "::1") for node in nodes):
             raise BackendError(f"{problem}; lower --cpus-per-cell or --gpus-per-cell")
@@ -132,6 +141,8 @@ class _Driver:
 
 
 def _entry_point() -> Callable[..., bytes]:
+    """Return the function that runs a batch on a node."""
+
     # A nested function is sent by value, so a node without offbeat reports a plain ImportError.
     def offbeat_cells(code: bytes, request: bytes, *tensors: Any) -> bytes:
         if home := os.environ.get(ORIGINAL_HOME):

@@ -25,7 +25,7 @@ LIBRARY = Library("ray", "2.60")
 (_CLUSTER_SWITCH,) = LIBRARY.declare("ray._private.ray_constants", "ENABLE_RAY_CLUSTER")
 LIBRARY.declare("ray._private.services", "get_ray_address_from_environment")
 LIBRARY.declare("ray._raylet", "AuthenticationTokenLoader")
-CONNECT_TIMEOUT = 10.0
+CONNECT_SECONDS = 10.0
 ORIGINAL_HOME = "OFFBEAT_ORIGINAL_HOME"
 """The environment variable from which a local instance's workers restore their home directory."""
 
@@ -57,7 +57,7 @@ def connected(settings: Ray, local_cpus: int) -> Generator[Any]:
                     stack.enter_context(_local_instance(ray, local_cpus, options))
                 else:
                     stack.callback(ray.shutdown)
-                    _join(ray, address, options)
+                    _join_cluster(ray, address, options)
         except BackendError:
             raise
         except Exception as error:
@@ -69,7 +69,7 @@ def connected(settings: Ray, local_cpus: int) -> Generator[Any]:
 def require_reachable(address: str) -> None:
     """Raise BackendError unless the head node answers. Ray itself would retry for minutes."""
     try:
-        with socket.create_connection(host_and_port(address), CONNECT_TIMEOUT) as connection:
+        with socket.create_connection(host_and_port(address), CONNECT_SECONDS) as connection:
             if os.environ.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
                 # A gRPC server answers the HTTP/2 preface with a SETTINGS frame, of type 4.
                 connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
@@ -82,8 +82,8 @@ def require_reachable(address: str) -> None:
         ) from error
 
 
-def _join(ray: Any, address: str, options: dict[str, Any]) -> None:
-    # After a crash, "auto" still resolves to the old address.
+def _join_cluster(ray: Any, address: str, options: dict[str, Any]) -> None:
+    # Probe the address of "auto" too, because it still resolves to a cluster that has crashed.
     resolve = ray._private.services.get_ray_address_from_environment
     require_reachable(resolve(address, None) if address == "auto" else address)
     ray.init(address, **options)
@@ -91,11 +91,12 @@ def _join(ray: Any, address: str, options: dict[str, Any]) -> None:
 
 @contextmanager
 def _local_instance(ray: Any, cpus: int, options: dict[str, Any]) -> Generator[None]:
+    """Run Ray on loopback, with a temporary home directory and a new authentication token."""
     require(_CLUSTER_SWITCH)
     with ExitStack() as stack:
         home = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         # Without ~/ray_bootstrap_config.yaml, Ray queries cloud metadata services even when usage
-        # reporting is disabled. So does its TPU detection.
+        # reporting is disabled. Its TPU detection does too, which `{"TPU": 0}` below prevents.
         Path(home, "ray_bootstrap_config.yaml").write_bytes(b"provider: {type: local}\n")
         environment = {
             ORIGINAL_HOME: str(Path.home()),
@@ -107,7 +108,8 @@ def _local_instance(ray: Any, cpus: int, options: dict[str, Any]) -> Generator[N
             "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
         }
-        # Ray read the loopback setting on import, and caches the authentication settings.
+        # Ray read the loopback variable on import, so also set the constant that holds it. It
+        # caches the token too, so clear that cache before starting and after stopping.
         constants, reason = ray._private.ray_constants, "Keep a local Ray instance on loopback"
         stack.enter_context(replace(constants, _CLUSTER_SWITCH.name, False, reason))
         forget_token = ray._raylet.AuthenticationTokenLoader.instance().reset_cache

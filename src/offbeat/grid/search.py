@@ -1,7 +1,8 @@
-"""The hyperparameter search of comparisons and studies: a grid, coordinate descent or TPE.
+"""The hyperparameter search of comparisons and studies.
 
-A search proposes values in rounds. The proposals depend only on the scores of earlier rounds, so
-a resumed search proposes the same trials and reuses their saved results.
+A search tries a grid, descends by coordinates, or samples with Optuna's tree-structured Parzen
+estimator (TPE). It proposes values in rounds. The proposals depend only on the scores of earlier
+rounds, so a resumed search proposes the same trials and reuses their saved results.
 """
 
 from __future__ import annotations
@@ -18,10 +19,13 @@ FIRST_SEED = 1000
 SEEDS = 3
 """The minimum number of tuning seeds. With fewer, a value that usually diverges often wins."""
 MAX_TRIALS = 100_000
-EDGE = 0.05
+EDGE_FRACTION = 0.05
 """The fraction of a range, at each end, that counts as its edge."""
+DESCENT_TRIALS_PER_SETTING = 4
+"""An estimate of the trials that coordinate descent takes for each setting."""
 
 Values = dict[str, Any]
+"""The settings of one trial, such as `{"lr": 0.1}`."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +39,7 @@ class Range:
     def is_edge(self, value: float) -> bool:
         """Return whether a value is close to a bound other than zero."""
         scale = math.log if self.log else float
-        margin = EDGE * (scale(self.high) - scale(self.low))
+        margin = EDGE_FRACTION * (scale(self.high) - scale(self.low))
         bounds = (self.low, self.high) if margin else ()
         return any(abs(scale(value) - scale(bound)) <= margin for bound in bounds if bound)
 
@@ -104,10 +108,10 @@ class Search:
     @property
     def size(self) -> int:
         """The number of trials before any grid extension; an estimate for coordinate descent."""
-        grid = math.prod(map(len, self._lists.values())) if self.space else 0
+        points = math.prod(map(len, self._lists.values())) if self.space else 0
         if self.coordinates:
-            return min(grid, self.samples or grid, 4 * len(self.space))
-        return (self.samples or grid) if grid else 0
+            return min(points, self.samples or points, DESCENT_TRIALS_PER_SETTING * len(self.space))
+        return (self.samples or points) if points else 0
 
     @property
     def selected(self) -> Values:
@@ -128,11 +132,11 @@ class Search:
         if self.samples or self.coordinates:
             yield from self._descend() if self.coordinates else self._sample()
             return
-        yield self._untried()
+        yield self._untried_grid()
         for _ in range(self.extend):
             for name in self.edges:
-                self.space[name] = _extended(self._lists[name], self.selected[name])
-            if not (untried := self._untried()):
+                self.space[name] = _extend_list(self._lists[name], self.selected[name])
+            if not (untried := self._untried_grid()):
                 return
             yield untried
 
@@ -140,7 +144,7 @@ class Search:
     def _lists(self) -> dict[str, list[Any]]:
         return {name: values for name, values in self.space.items() if isinstance(values, list)}
 
-    def _untried(self) -> list[Values]:
+    def _untried_grid(self) -> list[Values]:
         tried = {repr(values) for values, _ in self.scores}
         rows = itertools.product(*self._lists.values())
         grid = (dict(zip(self.space, row, strict=True)) for row in rows)
@@ -149,16 +153,17 @@ class Search:
     def _descend(self) -> Iterator[list[Values]]:
         """Start from the middle of each list, and step along one at a time while that helps."""
         yield [{name: values[(len(values) - 1) // 2] for name, values in self._lists.items()}]
-        while any(map(self._neighbors, self.space)):
+        while any(map(self._untried_neighbors, self.space)):
             for name in self.space:
-                while untried := self._neighbors(name):
+                while untried := self._untried_neighbors(name):
                     if len(self.scores) == self.samples:
                         return
                     yield untried[:1]
 
-    def _neighbors(self, name: str) -> list[Values]:
+    def _untried_neighbors(self, name: str) -> list[Values]:
         """Return the untried points that are next to the best one in a setting's list."""
-        values, best, tried = self._lists[name], self.selected, [v for v, _ in self.scores]
+        values, best = self._lists[name], self.selected
+        tried = [point for point, _ in self.scores]
         k = values.index(best[name])
         near = (best | {name: value} for value in values[max(0, k - 1) : k + 2])
         return [point for point in near if point not in tried]
@@ -198,8 +203,8 @@ def run_searches(
     """Advance all searches together, so that the trials of a round can run in parallel."""
     for proposals in itertools.zip_longest(*(search.rounds() for search in searches)):
         by_search = zip(searches, proposals, strict=True)  # A finished search proposes None.
-        asked = [(search, values) for search, proposed in by_search for values in proposed or ()]
-        for (search, values), result in zip(asked, score(asked), strict=True):
+        trials = [(search, values) for search, proposed in by_search for values in proposed or ()]
+        for (search, values), result in zip(trials, score(trials), strict=True):
             search.scores.append((values, result))
 
 
@@ -211,14 +216,14 @@ def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
     return numeric and len(set(space)) > 1 and value != 0 and value in (min(space), max(space))
 
 
-def _extended(values: list[float], edge: float) -> list[float]:
+def _extend_list(values: list[float], edge: float) -> list[float]:
     """Return the values with one more beyond `edge`, at the same ratio as the last step."""
-    inner = sorted(set(values), reverse=edge == max(values))[1]
-    if edge <= 0 or inner <= 0:
+    next_to_edge = sorted(set(values), reverse=edge == max(values))[1]
+    if edge <= 0 or next_to_edge <= 0:
         return values
-    value = edge * edge / inner
+    value = edge * edge / next_to_edge
     are_integers = all(isinstance(v, int) for v in values)
-    return sorted({*values, max(1, round(value)) if are_integers else _rounded(value)})
+    return sorted({*values, max(1, round(value)) if are_integers else _round_off(value)})
 
 
 def _suggest(trial: Any, name: str, values: list[Any] | Range) -> Any:
@@ -227,9 +232,10 @@ def _suggest(trial: Any, name: str, values: list[Any] | Range) -> Any:
     low, high = values.low, values.high
     if isinstance(low, int) and isinstance(high, int):
         return trial.suggest_int(name, low, high, log=values.log)
-    return min(max(_rounded(trial.suggest_float(name, low, high, log=values.log)), low), high)
+    value = _round_off(trial.suggest_float(name, low, high, log=values.log))
+    return min(max(value, low), high)
 
 
-def _rounded(value: float) -> float:
+def _round_off(value: float) -> float:
     """Round to three digits, so that the value in a table is the one that ran."""
     return float(f"{value:.3g}")

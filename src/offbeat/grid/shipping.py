@@ -48,7 +48,7 @@ class UserCode(MetaPathFinder):
     """A snapshot of the imported pure-Python modules that are not installed libraries."""
 
     def __init__(self) -> None:
-        self.versions = _releases()
+        self.versions = _release_versions()
         self.main = getattr(sys.modules["__main__"], "__file__", None)
         files = {
             name: file
@@ -68,6 +68,7 @@ class UserCode(MetaPathFinder):
         }
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Find a module of the snapshot, or a parent package that is not in it."""
         if source := self.sources.get(fullname):
             spec = importlib.util.spec_from_file_location(fullname, source.path, loader=source)
         elif any(name.startswith(f"{fullname}.") for name in self.sources):
@@ -75,7 +76,7 @@ class UserCode(MetaPathFinder):
         else:
             return None
         if spec is not None and spec.submodule_search_locations is not None:
-            # Submodules that are imported later may be in an uploaded working directory.
+            # Also search `sys.path`, where an uploaded working directory may have more submodules.
             parts = fullname.split(".")
             spec.submodule_search_locations += [os.path.join(p, *parts) for p in sys.path]
         return spec
@@ -86,7 +87,7 @@ class UserCode(MetaPathFinder):
         Raises:
             BackendError: if the worker's libraries would give different results.
         """
-        for name, version in _releases().items():
+        for name, version in _release_versions().items():
             if version != self.versions[name]:
                 raise BackendError(
                     f"a Ray node has {name} {version}, but this machine has "
@@ -100,7 +101,7 @@ class UserCode(MetaPathFinder):
             for name in older.sources:
                 sys.modules.pop(name, None)
         sys.meta_path.insert(0, self)
-        # A script's definitions arrive by value, and are registered here under their names.
+        # Create an empty `__main__` for the script's classes and functions, which arrive by value.
         sys.modules["__main__"] = ModuleType("__main__")
         sys.modules["__main__"].__file__ = self.main
 
@@ -110,7 +111,7 @@ def run_remotely(batch: Batch) -> tuple[list[Any], Files]:
     files: Files = {}
 
     @contextmanager
-    def collect(folder: Path) -> Generator[Path]:
+    def capture_files(folder: Path) -> Generator[Path]:
         with tempfile.TemporaryDirectory() as scratch:
             yield Path(scratch)
             paths = [path for path in Path(scratch).rglob("*") if path.is_file()]
@@ -125,7 +126,7 @@ def run_remotely(batch: Batch) -> tuple[list[Any], Files]:
                 f"a Ray node cannot load the data ({error}); copy it to every node, or use a "
                 "relative path and upload it with --ray-working-dir"
             ) from error
-    return batch.run(collect), files
+    return batch.run(capture_files), files
 
 
 def save_files(folder: Path, files: Mapping[str, bytes]) -> None:
@@ -136,6 +137,6 @@ def save_files(folder: Path, files: Mapping[str, bytes]) -> None:
             (partial / name).write_bytes(content)
 
 
-def _releases() -> dict[str, str]:
-    # A CPU build of PyTorch can drive nodes that have a CUDA build.
+def _release_versions() -> dict[str, str]:
+    # Drop a suffix such as "+cpu", because a CPU build of PyTorch can drive CUDA nodes.
     return {name: versions()[name].partition("+")[0] for name in ("offbeat", "torch")}

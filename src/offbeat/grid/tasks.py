@@ -86,7 +86,7 @@ class Batch:
     """Tasks that share a simulation.
 
     Rounding can depend on the other replicas, so all `tasks` are simulated even if some are
-    already saved. Only the `missing` ones are finished.
+    already saved. `Task.finish` is called only for the unsaved ones, which are in `missing`.
     """
 
     tasks: Sequence[Task[Any]]
@@ -111,7 +111,7 @@ class Batch:
                     f"{path} was changed after the first run started; restore it and resume, "
                     "or choose another directory"
                 )
-        checkpoints = None if save else self._checkpoints()
+        checkpoints = None if save else self._checkpoint_folder()
         outcomes = self._simulate(checkpoints) if self.experiments else {}
         save = save or saving
         results: list[Any] = []
@@ -122,7 +122,7 @@ class Batch:
             shutil.rmtree(checkpoints, ignore_errors=True)
         return results
 
-    def _checkpoints(self) -> Path | None:
+    def _checkpoint_folder(self) -> Path | None:
         """Return this batch's own checkpoint folder, or None if it saves or simulates nothing."""
         folder = self.tasks[0].folder
         if folder is None or not self.experiments:
@@ -139,8 +139,11 @@ class Batch:
             should_stop=lambda k, rows: self.tasks[k].should_stop(rows),
             checkpoints=checkpoints,
         )
-        share = (time.process_time() - start) / len(runs)
-        return {
-            task: Outcome(None, run, share) if isinstance(run, str) else Outcome(run, None, share)
-            for task, run in zip(self.tasks, runs, strict=True)
-        }
+        seconds_each = (time.process_time() - start) / len(runs)
+        outcomes: dict[Task[Any], Outcome] = {}
+        for task, run in zip(self.tasks, runs, strict=True):
+            if isinstance(run, str):  # An error message.
+                outcomes[task] = Outcome(error=run, cpu_seconds=seconds_each)
+            else:
+                outcomes[task] = Outcome(run=run, cpu_seconds=seconds_each)
+        return outcomes
