@@ -79,18 +79,19 @@ class MatrixCompletion(SparseProblem):
     def build(self, precision: DTypeLike) -> Instance:
         rng = np.random.default_rng(self.seed)
         if self.ratings is not None:
-            known = read_ratings(Path(self.ratings).expanduser(), self.least, self.most)
+            observed = read_ratings(Path(self.ratings).expanduser(), self.least, self.most)
         else:
-            known = self._draw(rng)
-        shuffled = rng.permutation(len(known.values))
+            observed = self._draw(rng)
+        shuffled = rng.permutation(len(observed.values))
         held = round(self.held_out * len(shuffled))
         if held == len(shuffled):
             raise ValueError(
                 f"held_out is {self.held_out:g}, which leaves none of {held:,} entries to train on"
             )
-        test, train = known.take(shuffled[:held]), known.take(shuffled[held:])
-        vertices = known.rows + known.columns
-        pairs = np.stack([train.row, known.rows + train.column], axis=1).astype(np.int32)
+        test, train = observed.take(shuffled[:held]), observed.take(shuffled[held:])
+        # x holds the rows of L and then those of R, so column v is vertex `rows + v`.
+        vertices = observed.rows + observed.columns
+        pairs = np.stack([train.row, observed.rows + train.column], axis=1).astype(np.int32)
         edges = Hypergraph(
             offsets=np.arange(len(pairs) + 1, dtype=np.int64) * 2,
             vertices=pairs.ravel(),
@@ -113,7 +114,7 @@ class MatrixCompletion(SparseProblem):
             vertices=vertices,
             start=factors.astype(precision).ravel(),
             errors=lambda x: {
-                name: self._error(part, x)
+                name: self._rmse(part, x)
                 for name, part in (("train error", train), ("test error", test))
                 if len(part.values)
             },
@@ -122,15 +123,15 @@ class MatrixCompletion(SparseProblem):
 
     def _draw(self, rng: np.random.Generator) -> Ratings:
         """Sample noisy entries of a random low-rank matrix."""
-        places = rng.choice(self.rows * self.columns, self.entries, replace=False)
-        row, column = np.divmod(np.sort(places), self.columns)
+        flat_indices = rng.choice(self.rows * self.columns, self.entries, replace=False)
+        row, column = np.divmod(np.sort(flat_indices), self.columns)
         left = rng.standard_normal((self.rows, self.rank)) / self.rank**0.25
         right = rng.standard_normal((self.columns, self.rank)) / self.rank**0.25
         values = (left[row] * right[column]).sum(1)
         values += self.noise * rng.standard_normal(self.entries)
         return Ratings(row=row, column=column, values=values, rows=self.rows, columns=self.columns)
 
-    def _error(self, part: Ratings, x: NDArray[Any]) -> float:
+    def _rmse(self, part: Ratings, x: NDArray[Any]) -> float:
         """Return the root mean square error on the ratings in `part`."""
         factors = x.reshape(-1, self.rank)
         predicted = (factors[part.row] * factors[part.rows + part.column]).sum(1)

@@ -1,4 +1,8 @@
-"""Two-way and multiway graph cuts."""
+"""Two-way and multiway graph cuts, as a problem for Hogwild!.
+
+A cut gives each vertex, such as a pixel, one of `ways` labels. Each label has a *terminal*, an
+extra vertex that always has that label. The cut's weight is that of the edges whose ends differ.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,9 @@ from .hypergraph import Hypergraph
 from .kernels.kinds import CutCosts
 from .problem import Instance, SparseProblem, at_least
 
-SOLVED = 50_000
+MAX_EXACT_SIZE = 50_000
 """The most vertices for which the exact minimum cut is computed. Larger graphs take seconds."""
-CAPACITY = 10
+IMAGE_CAPACITY = 10
 """The largest edge weight in a graph built from an image."""
 
 
@@ -74,9 +78,9 @@ class GraphCut(SparseProblem):
             graph = read_dimacs(Path(self.graph).expanduser())
         elif self.image is not None:
             image = read_image(Path(self.image).expanduser())
-            graph = grid(image, self.ways, CAPACITY)
+            graph = grid(image, self.ways, IMAGE_CAPACITY)
         else:
-            graph = grid(self._draw(), self.ways, CAPACITY)
+            graph = grid(self._draw(), self.ways, IMAGE_CAPACITY)
         # Training visits stored edges in blocks, so shuffle them to separate neighboring pixels.
         order = np.random.default_rng(self.seed).permutation(len(graph.weights))
         return cut_instance(graph.take(order), precision)
@@ -85,12 +89,12 @@ class GraphCut(SparseProblem):
         """Return the intensities (depth, rows, columns) of a synthetic image."""
         rng = np.random.default_rng(self.seed)
         shape = np.array([self.depth, self.rows, self.columns])
-        places = np.stack(np.meshgrid(*map(np.arange, shape), indexing="ij"), axis=-1)
+        positions = np.stack(np.meshgrid(*map(np.arange, shape), indexing="ij"), axis=-1)
         image = np.zeros(shape)
         for label in range(1, self.ways):
             centre = shape * rng.uniform(0.25, 0.75, 3)
             radius = shape[1:].min() * rng.uniform(0.2, 0.35)
-            inside = ((places - centre) ** 2).sum(-1) < radius**2
+            inside = ((positions - centre) ** 2).sum(-1) < radius**2
             image[inside] = label / (self.ways - 1)
         return image + self.noise * rng.standard_normal(shape)
 
@@ -115,7 +119,7 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
     )
     start = np.full(graph.vertices * ways, 1 / ways)
 
-    def rounded(x: NDArray[Any]) -> dict[str, float]:
+    def rounded_cut_weight(x: NDArray[Any]) -> dict[str, float]:
         """Return the cost of assigning each vertex its nearest label."""
         labels = x.reshape(-1, ways).argmax(1)
         other_labels = np.where(has_two_vertices, labels[graph.ends[:, 1]], graph.terminals)
@@ -123,14 +127,14 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
         return {"cut": float(graph.weights[is_cut].sum())}
 
     # Compute the optimum only if the total weight, which bounds the flow, fits SciPy's 32 bits.
-    is_solvable = ways == 2 and graph.vertices <= SOLVED and graph.weights.sum() < 2**31
+    is_solvable = ways == 2 and graph.vertices <= MAX_EXACT_SIZE and graph.weights.sum() < 2**31
     return Instance(
         costs=costs,
         hypergraph=edges,
         edges=edges.edges,
         vertices=graph.vertices,
         start=start.astype(precision),
-        errors=rounded,
+        errors=rounded_cut_weight,
         # A cut edge costs twice its weight, since its ends differ by 1 in both coordinates.
         optimum=2 * graph.minimum_cut() / edges.edges if is_solvable else None,
     )

@@ -12,13 +12,13 @@ from numpy.typing import NDArray
 from ..problems.problem import DataError
 from ..textio.text import read_lines
 
-LARGEST = 2**30 - 1
+MAX_CAPACITY = 2**30 - 1
 """The largest capacity allowed in a file. SciPy sums the flows of both directions in 32 bits."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Graph:
-    """An undirected graph with terminals.
+    """An undirected graph with terminals, the extra vertices that a cut must separate.
 
     Args:
         vertices: number of vertices, excluding the terminals.
@@ -55,10 +55,10 @@ class Graph:
         ends = self.ends.copy()
         to_terminal = self.terminals >= 0
         ends[to_terminal, 1] = np.where(self.terminals[to_terminal] == 1, source, sink)
-        both = np.concatenate([ends, ends[:, ::-1]])
+        arcs = np.concatenate([ends, ends[:, ::-1]])
         weights = np.concatenate([self.weights, self.weights]).astype(np.int32)
         size = self.vertices + 2
-        capacities = csr_array((weights, (both[:, 0], both[:, 1])), shape=(size, size))
+        capacities = csr_array((weights, (arcs[:, 0], arcs[:, 1])), shape=(size, size))
         return int(maximum_flow(capacities, source, sink).flow_value)
 
 
@@ -127,13 +127,13 @@ def read_dimacs(path: Path) -> Graph:
     """
     reader = _Dimacs()
     for number, line in enumerate(read_lines(path, "graph file"), 1):
-        error = reader.take(line.split())
+        error = reader.parse_line(line.split())
         if error:
             raise DataError(f"{path}, line {number}: {error}")
-    error = reader.lacking()
+    error = reader.check_complete()
     if error:
         raise DataError(f"{path} {error}")
-    graph = reader.graph()
+    graph = reader.build_graph()
     if not len(graph.weights):
         raise DataError(f"{path} has no arc with positive capacity except between the terminals")
     return graph
@@ -150,9 +150,11 @@ class _Dimacs:
     def __init__(self) -> None:
         self.vertices = 0
         self.terminals: dict[str, int] = {}
+        """The vertex numbers of the source "s" and the sink "t"."""
         self.arcs: dict[tuple[int, int], int] = {}
+        """The capacity between each pair of vertices, the smaller first."""
 
-    def take(self, words: list[str]) -> str | None:
+    def parse_line(self, words: list[str]) -> str | None:
         """Parse the words of one line. Return an error message, or None if the line is valid."""
         match words:
             case [] | ["c", *_]:
@@ -189,8 +191,8 @@ class _Dimacs:
         return None
 
     def _add_arc(self, begin: str, end: str, capacity: str) -> str | None:
-        if not _is_natural(capacity) or int(capacity) > LARGEST:
-            return f"capacity {capacity[:20]} is not an integer from 0 to {LARGEST:,}"
+        if not _is_natural(capacity) or int(capacity) > MAX_CAPACITY:
+            return f"capacity {capacity[:20]} is not an integer from 0 to {MAX_CAPACITY:,}"
         if begin == end:
             return f"vertex {begin} has an arc to itself"
         low, high = sorted((int(begin), int(end)))
@@ -201,19 +203,19 @@ class _Dimacs:
             )
         return None
 
-    def lacking(self) -> str | None:
+    def check_complete(self) -> str | None:
         """After the last line, return a message about what the file lacks, or None."""
         if not self.vertices:
             return "has no line `p max VERTICES ARCS`"
         if len(self.terminals) < 2:
             return f"has no line `n ID {'t' if 's' in self.terminals else 's'}`"
         touched = set(itertools.chain.from_iterable(self.arcs))
-        alone = next((v for v in range(1, self.vertices + 1) if v not in touched), None)
-        if alone is not None:
-            return f"has no arc incident to vertex {alone}"
+        isolated = next((v for v in range(1, self.vertices + 1) if v not in touched), None)
+        if isolated is not None:
+            return f"has no arc incident to vertex {isolated}"
         return None
 
-    def graph(self) -> Graph:
+    def build_graph(self) -> Graph:
         """Build the graph, renumbering the vertices from 0 without the two terminals."""
         source, sink = self.terminals["s"], self.terminals["t"]
         label = {sink: 0, source: 1}
@@ -224,8 +226,8 @@ class _Dimacs:
             # An arc between the terminals is in every cut, so it does not affect the solution.
             if not weight or (low in label and high in label):
                 continue
-            inner = [index_of[v] for v in (low, high) if v in index_of]
-            ends.append((inner[0], inner[-1]))
+            non_terminal_ends = [index_of[v] for v in (low, high) if v in index_of]
+            ends.append((non_terminal_ends[0], non_terminal_ends[-1]))
             terminals.append(next((label[v] for v in (low, high) if v in label), -1))
             weights.append(weight)
         return Graph(

@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 
 from .kernels.compiling import compiled
 
-WORK = 400_000_000
+MAX_VISITS = 400_000_000
 """The most vertex-edge incidences visited to compute rho. More would take seconds."""
-RAREST = 1e-4
-"""The lowest accepted probability that a draw gives the largest edge a vertex that it lacks."""
-DRAWS = 1 << 20
+MIN_CHANCE_OF_NEW_VERTEX = 1e-4
+"""`random_edges` refuses to sample an edge if a draw is less likely than this to extend it."""
+MAX_DRAWS = 1 << 20
 """The most vertices drawn in one batch."""
 
 
@@ -43,8 +43,8 @@ class Sparsity:
     exact: bool = True
 
     def __str__(self) -> str:
-        least = "" if self.exact else "at least "
-        return f"Omega {self.omega:,}, Delta {self.delta:.3g}, rho {least}{self.rho:.3g}"
+        qualifier = "" if self.exact else "at least "
+        return f"Omega {self.omega:,}, Delta {self.delta:.3g}, rho {qualifier}{self.rho:.3g}"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -83,6 +83,7 @@ class Hypergraph:
         return np.bincount(self.vertices, minlength=self.count)
 
     def sparsity(self) -> Sparsity:
+        """Measure Omega, Delta and rho."""
         degrees = self.degrees()
         sizes = np.diff(self.offsets)
         # `incident[starts[v] : starts[v + 1]]` lists the edges that contain vertex v.
@@ -92,43 +93,43 @@ class Hypergraph:
         bounds = np.add.reduceat(degrees[self.vertices], self.offsets[:-1]) - sizes + 1
         bounds = np.minimum(bounds, self.edges)
         order = np.argsort(-bounds, kind="stable")
-        most, exact = _max_intersections(
-            self.offsets, self.vertices, starts, incident, bounds, order, WORK
+        intersections, exact = _max_intersections(
+            self.offsets, self.vertices, starts, incident, bounds, order, MAX_VISITS
         )
         return Sparsity(
             omega=int(sizes.max()),
             delta=float(degrees.max() / self.edges),
-            rho=most / self.edges,
+            rho=intersections / self.edges,
             exact=bool(exact),
         )
 
 
 @compiled
 def _max_intersections(
-    offsets: Any, vertices: Any, starts: Any, incident: Any, bounds: Any, order: Any, work: int
+    offsets: Any, vertices: Any, starts: Any, incident: Any, bounds: Any, order: Any, budget: int
 ) -> Any:
     """Return the most edges that intersect one edge, and whether the search was exhaustive.
 
     Edges are tried in decreasing `order` of their upper `bounds`, until no bound exceeds the best
-    count or `work` incidences have been visited.
+    count or `budget` vertex-edge incidences have been visited.
     """
-    counted_for = np.full(len(order), -1)
-    most = 0
+    counted_for = np.full(len(order), -1)  # The edge for which each edge was last counted.
+    best = 0
     for edge in order:
-        if bounds[edge] <= most:
-            return most, True
-        if work < 0:
-            return most, False
+        if bounds[edge] <= best:
+            return best, True
+        if budget < 0:
+            return best, False
         count = 0
         for k in range(offsets[edge], offsets[edge + 1]):
             vertex = vertices[k]
-            work -= starts[vertex + 1] - starts[vertex]
+            budget -= starts[vertex + 1] - starts[vertex]
             for i in range(starts[vertex], starts[vertex + 1]):
                 if counted_for[incident[i]] != edge:
                     counted_for[incident[i]] = edge
                     count += 1
-        most = max(most, count)
-    return most, True
+        best = max(best, count)
+    return best, True
 
 
 def circulant(edges: int, vertices: int, pattern: NDArray[np.int64]) -> Hypergraph:
@@ -156,7 +157,7 @@ def pattern_for(omega: int, vertices: int, rho: float) -> NDArray[np.int64]:
     candidates: list[NDArray[np.int64]] = []
     while low <= high:
         consecutive = (low + high) // 2
-        pattern = _spread(omega, vertices, consecutive)
+        pattern = _spread_pattern(omega, vertices, consecutive)
         candidates.append(pattern)
         if differences(pattern, vertices) > rho * vertices:
             low = consecutive + 1
@@ -167,28 +168,28 @@ def pattern_for(omega: int, vertices: int, rho: float) -> NDArray[np.int64]:
 
 def differences(pattern: NDArray[np.int64], vertices: int) -> int:
     """Count the pattern's distinct pairwise differences modulo `vertices`, including 0."""
-    present = np.zeros(vertices, bool)
+    has_difference = np.zeros(vertices, bool)
     # Loop, because all differences at once would take Omega^2 memory.
     for vertex in pattern:
-        present[(vertex - pattern) % vertices] = True
-    return int(present.sum())
+        has_difference[(vertex - pattern) % vertices] = True
+    return int(has_difference.sum())
 
 
-def _spread(omega: int, vertices: int, consecutive: int) -> NDArray[np.int64]:
+def _spread_pattern(omega: int, vertices: int, consecutive: int) -> NDArray[np.int64]:
     """Start with `consecutive` adjacent vertices, then greedily add those with new differences."""
     rng = np.random.default_rng(omega)
     pattern = np.arange(consecutive, dtype=np.int64)
-    present = np.zeros(vertices, bool)
+    has_difference = np.zeros(vertices, bool)
     # Mark the differences between the consecutive vertices.
-    present[pattern] = present[-pattern % vertices] = True
+    has_difference[pattern] = has_difference[-pattern % vertices] = True
     while len(pattern) < omega:
         candidates = rng.integers(consecutive, vertices, 32)
         candidates = candidates[~np.isin(candidates, pattern)]
         gaps = (candidates[:, None] - pattern) % vertices
         if len(candidates):
-            best = int(np.argmax((~present[gaps]).sum(1)))
+            best = int(np.argmax((~has_difference[gaps]).sum(1)))
             pattern = np.append(pattern, candidates[best])
-            present[gaps[best]] = present[-gaps[best] % vertices] = True
+            has_difference[gaps[best]] = has_difference[-gaps[best] % vertices] = True
     return pattern
 
 
@@ -205,11 +206,12 @@ def random_edges(
     """
     weights = np.arange(1, vertices + 1, dtype=np.float64) ** -skew
     cumulative = np.cumsum(weights)
-    largest = int(sizes.max())
-    chance_of_new = weights[largest - 1 :].sum() / cumulative[-1]
-    if chance_of_new < RAREST:
+    largest_size = int(sizes.max())
+    # In the worst case, the largest edge lacks one vertex and already has the likeliest ones.
+    chance_of_new = weights[largest_size - 1 :].sum() / cumulative[-1]
+    if chance_of_new < MIN_CHANCE_OF_NEW_VERTEX:
         raise ValueError(
-            f"skew is {skew:g}, too large to sample an edge of {largest:,} distinct vertices; "
+            f"skew is {skew:g}, too large to sample an edge of {largest_size:,} distinct vertices; "
             "use a smaller skew"
         )
     vertex_ids = rng.permutation(vertices)
@@ -220,7 +222,7 @@ def random_edges(
     filled = 0
     while filled < len(drawn):
         # Draw no more than is certainly needed, since extra draws would change later results.
-        ranks = np.searchsorted(cumulative, rng.random(min(len(drawn) - filled, DRAWS)))
+        ranks = np.searchsorted(cumulative, rng.random(min(len(drawn) - filled, MAX_DRAWS)))
         ranks = np.minimum(ranks, vertices - 1)
         filled = _fill_edges(ranks, vertex_ids, edge_of, last_edge, drawn, filled)
     # Sort outside the compiled code, because Numba's sort takes seconds to compile.

@@ -18,7 +18,7 @@ from .hypergraph import Hypergraph, circulant, pattern_for, random_edges
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
 from .problem import Errors, Instance, SparseProblem, at_least
 
-HELD_OUT = 0.2
+TEST_FRACTION = 0.2
 """The size of the synthetic test set, as a fraction of the training set."""
 
 
@@ -44,7 +44,7 @@ class LinearProblem(SparseProblem):
     where e_a are the nonzero features of sample a and d_u is the number of samples with feature u.
     Each sample's penalty involves only its own features, and the penalties sum to l2 |x|^2.
 
-    Synthetic samples have |values| = 1 and are labeled by a hidden linear model plus noise. Without
+    Synthetic samples have unit norm and are labeled by a hidden linear model plus noise. Without
     noise and penalty, that model attains the optimal objective, 0.
 
     Args:
@@ -119,21 +119,22 @@ class LinearProblem(SparseProblem):
         if self.train is not None:
             files = [Path(path).expanduser() for path in (self.train, self.test) if path]
             return *self._read(files, None), None
-        drawn = self._draw()
+        train, test = self._draw()
         has_zero_optimum = self.noise == 0 and self.l2 == 0
-        return *drawn, 0.0 if has_zero_optimum else None
+        return train, test, 0.0 if has_zero_optimum else None
 
     def _read(self, paths: list[Path], features: int | None) -> tuple[Samples, Samples | None]:
+        """Read the training file, and the test file if `paths` has a second one."""
         parts = read_svmlight_files(paths, features, empty=False, binary=True)
-        count = max(part.features for part in parts)
+        feature_count = max(part.features for part in parts)
         rng = np.random.default_rng(self.seed)
-        read = [_from_file(part, count, rng) for part in parts]
-        return read[0], read[1] if len(read) > 1 else None
+        samples = [_shuffle_into_samples(part, feature_count, rng) for part in parts]
+        return samples[0], samples[1] if len(samples) > 1 else None
 
     def _draw(self) -> tuple[Samples, Samples]:
         """Generate the synthetic training and test sets."""
         rng = np.random.default_rng(self.seed)
-        test_rows = max(1, round(self.rows * HELD_OUT))
+        test_rows = max(1, round(self.rows * TEST_FRACTION))
         if self.rho is not None:
             pattern = pattern_for(self.nonzeros, self.features, self.rho)
             edges = circulant(self.rows, self.features, pattern)
@@ -142,15 +143,14 @@ class LinearProblem(SparseProblem):
             edges = self._random_features(self.rows, rng)
             test_edges = self._random_features(test_rows, rng)
         true_weights = rng.standard_normal(self.features)
-        return self._labelled(edges, true_weights, rng), self._labelled(
-            test_edges, true_weights, rng
-        )
+        train = self._draw_samples(edges, true_weights, rng)
+        return train, self._draw_samples(test_edges, true_weights, rng)
 
     def _random_features(self, rows: int, rng: np.random.Generator) -> Hypergraph:
         sizes = np.clip(rng.poisson(self.nonzeros, rows), 1, self.features)
         return random_edges(sizes, self.features, self.skew, rng)
 
-    def _labelled(
+    def _draw_samples(
         self, edges: Hypergraph, true_weights: NDArray[np.float64], rng: np.random.Generator
     ) -> Samples:
         """Draw feature values of unit norm for each sample, and label it with a noisy score."""
@@ -235,12 +235,12 @@ def linear_instance(
         edges=edges.edges,
         vertices=edges.count,
         start=np.zeros(edges.count, precision),
-        errors=_errors(parts, loss),
+        errors=_error_metrics(parts, loss),
         optimum=optimum,
     )
 
 
-def _errors(parts: dict[str, Samples], loss: int) -> Errors:
+def _error_metrics(parts: dict[str, Samples], loss: int) -> Errors:
     """Return a function that gives each part's error rate, or its RMSE for the squared loss."""
 
     def error(samples: Samples, x: NDArray[Any]) -> float:
@@ -252,7 +252,7 @@ def _errors(parts: dict[str, Samples], loss: int) -> Errors:
     return lambda x: {name: error(samples, x) for name, samples in parts.items()}
 
 
-def _from_file(rows: SparseRows, features: int, rng: np.random.Generator) -> Samples:
+def _shuffle_into_samples(rows: SparseRows, features: int, rng: np.random.Generator) -> Samples:
     # Shuffle, because files are often sorted by class and training takes samples in blocks.
     order = rng.permutation(rows.matrix.shape[0])
     matrix = rows.matrix[order]

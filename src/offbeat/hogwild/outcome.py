@@ -1,4 +1,9 @@
-"""Results of a Hogwild! run: progress and collision statistics."""
+"""Results of a Hogwild! run: progress and collision statistics, and the files that store them.
+
+An edge is one term of the objective, and a vertex is a coordinate of the parameters x or a block of
+them. `save` writes a list of outcomes as JSON. The per-vertex arrays of outcome k go to a separate
+file, under keys such as `lost_k`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from ..util.formats import FormatError, stamp, take_format
 from .hypergraph import Sparsity
 from .schemes import Settings
 
-FILE, ARRAYS = "hogwild.json", "collisions.npz"
+JSON_FILE, ARRAYS_FILE = "hogwild.json", "collisions.npz"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,11 +190,11 @@ def save(outcomes: list[Outcome], directory: Path | str) -> None:
         if outcome.collisions is not None
     }
     # The file is moved into place only if the write succeeds.
-    with atomic_write(directory / ARRAYS) as part, part.open("wb") as file:
+    with atomic_write(directory / ARRAYS_FILE) as partial, partial.open("wb") as file:
         np.savez_compressed(file, **arrays)
-    with atomic_write(directory / FILE) as part:
+    with atomic_write(directory / JSON_FILE) as partial:
         saved = [stamp("hogwild") | _to_json(outcome) for outcome in outcomes]
-        part.write_text(json.dumps(saved, indent=1), encoding="utf-8")
+        partial.write_text(json.dumps(saved, indent=1), encoding="utf-8")
 
 
 def load(directory: Path | str) -> list[Outcome]:
@@ -199,13 +204,13 @@ def load(directory: Path | str) -> list[Outcome]:
         ValueError: if the files are missing or corrupt.
     """
     directory = Path(directory)
-    path = directory / FILE
+    path = directory / JSON_FILE
     try:
         written: Any = json.loads(path.read_text(encoding="utf-8"))
         if not isinstance(written, list) or not written:
             raise ValueError("expected a list of outcomes")
         take_format("hogwild", written[0], path)
-        with np.load(directory / ARRAYS) as arrays:
+        with np.load(directory / ARRAYS_FILE) as arrays:
             outcomes = list[Outcome]()
             for k, data in enumerate(written):
                 names = _COLLISION_ARRAYS if data["collisions"] is not None else ()

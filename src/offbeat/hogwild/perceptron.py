@@ -12,7 +12,7 @@ from ..problems.digits import read_digits
 from .kernels.kinds import PerceptronCosts
 from .problem import Instance, SparseProblem, at_least
 
-TESTED = 0.2
+TEST_FRACTION = 0.2
 """The fraction of the samples used as the test set."""
 
 
@@ -42,9 +42,9 @@ class Perceptron(SparseProblem):
         pixels, labels = read_digits()
         rng = np.random.default_rng(self.seed)
         order = rng.permutation(len(labels))
-        tested = round(TESTED * len(order))
-        inputs = pixels / 16
-        test, train = order[:tested], order[tested:]
+        test_size = round(TEST_FRACTION * len(order))
+        inputs = pixels / 16  # Intensities range from 0 to 16.
+        test, train = order[:test_size], order[test_size:]
         return perceptron_instance(
             inputs[train],
             labels[train],

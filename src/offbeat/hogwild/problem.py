@@ -91,7 +91,7 @@ class SparseProblem(ABC):
 
     def instance(self, precision: DTypeLike = np.float32) -> Instance:
         """Return the problem with its data. Recent instances are cached."""
-        return _built(self, np.dtype(precision))
+        return _build_cached(self, np.dtype(precision))
 
 
 def _named_files(problem: SparseProblem, precision: object) -> list[str]:
@@ -101,7 +101,7 @@ def _named_files(problem: SparseProblem, precision: object) -> list[str]:
 
 
 @file_cache(_named_files, maxsize=4)
-def _built(problem: SparseProblem, precision: np.dtype[Any]) -> Instance:
+def _build_cached(problem: SparseProblem, precision: np.dtype[Any]) -> Instance:
     return problem.build(precision)
 
 

@@ -71,12 +71,12 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
         raise table.error(k, f"rating {values[k]:g} is outside the range {least:g} to {most:g}")
     rows, columns = int(row.max()) + 1, int(column.max()) + 1
     entries = row * columns + column
-    firsts = np.unique(entries, return_index=True)[1]
-    if len(firsts) < len(entries):  # Report the first repeated pair of user and item.
-        k = int(np.setdiff1d(np.arange(len(entries)), firsts)[0])
-        first = table.line(int(np.argmax(entries == entries[k])))
+    first_occurrences = np.unique(entries, return_index=True)[1]
+    if len(first_occurrences) < len(entries):  # Report the first repeated pair of user and item.
+        k = int(np.setdiff1d(np.arange(len(entries)), first_occurrences)[0])
+        first_line = table.line(int(np.argmax(entries == entries[k])))
         user_id, item_id = table.text(user)[k], table.text(item)[k]
-        raise table.error(k, f"user {user_id} already rated item {item_id} on line {first}")
+        raise table.error(k, f"user {user_id} already rated item {item_id} on line {first_line}")
     return Ratings(row=row, column=column, values=values, rows=rows, columns=columns)
 
 
@@ -89,19 +89,20 @@ def _columns(table: Table) -> list[int]:
     ]
     if None not in by_name:
         return [k for k in by_name if k is not None]
-    # Skip index columns. A column that was found by name must also be in its usual position.
-    first = [k for k, name in enumerate(table.names) if name.lower() not in ("", "#", "index")][:3]
-    pairs = zip(by_name, first, strict=True)
-    if len(first) < 3 or any(k not in (None, usual) for k, usual in pairs):
+    # Use the first three columns other than an index, unless a recognized name contradicts that.
+    index_names = ("", "#", "index")
+    by_position = [k for k, name in enumerate(table.names) if name.lower() not in index_names][:3]
+    pairs = zip(by_name, by_position, strict=True)
+    if len(by_position) < 3 or any(named not in (None, usual) for named, usual in pairs):
         raise table.error(0, "expected columns user, item and rating, by name or in this order")
-    return first
+    return by_position
 
 
 def _indices(table: Table, column: int) -> NDArray[np.int64]:
     """Number the distinct IDs of a column, which are integers or text, in sorted order."""
     if table.is_numeric(column):
         ids = table.numbers(column)
-        invalid = (ids % 1 != 0) | (abs(ids) >= 2**53)
+        invalid = (ids % 1 != 0) | (abs(ids) >= 2**53)  # Larger floats can merge two IDs.
     else:
         ids = np.array(table.text(column))
         invalid = ids == ""

@@ -28,7 +28,7 @@ ABOUT: dict[Scheme, str] = {
     "vector-lock": "one global lock held during each update",
     "averaging": "each thread trains a replica on all edges; the replicas are averaged",
 }
-LOCKED: dict[Scheme, int] = {
+LOCKING_MODES: dict[Scheme, int] = {
     "serial": NOTHING,
     "hogwild": NOTHING,
     "hogwild++": NOTHING,
@@ -42,10 +42,9 @@ UNWATCHED: tuple[Scheme, ...] = ("hogwild++", "averaging")
 """Schemes with several replicas of x, for which `watch` is not supported."""
 Adds = Literal["plain", "atomic"]
 MAX_WORKERS = 65_536
-MOST_CLUSTERS = 4
+MAX_DEFAULT_CLUSTERS = 4
 """The maximum default number of clusters for "hogwild++"."""
-LONGEST = 3600.0
-"""The maximum `delay`, in seconds."""
+MAX_DELAY_SECONDS = 3600.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,8 +105,8 @@ class Settings:
                 raise ValueError(f"{name} is {value}; it must be at least 1")
         if self.workers > MAX_WORKERS:
             raise ValueError(f"workers is {self.workers}; it must be at most {MAX_WORKERS:,}")
-        too_many = self.clusters is not None and self.clusters > self.workers
-        if self.scheme == "hogwild++" and too_many:
+        has_too_many_clusters = self.clusters is not None and self.clusters > self.workers
+        if self.scheme == "hogwild++" and has_too_many_clusters:
             raise ValueError(
                 f"{self.clusters} clusters exceed the {self.workers} workers: use fewer clusters"
             )
@@ -117,8 +116,10 @@ class Settings:
             raise ValueError(f"step is {self.step:g}; it must be positive and finite")
         if not 0 < self.decay <= 1:
             raise ValueError(f"decay is {self.decay:g}; it must be above 0 and at most 1")
-        if not 0 <= self.delay <= LONGEST:
-            raise ValueError(f"delay is {self.delay:g} seconds; it must be from 0 to {LONGEST:g}")
+        if not 0 <= self.delay <= MAX_DELAY_SECONDS:
+            raise ValueError(
+                f"delay is {self.delay:g} seconds; it must be from 0 to {MAX_DELAY_SECONDS:g}"
+            )
         if self.seed < 0:
             raise ValueError(f"seed is {self.seed}; it must be at least 0")
         if self.adds not in get_args(Adds):
@@ -132,22 +133,22 @@ class Settings:
     def copies(self) -> int:
         """The number of model replicas."""
         if self.scheme == "hogwild++":
-            return self.clusters or min(self.workers, MOST_CLUSTERS)
+            return self.clusters or min(self.workers, MAX_DEFAULT_CLUSTERS)
         return self.workers if self.scheme == "averaging" else 1
 
     @property
     def rules(self) -> tuple[int, bool, int]:
         """The locking mode, whether additions are atomic, and the delay in nanoseconds."""
-        return LOCKED[self.scheme], self.adds == "atomic", round(self.delay * 1e9)
+        return LOCKING_MODES[self.scheme], self.adds == "atomic", round(self.delay * 1e9)
 
 
 def orders(edges: int, settings: Settings, rng: np.random.Generator) -> list[NDArray[np.int64]]:
     """Return the edge order for one epoch; "averaging" has one order per worker."""
     count = settings.workers if settings.scheme == "averaging" else 1
-    return [_order(edges, settings.block, rng) for _ in range(count)]
+    return [_shuffle_blocks(edges, settings.block, rng) for _ in range(count)]
 
 
-def _order(edges: int, block: int, rng: np.random.Generator) -> NDArray[np.int64]:
+def _shuffle_blocks(edges: int, block: int, rng: np.random.Generator) -> NDArray[np.int64]:
     """Return the edge indices, shuffled in blocks of `block` consecutive edges."""
     block = min(block, edges)
     blocks = -(-edges // block)  # Rounded up, so the last block may be incomplete.
@@ -156,15 +157,15 @@ def _order(edges: int, block: int, rng: np.random.Generator) -> NDArray[np.int64
     return order if edges % block == 0 else order[order < edges]
 
 
-def dealt(found: list[NDArray[np.int64]], settings: Settings) -> list[NDArray[np.int64]]:
+def dealt(edge_orders: list[NDArray[np.int64]], settings: Settings) -> list[NDArray[np.int64]]:
     """Partition the result of `orders` among the workers, keeping blocks together.
 
     In round-robin order, each worker gets every n-th edge.
     """
     workers = settings.workers
     if settings.scheme == "averaging" or workers == 1:
-        return found
-    (order,) = found
+        return edge_orders
+    (order,) = edge_orders
     block = 1 if settings.scheme == "round-robin" else min(settings.block, len(order))
     owner = np.arange(len(order)) // block % workers
     return [order[owner == k] for k in range(workers)]

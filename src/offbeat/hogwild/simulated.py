@@ -30,7 +30,7 @@ from .problem import Instance, SparseProblem
 from .schemes import Settings, dealt, orders
 from .training import Report, Training
 
-WILDEST = 10.0
+MAX_JITTER = 10.0
 """The maximum jitter. With a much larger one, the exponential overflows."""
 
 
@@ -66,12 +66,12 @@ class AccessTimes:
     jitter: float = 0.1
 
     def __post_init__(self) -> None:
-        for times in dataclasses.fields(self):
-            value = getattr(self, times.name)
+        for field in dataclasses.fields(self):
+            value = getattr(self, field.name)
             if not (value >= 0 and math.isfinite(value)):
-                raise ValueError(f"{times.name} is {value:g}; it must not be negative")
-        if self.jitter > WILDEST:
-            raise ValueError(f"jitter is {self.jitter:g}; it must be at most {WILDEST:g}")
+                raise ValueError(f"{field.name} is {value:g}; it must not be negative")
+        if self.jitter > MAX_JITTER:
+            raise ValueError(f"jitter is {self.jitter:g}; it must be at most {MAX_JITTER:g}")
 
 
 def simulate(
@@ -101,14 +101,14 @@ def simulate(
     instance, settings = training.instance, training.settings
     times = times or AccessTimes()
     workers = Interleaved(instance, settings, times, training.x)
-    jitter = np.random.default_rng([settings.seed, 1])
+    jitter_rng = np.random.default_rng([settings.seed, 1])
 
-    def epoch(step: Any, rng: np.random.Generator) -> float:
-        shares = dealt(orders(instance.edges, settings, rng), settings)
-        slower = np.exp(times.jitter * jitter.standard_normal(sum(map(len, shares))))
-        return workers.epoch(step, shares, slower)
+    def run_epoch(step: Any, rng: np.random.Generator) -> float:
+        edges_by_worker = dealt(orders(instance.edges, settings, rng), settings)
+        factors = np.exp(times.jitter * jitter_rng.standard_normal(sum(map(len, edges_by_worker))))
+        return workers.epoch(step, edges_by_worker, factors)
 
-    training.run(epoch, report)
+    training.run(run_epoch, report)
     collisions = None if settings.scheme == "averaging" else workers.collisions()
     return training.outcome(simulated=True, collisions=collisions)
 
@@ -116,7 +116,7 @@ def simulate(
 class Interleaved:
     """Simulated workers that share x, and their collision statistics over all epochs.
 
-    Worker w trains replica w mod `copies`.
+    Worker w trains replica w mod len(x).
 
     Args:
         instance: the problem with its data.
@@ -153,7 +153,7 @@ class Interleaved:
         """
         # Reset the number of completed edges, and the previous and current holder of the lock.
         self.counts[["left", "had", "has"]] = 0, NOBODY, NOBODY
-        taken = interleave(
+        seconds = interleave(
             self.instance.costs,
             self.x.reshape(-1),
             self.x.dtype.type(step),
@@ -161,34 +161,34 @@ class Interleaved:
             self.atomic,
             self.times,
             self.memory,
-            _workers(self.instance, shares, slower, len(self.x)),
+            _new_workers(self.instance, shares, slower, len(self.x)),
             self.counts,
             self.ring,
             self.exchanging,
         )
         if self.exchanging:
             go_round(self.instance.costs, self.ring)
-            taken += self.times.exchange * self.x.size
-        return float(taken)
+            seconds += self.times.exchange * self.x.size
+        return float(seconds)
 
     def collisions(self) -> Collisions:
         """Return the collision statistics of all epochs so far."""
         memory, counts = self.memory, self.counts[0]
 
-        def by_vertex(of_replicas: NDArray[np.int64]) -> NDArray[np.int64]:
-            return of_replicas.reshape(len(self.x), -1).sum(0)
+        def sum_over_replicas(counters: NDArray[np.int64]) -> NDArray[np.int64]:
+            return counters.reshape(len(self.x), -1).sum(0)
 
         return Collisions(
-            updates=by_vertex(memory["stores"]),
-            collided=by_vertex(memory["collided"]),
-            lost=by_vertex(memory["stores"] - memory["kept"]),
+            updates=sum_over_replicas(memory["stores"]),
+            collided=sum_over_replicas(memory["collided"]),
+            lost=sum_over_replicas(memory["stores"] - memory["kept"]),
             mean_lag=float(counts["lag"] / max(counts["updates"], 1)),
             max_lag=int(counts["most"]),
             gradient_collision_rate=float(counts["collided"] / max(counts["updates"], 1)),
         )
 
 
-def _workers(
+def _new_workers(
     instance: Instance, shares: list[NDArray[np.int64]], slower: NDArray[np.float64], copies: int
 ) -> Workers:
     """Create the workers' state for one epoch. `WORKER` describes its fields."""
@@ -201,16 +201,16 @@ def _workers(
     state["cluster"] = np.arange(count) % copies
     state["base"] = state["cluster"] * instance.vertices
 
-    def by_worker(width: int, kind: Any = instance.start.dtype) -> NDArray[Any]:
-        return np.empty((count, width), kind)
+    def buffers(width: int, dtype: Any = instance.start.dtype) -> NDArray[Any]:
+        return np.empty((count, width), dtype)
 
     return Workers(
         state=state,
         order=np.concatenate(shares),
         slower=slower,
-        seen=by_worker(instance.most),
-        change=by_worker(instance.most),
-        stamps=by_worker(instance.most // instance.width, np.int64),
-        register=by_worker(instance.width),
+        seen=buffers(instance.most),
+        change=buffers(instance.most),
+        stamps=buffers(instance.most // instance.width, np.int64),
+        register=buffers(instance.width),
         earliest=np.arange(2 * count) % count,
     )

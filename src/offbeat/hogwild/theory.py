@@ -47,7 +47,9 @@ class Conditions:
 
 
 def step_size(conditions: Conditions, error: float, theta: float = 1.0) -> float:
-    """gamma = theta eps c / (2 L M^2 Omega (1 + 6 rho tau + 4 tau^2 Omega Delta^(1/2))).
+    """Return the step size that guarantees convergence to within `error`.
+
+    gamma = theta eps c / (2 L M^2 Omega (1 + 6 rho tau + 4 tau^2 Omega Delta^(1/2))).
 
     Args:
         conditions: the constants of the problem and run.
@@ -57,7 +59,7 @@ def step_size(conditions: Conditions, error: float, theta: float = 1.0) -> float
     Raises:
         ValueError: if the error or theta is out of range.
     """
-    _check(error, theta)
+    _check_error_and_theta(error, theta)
     c, s, tau = conditions, conditions.sparsity, conditions.lag
     interference = 1 + 6 * s.rho * tau + 4 * tau**2 * s.omega * math.sqrt(s.delta)
     return theta * error * c.convexity / (2 * c.smoothness * c.gradient**2 * s.omega * interference)
@@ -78,7 +80,7 @@ def updates(conditions: Conditions, error: float, distance: float, theta: float 
     Raises:
         ValueError: if the error, theta or the distance is out of range.
     """
-    _check(error, theta)
+    _check_error_and_theta(error, theta)
     if not distance > 0:
         raise ValueError(f"distance is {distance:g}; it must be positive")
     c, s, tau = conditions, conditions.sparsity, conditions.lag
@@ -88,7 +90,7 @@ def updates(conditions: Conditions, error: float, distance: float, theta: float 
     return math.ceil(scale * math.log(ratio) / (c.convexity**2 * theta * error))
 
 
-def _check(error: float, theta: float) -> None:
+def _check_error_and_theta(error: float, theta: float) -> None:
     if not (error > 0 and math.isfinite(error)):
         raise ValueError(f"error is {error:g}; it must be positive and finite")
     if not 0 < theta <= 1:

@@ -14,18 +14,17 @@ from typing import Any
 import numpy as np
 
 from ..system.cores import available_cores
-from .kernels.loops import Rules, Shared, Watch, work
+from .kernels.loops import COLLIDED, LAG_MAX, LAG_SUM, UPDATES, Rules, Shared, Watch, work
 from .kernels.ring import go_round, ring_of
 from .outcome import Collisions, Outcome, machine
 from .problem import Instance, SparseProblem
 from .schemes import Settings, orders
 from .training import Report, Training, no_watch, shared_by_threads, train_serially
 
-MOST_BLOCKS = 64
-"""The maximum number of blocks that a thread claims at a time."""
-MOST_THREADS = 1024
+MAX_BLOCKS_PER_CHUNK = 64
+MAX_THREADS = 1024
 """More threads would start one after another and barely overlap. Use `simulate` instead."""
-LEAST_TURNS = 64
+MIN_CHUNKS_PER_THREAD = 64
 """The target minimum of chunks per thread and epoch, so that threads finish at similar times."""
 
 
@@ -46,21 +45,22 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     require_threads(settings.workers)
     training = Training(problem, settings)
     instance, workers = training.instance, settings.workers
-    watch = _watch(instance, settings) if settings.watch else no_watch(workers)
+    watch = _allocate_watch(instance, settings) if settings.watch else no_watch(workers)
+    # A thread claims one chunk at a time, which is a whole number of shuffled blocks.
     block = min(settings.block, instance.edges)
-    blocks_per_chunk = instance.edges // (workers * LEAST_TURNS * block)
-    chunk = block * min(MOST_BLOCKS, max(1, blocks_per_chunk))
+    blocks_per_chunk = instance.edges // (workers * MIN_CHUNKS_PER_THREAD * block)
+    chunk = block * min(MAX_BLOCKS_PER_CHUNK, max(1, blocks_per_chunk))
     rules = Rules(*settings.rules, most=instance.most, chunk=chunk)
     stop = np.zeros(1, np.int64)
     # Only HogWild++ exchanges. The replicas of "averaging" stay independent during training.
-    exchanged = training.x if settings.scheme == "hogwild++" else training.x[:1]
-    ring = ring_of(exchanged, training.settings.hold or 0)
+    ring_replicas = training.x if settings.scheme == "hogwild++" else training.x[:1]
+    ring = ring_of(ring_replicas, training.settings.hold or 0)
 
     def run_thread(thread: int, x: Any, order: Any, shared: Shared, step: Any) -> None:
         work(instance.costs, order, x, step, rules, shared, watch, ring, thread)
 
-    def epoch(step: Any, rng: np.random.Generator) -> float:
-        begun = time.perf_counter()
+    def run_epoch(step: Any, rng: np.random.Generator) -> float:
+        start = time.perf_counter()
         edge_orders = orders(instance.edges, settings, rng)
         # Threads with separate orders ("averaging") also get separate locks and counters.
         shared_states = [
@@ -80,7 +80,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
         wait(jobs)
         if len(ring.x) > 1:
             go_round(instance.costs, ring)
-        seconds = time.perf_counter() - begun
+        seconds = time.perf_counter() - start
         for job in jobs:
             job.result()
         return seconds
@@ -90,7 +90,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
             # Compile the kernels on empty inputs, so that compilation is not timed.
             train_serially(instance, np.empty(0, np.int64), training.x[0], training.x.dtype.type(0))
             go_round(instance.costs, ring_of(training.x[:, :0], 0))
-            training.run(epoch, report)
+            training.run(run_epoch, report)
         except BaseException:
             # Stop the threads, because the pool waits for them on exit.
             stop[0] = 1
@@ -107,14 +107,14 @@ def require_threads(count: int) -> None:
     """Raise ValueError for more than 1,024 threads, or on Windows."""
     if sys.platform == "win32":  # The kernels call sched_yield and clock_gettime.
         raise ValueError("Hogwild! threads are not supported on Windows: use simulated workers")
-    if count > MOST_THREADS:
+    if count > MAX_THREADS:
         raise ValueError(
-            f"{count:,} threads exceed the limit of {MOST_THREADS:,} (this machine has "
+            f"{count:,} threads exceed the limit of {MAX_THREADS:,} (this machine has "
             f"{available_cores()} cores): use simulated workers instead"
         )
 
 
-def _watch(instance: Instance, settings: Settings) -> Watch:
+def _allocate_watch(instance: Instance, settings: Settings) -> Watch:
     """Allocate the counters in which the threads record collisions."""
 
     def by_vertex(*leading: int) -> Any:
@@ -131,14 +131,14 @@ def _watch(instance: Instance, settings: Settings) -> Watch:
 
 def _collisions(watch: Watch) -> Collisions:
     """Sum the threads' counters into the statistics of the run."""
-    made = watch.made.sum(0)
-    finished, collided = watch.finished[:, :2].sum(0)
+    updates = watch.made.sum(0)
+    finished, collided = watch.finished[:, [UPDATES, COLLIDED]].sum(0)
     return Collisions(
-        updates=made,
+        updates=updates,
         collided=watch.collisions.sum(0),
-        lost=made - watch.counted,
-        mean_lag=float(watch.lag[:, 0].sum() / max(finished, 1)),
-        max_lag=int(watch.lag[:, 1].max()),
+        lost=updates - watch.counted,
+        mean_lag=float(watch.lag[:, LAG_SUM].sum() / max(finished, 1)),
+        max_lag=int(watch.lag[:, LAG_MAX].max()),
         gradient_collision_rate=float(collided / max(finished, 1)),
     )
 

@@ -1,7 +1,8 @@
 """The epoch loop shared by threaded and simulated training.
 
-`train` and `simulate` each create a `Training` and give it a function that runs one epoch. It
-decays the step size, evaluates after each epoch and builds the `Outcome`.
+`train` and `simulate` each create a `Training` and give it a function that runs one epoch.
+`Training` decays the step size, evaluates after each epoch and builds the `Outcome`. The functions
+at the end create the arguments of the compiled loop, `kernels.loops.work`, and run it serially.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class Training:
         self.step = problem.step if settings.step is None else settings.step
         hold = settings.hold
         if settings.scheme == "hogwild++" and hold is None:
-            touched = float(self.instance.sizes().mean()) * self.instance.width
-            hold = default_hold(len(self.instance.start), touched, settings.copies)
+            mean_edge_size = float(self.instance.sizes().mean()) * self.instance.width
+            hold = default_hold(len(self.instance.start), mean_edge_size, settings.copies)
         self.settings = dataclasses.replace(settings, step=self.step, hold=hold)
         self.x: NDArray[Any] = np.repeat(self.instance.start[None], settings.copies, axis=0)
         """The replicas (copies, d): one per averaged worker or HogWild++ cluster, else one."""
@@ -151,5 +152,5 @@ def train_serially(
 ) -> None:
     """Train x (d,) on the edges of `order`, using only the calling thread."""
     rules = Rules(locked=NOTHING, atomic=False, delay_ns=0, most=instance.most, chunk=len(order))
-    ring = ring_of(x[None, :0], 0)
+    ring = ring_of(x[None, :0], 0)  # A ring of one empty replica never exchanges.
     work(instance.costs, order, x, step, rules, shared_by_threads(0), no_watch(1), ring, 0)

@@ -2,6 +2,9 @@
 
 Each is a single instruction or C library call, written in LLVM IR. Arrays must be one-dimensional
 and contiguous. Indices are not bounds-checked.
+
+Numba calls an intrinsic at compile time with the *types* of its arguments. The intrinsic returns
+its signature, and a `codegen` function that emits the instructions.
 """
 
 from __future__ import annotations
@@ -30,51 +33,51 @@ def _element(context: Any, builder: Any, array_type: Any, array: Any, index: Any
 @intrinsic
 def atomic_add(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
     """Atomically add `value` to `array[index]`, and return the previous value."""
-    kind = array.dtype
+    dtype = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         address = _element(context, builder, signature.args[0], arguments[0], arguments[1])
-        operation = "fadd" if isinstance(kind, types.Float) else "add"
+        operation = "fadd" if isinstance(dtype, types.Float) else "add"
         return builder.atomic_rmw(operation, address, arguments[2], "acq_rel")
 
-    return kind(array, types.intp, kind), codegen
+    return dtype(array, types.intp, dtype), codegen
 
 
 @intrinsic
 def atomic_load(typingctx: Any, array: Any, index: Any) -> Any:
     """Load the integer `array[index]` with acquire ordering."""
-    kind = array.dtype
+    dtype = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         address = _element(context, builder, signature.args[0], arguments[0], arguments[1])
-        return builder.load_atomic(address, "acquire", kind.bitwidth // 8)
+        return builder.load_atomic(address, "acquire", dtype.bitwidth // 8)
 
-    return kind(array, types.intp), codegen
+    return dtype(array, types.intp), codegen
 
 
 @intrinsic
 def atomic_store(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
     """Store the integer `value` in `array[index]` with release ordering."""
-    kind = array.dtype
+    dtype = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         address = _element(context, builder, signature.args[0], arguments[0], arguments[1])
-        builder.store_atomic(arguments[2], address, "release", kind.bitwidth // 8)
+        builder.store_atomic(arguments[2], address, "release", dtype.bitwidth // 8)
         return context.get_dummy_value()
 
-    return types.void(array, types.intp, kind), codegen
+    return types.void(array, types.intp, dtype), codegen
 
 
 @intrinsic
 def atomic_swap(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
     """Atomically store the integer `value` in `array[index]`, and return the previous value."""
-    kind = array.dtype
+    dtype = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         address = _element(context, builder, signature.args[0], arguments[0], arguments[1])
         return builder.atomic_rmw("xchg", address, arguments[2], "acq_rel")
 
-    return kind(array, types.intp, kind), codegen
+    return dtype(array, types.intp, dtype), codegen
 
 
 @intrinsic
@@ -89,8 +92,8 @@ def prefetch(typingctx: Any, array: Any, index: Any) -> Any:
             ir.FunctionType(ir.VoidType(), [pointer, _I32, _I32, _I32]),
             "llvm.prefetch.p0",
         )
-        to_write, nearest, data = _I32(1), _I32(3), _I32(1)
-        builder.call(function, [builder.bitcast(address, pointer), to_write, nearest, data])
+        to_write, into_l1, data_cache = _I32(1), _I32(3), _I32(1)
+        builder.call(function, [builder.bitcast(address, pointer), to_write, into_l1, data_cache])
         return context.get_dummy_value()
 
     return types.void(array, types.intp), codegen
@@ -115,8 +118,8 @@ def nanoseconds(typingctx: Any) -> Any:
     """Return the monotonic clock's time in nanoseconds."""
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        times = cgutils.alloca_once(builder, ir.ArrayType(_I64, 2))
-        address = builder.bitcast(times, _I64.as_pointer())
+        timespec = cgutils.alloca_once(builder, ir.ArrayType(_I64, 2))
+        address = builder.bitcast(timespec, _I64.as_pointer())
         function = cgutils.get_or_insert_function(
             builder.module,
             ir.FunctionType(_I32, [_I32, _I64.as_pointer()]),
@@ -124,7 +127,7 @@ def nanoseconds(typingctx: Any) -> Any:
         )
         builder.call(function, [_I32(CLOCK_MONOTONIC), address])
         seconds = builder.load(address)
-        rest = builder.load(builder.gep(address, [_I64(1)]))
-        return builder.add(builder.mul(seconds, _I64(1_000_000_000)), rest)
+        extra_nanoseconds = builder.load(builder.gep(address, [_I64(1)]))
+        return builder.add(builder.mul(seconds, _I64(1_000_000_000)), extra_nanoseconds)
 
     return types.int64(), codegen

@@ -1,4 +1,4 @@
-"""Numba compilation and its on-disk cache."""
+"""The decorators that compile the Hogwild! kernels with Numba, and cache them on disk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from numba.extending import register_jitable
 # Numba's config has no type annotations.
 config: Any = _config
 
-KEPT = Path.home() / ".cache" / "offbeat" / "compiled"
+CACHE_DIRECTORY = Path.home() / ".cache" / "offbeat" / "compiled"
 """The directory for cached machine code. NUMBA_CACHE_DIR overrides it."""
 FASTMATH = {"reassoc", "contract", "arcp", "nsz"}
 """Fast-math flags that let sums be vectorized, but keep inf and NaN, which signal divergence."""
@@ -26,15 +26,15 @@ def compiled(function: Callable[..., Any]) -> Any:
     The code is cached on disk. Numba checks only the function's own file for changes, although it
     includes code from other files, so the cache directory is named after a hash of this package.
     """
-    before = config.CACHE_DIR
-    config.CACHE_DIR = before or str(KEPT / _digest())
+    user_directory = config.CACHE_DIR
+    config.CACHE_DIR = user_directory or str(CACHE_DIRECTORY / _source_hash())
     try:
         return numba.njit(nogil=True, cache=True, error_model="numpy", fastmath=FASTMATH)(function)
     except RuntimeError:
         # No cache directory is writable, so every process compiles its own code.
         return numba.njit(nogil=True, error_model="numpy", fastmath=FASTMATH)(function)
     finally:
-        config.CACHE_DIR = before
+        config.CACHE_DIR = user_directory
 
 
 def part(function: Callable[..., Any]) -> Any:
@@ -48,12 +48,12 @@ def part(function: Callable[..., Any]) -> Any:
 def inlined(function: Callable[..., Any]) -> Any:
     """Inline `function` into its compiled callers.
 
-    Passing a tuple of arrays to a call takes as long as a hundred additions.
+    This avoids passing tuples of arrays to a call, which takes as long as a hundred additions.
     """
     return numba.njit(inline="always")(function)
 
 
-def _digest() -> str:
+def _source_hash() -> str:
     digest = hashlib.sha256(numba.__version__.encode())
     for source in sorted(Path(__file__).parents[1].rglob("*.py")):
         digest.update(source.read_bytes())

@@ -32,7 +32,7 @@ from .kinds import (
     projected_update,
 )
 
-LINE = 16
+ELEMENTS_PER_CACHE_LINE = 16
 """The number of 4-byte elements in a cache line."""
 
 
@@ -138,7 +138,7 @@ def _value(costs: Any, edge: Any, seen: Any) -> Any:
 @overload(fetch, strict=False)
 def _fetch(costs: Any, edge: Any, x: Any) -> Any:
     if _kind_of(costs) is LinearCosts:
-        return _fetch_row
+        return _fetch_sample
     if _kind_of(costs) is PerceptronCosts:
         return lambda costs, edge, x: None
     return _fetch_blocks
@@ -161,9 +161,9 @@ def _projected(costs: Any) -> Any:
     return lambda costs: False
 
 
-def _fetch_row(costs: Any, edge: Any, x: Any) -> None:
+def _fetch_sample(costs: Any, edge: Any, x: Any) -> None:
     # Prefetch the sample, because samples are read in random order. x is usually cached already.
-    for k in range(costs.offsets[edge], costs.offsets[edge + 1], LINE):
+    for k in range(costs.offsets[edge], costs.offsets[edge + 1], ELEMENTS_PER_CACHE_LINE):
         prefetch(costs.vertices, k)
         prefetch(costs.values, k)
         prefetch(costs.shrinkage, k)
@@ -186,30 +186,30 @@ def _update_block(costs: Any, x: Any, first: Any, change: Any, at: Any, step: An
 @part
 def look(costs: Any, edge: int, x: Any, seen: Any) -> None:
     """Read the coordinates of the edge's vertices into `seen`."""
-    wide, vertices = width(costs), costs.vertices[begin(costs, edge) : end(costs, edge)]
-    if wide == 1:
+    per_vertex, vertices = width(costs), costs.vertices[begin(costs, edge) : end(costs, edge)]
+    if per_vertex == 1:
         # Without this special case the read takes 50% longer, and reads and updates dominate.
         for j in range(len(vertices)):
             seen[j] = x[vertices[j]]
         return
     for j in range(len(vertices)):
-        for k in range(wide):
-            seen[j * wide + k] = x[vertices[j] * wide + k]
+        for k in range(per_vertex):
+            seen[j * per_vertex + k] = x[vertices[j] * per_vertex + k]
 
 
 @compiled
-def widest(costs: Any, edges: int) -> int:
+def _largest_edge_size(costs: Any, edges: int) -> int:
     """Return the number of coordinates in the largest edge."""
-    most = 0
+    most_vertices = 0
     for edge in range(edges):
-        most = max(most, end(costs, edge) - begin(costs, edge))
-    return most * width(costs)
+        most_vertices = max(most_vertices, end(costs, edge) - begin(costs, edge))
+    return most_vertices * width(costs)
 
 
 @compiled
 def objective(costs: Any, edges: int, x: Any) -> float:
     """Return f(x), the mean of f_e over all edges."""
-    seen = np.empty(widest(costs, edges), x.dtype)
+    seen = np.empty(_largest_edge_size(costs, edges), x.dtype)
     total = 0.0
     for edge in range(edges):
         look(costs, edge, x, seen)

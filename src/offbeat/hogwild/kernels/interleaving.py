@@ -7,7 +7,7 @@ objective, and its vertices are the coordinates of x, or blocks of them, that it
 
 The state of a worker or a vertex is one record of a structured array. One array per field would
 double the machine code and the compile time, because each call updates the reference counts of its
-array arguments.
+array arguments. In all functions, `me` is the `WORKER` record of the worker whose event is running.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ It reads the vertices one by one, acquires any locks (ENTER), loads and stores e
 releases the locks (LEAVE). A zero gradient skips the loads and stores. In HogWild++, the first
 worker of a cluster may exchange updates with the next cluster between two edges.
 """
-NO_LOCK, OF_ALL, TURN = -1, -2, -3
+NO_LOCK, GLOBAL_LOCK, TURN = -1, -2, -3
 """Values of `waits_for` other than a vertex: nothing, the global lock and the round-robin turn."""
 NEVER = np.inf
 """The next event time of a worker that is blocked or finished."""
@@ -59,9 +59,9 @@ WORKER = np.dtype(
         ("vertex", np.int64),  # how many of them the current phase has processed
         ("moves", np.int64),  # whether the gradient is nonzero
         ("collided", np.int64),  # whether the update has collided in any vertex
-        ("kept", np.int64),  # the vertex's `kept` when it was loaded
-        ("waits_for", np.int64),  # a vertex, NO_LOCK, OF_ALL or TURN
-        ("since", np.int64),  # the value of `waits` when it began to wait
+        ("kept", np.int64),  # the `kept` of its current vertex, as it was at the load
+        ("waits_for", np.int64),  # a vertex, `NO_LOCK`, `GLOBAL_LOCK` or `TURN`
+        ("since", np.int64),  # the `waits` of `COUNTS` when it began to wait
         ("cluster", np.int64),  # its replica of x, and the number of that cluster's first worker
         ("base", np.int64),  # the index of that replica's first vertex
         ("finished", np.int64),  # the cluster's completed updates; used only in its first worker
@@ -73,7 +73,7 @@ WORKER = np.dtype(
 
 COUNTS = np.dtype(
     [
-        ("left", np.int64),  # edges completed in this epoch
+        ("left", np.int64),  # edges completed in this epoch, i.e. that have passed LEAVE
         ("waits", np.int64),  # how often a worker has blocked, which orders the waiting ones
         ("had", np.int64),  # the latest worker to hold the global lock or the turn
         ("has", np.int64),  # the current holder of the global lock
@@ -129,8 +129,13 @@ def interleave(
 ) -> float:
     """Run all workers through their edges, and return the elapsed virtual seconds.
 
-    `locked` is the locking mode from `loops`. `memory` has one `VERTEX` record per vertex of each
-    replica, and `counts` one `COUNTS` record. `me` is always the current worker's `WORKER` record.
+    Args:
+        x: all replicas of the parameters, concatenated.
+        locked: the locking mode from `loops`.
+        atomic: whether a store adds to the current value, instead of to the loaded one.
+        memory: one `VERTEX` record per vertex of each replica.
+        counts: an array of one `COUNTS` record.
+        exchanging: whether HogWild++ clusters exchange their updates around `ring`.
     """
     elapsed = 0.0
     for w in range(len(workers.state)):
@@ -149,19 +154,19 @@ def interleave(
             next_time = load(costs, x, times, memory, workers, counts[0], me)
         elif me.doing == EXCHANGE:
             next_time += times.exchange * len(ring.x[0])
-            swap(costs, memory, ring, me)
+            exchange_replicas(costs, memory, ring, me)
         else:
             if me.doing == STORE:
                 next_time += times.store
                 store(costs, x, step, atomic, memory, workers, me)
-            if me.doing == LEAVE:
+            if me.doing == LEAVE:  # Also directly after the last store.
                 leave(costs.vertices, locked, memory, workers, counts[0], me, next_time)
-                if exchanging and me.number < len(ring.x):
-                    attend(ring, me)
+                if exchanging and me.number < len(ring.x):  # The first worker of a cluster.
+                    handle_token(ring, me)
         if me.doing == READ and me.place == me.stop:  # The worker has finished its last edge.
             elapsed = max(elapsed, next_time)
             next_time = NEVER
-            pass_on(ring, me)
+            pass_token(ring, me)
         schedule(workers, me.number, next_time)
 
 
@@ -176,7 +181,7 @@ def schedule(workers: Any, w: int, time: float) -> None:
     state[w].time = time
     node = len(state) + w
     while node > 1:
-        other = earliest[node ^ 1]
+        other = earliest[node ^ 1]  # The earliest worker below the sibling node.
         if (state[other].time, other) < (state[w].time, w):
             w = other
         node //= 2
@@ -184,7 +189,7 @@ def schedule(workers: Any, w: int, time: float) -> None:
 
 
 @inlined
-def far(vertex: Any, me: Any) -> bool:
+def is_in_other_cache(vertex: Any, me: Any) -> bool:
     """Return whether another worker wrote the vertex last, so that it is in another cache."""
     return vertex.writer != NOBODY and vertex.writer != me.number
 
@@ -192,26 +197,27 @@ def far(vertex: Any, me: Any) -> bool:
 @inlined
 def read(costs: Any, x: Any, locked: int, times: Any, memory: Any, workers: Any, me: Any) -> float:
     """Read one vertex, and compute the gradient after the last. Return the next event's time."""
-    edge, j, w, wide = workers.order[me.place], me.vertex, me.number, width(costs)
+    edge, j, w, per_vertex = workers.order[me.place], me.vertex, me.number, width(costs)
     if j == 0:
         me.first = begin(costs, edge)
         me.touched = end(costs, edge) - me.first
         me.before = workers.state[me.cluster].finished
     vertex = me.base + costs.vertices[me.first + j]
-    for k in range(wide):
-        workers.seen[w, j * wide + k] = x[vertex * wide + k]
+    for k in range(per_vertex):
+        workers.seen[w, j * per_vertex + k] = x[vertex * per_vertex + k]
     workers.stamps[w, j] = memory[vertex].stores
-    after = me.time + times.read + times.transfer * far(memory[vertex], me)
+    next_time = me.time + times.read + times.transfer * is_in_other_cache(memory[vertex], me)
     me.vertex = j + 1
     if j + 1 == me.touched:
         me.moves = gradient(costs, edge, workers.seen[w], workers.change[w])
-        after += times.compute * me.touched * workers.slower[me.place] + times.delay
+        next_time += times.compute * me.touched * workers.slower[me.place] + times.delay
         me.vertex = 0
+        # In round-robin order, a worker must take its turn even with a zero gradient.
         if locked == TURNS or (me.moves and locked != NOTHING):
             me.doing = ENTER
         else:
             me.doing = LOAD if me.moves else LEAVE
-    return after
+    return next_time
 
 
 # Functions that take `vertices` instead of `costs` are compiled only once for all kinds of cost.
@@ -224,54 +230,54 @@ def enter(
     """Acquire a lock or the round-robin turn. Return the next event's time, or NEVER if blocked."""
     vertex = vertices[me.first + me.vertex]
     if locked == EDGE:
-        wanted, free = vertex, memory[vertex].holder == NOBODY
-        after = now + times.lock + times.transfer * far(memory[vertex], me)
+        lock, is_free = vertex, memory[vertex].holder == NOBODY
+        next_time = now + times.lock + times.transfer * is_in_other_cache(memory[vertex], me)
     else:
         if locked == TURNS:
-            wanted, free = TURN, counts.left == me.turn
+            lock, is_free = TURN, counts.left == me.turn
         else:
-            wanted, free = OF_ALL, counts.has == NOBODY
-        by_another = counts.had != NOBODY and counts.had != me.number
-        after = now + times.lock + times.handoff * by_another
-    if not free:
+            lock, is_free = GLOBAL_LOCK, counts.has == NOBODY
+        changes_hands = counts.had != NOBODY and counts.had != me.number
+        next_time = now + times.lock + times.handoff * changes_hands
+    if not is_free:
         counts.waits += 1
         me.since = counts.waits
-        me.waits_for = wanted
+        me.waits_for = lock
         return NEVER
     if locked == EDGE:
         memory[vertex].holder = me.number
         me.vertex += 1
         if me.vertex < me.touched:
-            return after
+            return next_time
     else:
         counts.had = counts.has = me.number
     me.vertex = 0
     me.doing = LOAD if me.moves else LEAVE
-    return after
+    return next_time
 
 
 @inlined
 def load(costs: Any, x: Any, times: Any, memory: Any, workers: Any, counts: Any, me: Any) -> float:
     """Load one vertex in order to update it. Return the next event's time."""
-    vertex, wide = me.base + costs.vertices[me.first + me.vertex], width(costs)
+    vertex, per_vertex = me.base + costs.vertices[me.first + me.vertex], width(costs)
     if me.vertex == 0:
-        others = workers.state[me.cluster].finished - me.before
+        lag = workers.state[me.cluster].finished - me.before
         counts.updates += 1
-        counts.lag += others
-        counts.most = max(counts.most, others)
-    for k in range(wide):
-        workers.register[me.number, k] = x[vertex * wide + k]
+        counts.lag += lag
+        counts.most = max(counts.most, lag)
+    for k in range(per_vertex):
+        workers.register[me.number, k] = x[vertex * per_vertex + k]
     me.kept = memory[vertex].kept
     me.doing = STORE
-    return me.time + times.load + times.transfer * far(memory[vertex], me)
+    return me.time + times.load + times.transfer * is_in_other_cache(memory[vertex], me)
 
 
 @inlined
 def store(costs: Any, x: Any, step: Any, atomic: bool, memory: Any, workers: Any, me: Any) -> None:
     """Update and store the loaded vertex. Storing the last vertex completes the edge's update."""
-    j, w, wide = me.vertex, me.number, width(costs)
-    at = me.base + costs.vertices[me.first + j]
-    vertex = memory[at]
+    j, w, per_vertex = me.vertex, me.number, width(costs)
+    index = me.base + costs.vertices[me.first + j]
+    vertex = memory[index]
     if vertex.stores != workers.stamps[w, j]:
         vertex.collided += 1
         me.collided = 1
@@ -279,9 +285,9 @@ def store(costs: Any, x: Any, step: Any, atomic: bool, memory: Any, workers: Any
         me.kept = vertex.kept
     else:
         # Write back the loaded value, which loses any update stored by others since the load.
-        for k in range(wide):
-            x[at * wide + k] = workers.register[w, k]
-    update(costs, x, at * wide, workers.change[w], j * wide, step)
+        for k in range(per_vertex):
+            x[index * per_vertex + k] = workers.register[w, k]
+    update(costs, x, index * per_vertex, workers.change[w], j * per_vertex, step)
     vertex.kept = me.kept + 1
     vertex.stores += 1
     vertex.writer = w
@@ -297,27 +303,27 @@ def leave(
     vertices: Any, locked: int, memory: Any, workers: Any, counts: Any, me: Any, now: float
 ) -> None:
     """Finish an edge: release its locks, wake waiting workers and advance to the next edge."""
-    count = len(workers.state)
+    worker_count = len(workers.state)
     counts.left += 1
     counts.collided += me.collided
     me.collided = 0
     if locked == TURNS:
-        wake(workers, counts.left % count, now)
+        wake(workers, counts.left % worker_count, now)  # The worker whose turn is next.
     elif me.moves and locked == EDGE:
         for k in range(me.first, me.first + me.touched):
             memory[vertices[k]].holder = NOBODY
-            wake_longest(workers, vertices[k], now)
+            wake_longest_waiting(workers, vertices[k], now)
     elif me.moves and locked != NOTHING:
         counts.has = NOBODY
-        wake_longest(workers, OF_ALL, now)
+        wake_longest_waiting(workers, GLOBAL_LOCK, now)
     me.place += 1
-    me.turn += count
+    me.turn += worker_count
     me.vertex = 0
     me.doing = READ
 
 
 @part
-def wake_longest(workers: Any, lock: int, now: float) -> None:
+def wake_longest_waiting(workers: Any, lock: int, now: float) -> None:
     """Wake the worker that has waited longest for `lock`."""
     longest = -1
     for w in range(len(workers.state)):
@@ -338,18 +344,18 @@ def wake(workers: Any, w: int, now: float) -> None:
 
 
 @inlined
-def attend(ring: Any, me: Any) -> None:
+def handle_token(ring: Any, me: Any) -> None:
     """After an edge, start an exchange if the token has arrived, or pass it on if it is due."""
     if me.held > 0:
         me.held += 1
         if me.held > ring.hold:
-            pass_on(ring, me)
+            pass_token(ring, me)
     elif ring.token[0] == me.number:
         me.doing = EXCHANGE
 
 
 @inlined
-def swap(costs: Any, memory: Any, ring: Any, me: Any) -> None:
+def exchange_replicas(costs: Any, memory: Any, ring: Any, me: Any) -> None:
     """Exchange with the next cluster, which moves both replicas into this worker's cache."""
     exchange(costs, ring, me.number)
     vertices = len(memory) // len(ring.x)
@@ -361,7 +367,7 @@ def swap(costs: Any, memory: Any, ring: Any, me: Any) -> None:
 
 
 @inlined
-def pass_on(ring: Any, me: Any) -> None:
+def pass_token(ring: Any, me: Any) -> None:
     """Pass the token to the next cluster if this worker holds it."""
     if me.held > 0:
         me.held = 0

@@ -30,7 +30,7 @@ class LinearCosts(NamedTuple):
     values: NDArray[Any]  # (entries,) z
     shrinkage: NDArray[Any]  # (entries,)
     labels: NDArray[Any]  # (|E|,) y; -1 or 1 for hinge and logistic
-    loss: int
+    loss: int  # HINGE, LOGISTIC or SQUARED
     penalized: bool  # whether any shrinkage is not 0
 
 
@@ -54,7 +54,7 @@ class CutCosts(NamedTuple):
     vertices: NDArray[np.int32]
     weights: NDArray[Any]  # (|E|,)
     terminals: NDArray[np.int32]  # (|E|,) the label of an edge's terminal; -1 where it has none
-    ways: int
+    ways: int  # the number of labels
 
 
 class PerceptronCosts(NamedTuple):
@@ -62,7 +62,7 @@ class PerceptronCosts(NamedTuple):
 
     inputs: NDArray[Any]  # (|E|, features)
     labels: NDArray[np.int64]  # (|E|,)
-    vertices: NDArray[np.int32]  # (d,) 0, 1, ...
+    vertices: NDArray[np.int32]  # (d,) 0, 1, ..., d - 1: the vertices of every edge
     hidden: int
     classes: int
 
@@ -74,16 +74,16 @@ def linear_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
     # Avoid slices, whose reference counts all threads would update at every edge. Use unsigned
     # indices, because handling negative ones prevents vectorization.
     first = np.uint64(costs.offsets[edge])
-    touched = np.uint64(costs.offsets[edge + 1]) - first
+    size = np.uint64(costs.offsets[edge + 1]) - first
     score = seen[0] * 0  # A zero with the dtype of x.
-    for k in range(touched):
+    for k in range(size):
         score += costs.values[first + k] * seen[k]
-    slope = slope_of(costs.loss, costs.labels[edge], score)
-    moves = slope != 0 or costs.penalized
-    if moves:
-        for k in range(touched):
+    slope = _loss_slope(costs.loss, costs.labels[edge], score)
+    may_be_nonzero = slope != 0 or costs.penalized
+    if may_be_nonzero:
+        for k in range(size):
             change[k] = slope * costs.values[first + k] + costs.shrinkage[first + k] * seen[k]
-    return moves
+    return may_be_nonzero
 
 
 def linear_value(costs: Any, edge: Any, seen: Any) -> Any:
@@ -102,7 +102,7 @@ def linear_value(costs: Any, edge: Any, seen: Any) -> Any:
 
 
 @part
-def slope_of(loss: Any, label: Any, score: Any) -> Any:
+def _loss_slope(loss: Any, label: Any, score: Any) -> Any:
     """Return the derivative of the loss with respect to the score."""
     margin = label * score
     if loss == HINGE:
@@ -113,6 +113,7 @@ def slope_of(loss: Any, label: Any, score: Any) -> Any:
 
 
 def factor_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
+    # `seen` and `change` hold the entries for L_u, and then those for R_v.
     rank = costs.rank
     row, column = costs.vertices[2 * edge], costs.vertices[2 * edge + 1]
     error = -costs.ratings[edge]
@@ -127,24 +128,25 @@ def factor_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
 def factor_value(costs: Any, edge: Any, seen: Any) -> Any:
     rank = costs.rank
     row, column = costs.vertices[2 * edge], costs.vertices[2 * edge + 1]
-    error, of_row, of_column = -float(costs.ratings[edge]), 0.0, 0.0
+    error, l_square, r_square = -float(costs.ratings[edge]), 0.0, 0.0
     for k in range(rank):
         error += seen[k] * seen[rank + k]
-        of_row += seen[k] * seen[k]
-        of_column += seen[rank + k] * seen[rank + k]
-    return error**2 + (costs.shrinkage[row] * of_row + costs.shrinkage[column] * of_column) / 2
+        l_square += seen[k] * seen[k]
+        r_square += seen[rank + k] * seen[rank + k]
+    return error**2 + (costs.shrinkage[row] * l_square + costs.shrinkage[column] * r_square) / 2
 
 
 def cut_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
-    ways, terminal, moves = costs.ways, costs.terminals[edge], False
+    # `k == terminal` is coordinate k of the corner at which the terminal is fixed.
+    ways, terminal, is_nonzero = costs.ways, costs.terminals[edge], False
     for k in range(ways):
         if terminal >= 0:
             change[k] = costs.weights[edge] * np.sign(seen[k] - (k == terminal))
         else:
             change[k] = costs.weights[edge] * np.sign(seen[k] - seen[ways + k])
             change[ways + k] = -change[k]
-        moves = moves or change[k] != 0
-    return moves
+        is_nonzero = is_nonzero or change[k] != 0
+    return is_nonzero
 
 
 def cut_value(costs: Any, edge: Any, seen: Any) -> Any:
@@ -156,7 +158,7 @@ def cut_value(costs: Any, edge: Any, seen: Any) -> Any:
 
 
 def projected_update(costs: Any, x: Any, first: Any, change: Any, at: Any, step: Any) -> None:
-    """Step the vertex at `x[first]` along `change[at]`, and project it onto the simplex."""
+    """Subtract `step * change[at:]` from the vertex at `x[first]`; project it onto the simplex."""
     moved = np.empty(costs.ways, x.dtype)
     for k in range(costs.ways):
         moved[k] = x[first + k] - step * change[at + k]
@@ -195,16 +197,16 @@ def perceptron_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
     first_bias = hidden * features
     second_weights = first_bias + hidden
     second_bias = second_weights + classes * hidden
-    active, probabilities = forward(costs, edge, seen)
+    activations, probabilities = _perceptron_forward(costs, edge, seen)
     hidden_gradient = np.zeros(hidden, seen.dtype)
     for c in range(classes):
         error = probabilities[c] - (c == costs.labels[edge])
         change[second_bias + c] = error
         for h in range(hidden):
-            change[second_weights + c * hidden + h] = error * active[h]
+            change[second_weights + c * hidden + h] = error * activations[h]
             hidden_gradient[h] += error * seen[second_weights + c * hidden + h]
     for h in range(hidden):
-        error = hidden_gradient[h] if active[h] > 0 else hidden_gradient[h] * 0
+        error = hidden_gradient[h] if activations[h] > 0 else hidden_gradient[h] * 0
         change[first_bias + h] = error
         for f in range(features):
             change[h * features + f] = error * costs.inputs[edge, f]
@@ -212,31 +214,31 @@ def perceptron_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
 
 
 def perceptron_value(costs: Any, edge: Any, seen: Any) -> Any:
-    _, probabilities = forward(costs, edge, seen)
+    _, probabilities = _perceptron_forward(costs, edge, seen)
     return -math.log(max(probabilities[costs.labels[edge]], 1e-30))
 
 
 @part
-def forward(costs: Any, edge: Any, seen: Any) -> Any:
+def _perceptron_forward(costs: Any, edge: Any, seen: Any) -> Any:
     """Return a sample's hidden activations (hidden,) and class probabilities (classes,)."""
     features, hidden, classes = costs.inputs.shape[1], costs.hidden, costs.classes
     first_bias = hidden * features
     second_weights = first_bias + hidden
     second_bias = second_weights + classes * hidden
-    active, scores = np.empty(hidden, seen.dtype), np.empty(classes, seen.dtype)
+    activations, scores = np.empty(hidden, seen.dtype), np.empty(classes, seen.dtype)
     for h in range(hidden):
         total = seen[first_bias + h]
         for f in range(features):
             total += seen[h * features + f] * costs.inputs[edge, f]
-        active[h] = max(total, total * 0)
+        activations[h] = max(total, total * 0)
     for c in range(classes):
         scores[c] = seen[second_bias + c]
         for h in range(hidden):
-            scores[c] += seen[second_weights + c * hidden + h] * active[h]
+            scores[c] += seen[second_weights + c * hidden + h] * activations[h]
     # Explicit loops, because whole-array functions are slow to compile.
     top = scores[0]
     for c in range(1, classes):
         top = max(top, scores[c])
     for c in range(classes):
         scores[c] = math.exp(scores[c] - top)
-    return active, scores / scores.sum()
+    return activations, scores / scores.sum()

@@ -26,17 +26,21 @@ from .ring import exchange
 
 NOTHING, EDGE, VECTOR, TURNS = 0, 1, 2, 3
 """The locking modes: no lock, the edge's vertices, all of x, and all of x in round-robin order."""
-AHEAD = 3
+PREFETCH_EDGES = 3
 """How many edges ahead a thread prefetches."""
-SPINS = 256
+SPINS_PER_YIELD = 256
 """How often a thread polls a lock before it yields the core."""
+UPDATES, COLLIDED = 0, 1
+"""The columns of `Watch.finished`."""
+LAG_SUM, LAG_MAX = 0, 1
+"""The columns of `Watch.lag`. An update's lag is the number of others that complete during it."""
 
 
 class Rules(NamedTuple):
     """The settings of a run that the compiled loop needs."""
 
     locked: int
-    """The locking mode: NOTHING, EDGE, VECTOR or TURNS."""
+    """The locking mode: `NOTHING`, `EDGE`, `VECTOR` or `TURNS`."""
     atomic: bool
     """Whether coordinates are updated with atomic additions, instead of a read and a write."""
     delay_ns: int
@@ -60,8 +64,9 @@ class Watch(NamedTuple):
     """Collision counters. Recording them (`on`) makes updates several times slower.
 
     Each update has a unique number. A thread collides at a vertex if another thread updates that
-    vertex between its read and its write. `counted` is incremented the same way as x is updated, so
-    it loses increments to the same races. `made` is per thread, and therefore exact.
+    vertex between its read and its write. `made` and `counted` both count each vertex's updates.
+    `made` is per thread, and therefore exact. `counted` is shared like x, so it loses increments to
+    the same races, and the difference estimates the lost updates.
     """
 
     on: bool
@@ -87,94 +92,95 @@ def work(
 ) -> None:
     """Run training thread number `thread` on its share of the edges in `order`.
 
-    With several clusters, `x` is this thread's cluster's replica, and the first thread of each
-    cluster performs the exchanges.
+    `rules`, `shared`, `watch` and `ring` are the named tuples of those names. In HogWild++, `x` is
+    the replica of this thread's cluster, and the cluster's first thread makes its exchanges.
     """
+    # Buffers for the coordinates of x that an edge uses, and for its gradient.
     seen, change = np.empty(rules.most, x.dtype), np.empty(rules.most, x.dtype)
     # When watching, `stamps` holds the number of each vertex's last update at the time of the read.
     stamps = np.empty(rules.most if watch.on else 0, np.int64)
     round_robin, threads = rules.locked == TURNS, len(watch.finished)
     # j indexes `order`. In round-robin order, a thread takes every n-th edge instead of chunks.
-    j, until = (thread, len(order)) if round_robin else (0, 0)
+    j, chunk_end = (thread, len(order)) if round_robin else (0, 0)
     stride = threads if round_robin else 1
     clusters = len(ring.x)
-    # `held` is 0 without the token, and otherwise 1 + the edges processed since the exchange.
-    leads_cluster, held = clusters > 1 and thread < clusters, 0
+    # `token_age` is 0 without the token, and otherwise 1 + the edges processed since the exchange.
+    token_age = 0
+    leads_cluster = clusters > 1 and thread < clusters
     while True:
-        if j >= until and not round_robin:
+        if j >= chunk_end and not round_robin:
             # Claim chunks dynamically, so that a slow thread takes fewer edges.
             j = atomic_add(shared.taken, 0, rules.chunk)
-            until = min(j + rules.chunk, len(order))
-        if j >= until or atomic_load(shared.stop, 0) != 0:
-            if held > 0:  # Do not keep the HogWild++ token after finishing.
+            chunk_end = min(j + rules.chunk, len(order))
+        if j >= chunk_end or atomic_load(shared.stop, 0) != 0:
+            if token_age > 0:  # Do not keep the HogWild++ token after finishing.
                 atomic_store(ring.token, 0, (thread + 1) % clusters)
             return
         edge, updates_before = order[j], 0
-        if j + AHEAD * stride < len(order):
-            fetch(costs, order[j + AHEAD * stride], x)
+        if j + PREFETCH_EDGES * stride < len(order):
+            fetch(costs, order[j + PREFETCH_EDGES * stride], x)
         if watch.on:
-            updates_before = total(watch.finished)
+            updates_before = total_updates(watch.finished)
             for k in range(begin(costs, edge), end(costs, edge)):
                 stamps[k - begin(costs, edge)] = watch.last[costs.vertices[k]]
         look(costs, edge, x, seen)
-        # Skip zero gradients: rewriting unchanged values would invalidate other cores' caches.
         is_nonzero = gradient(costs, edge, seen, change)
         if rules.delay_ns > 0:
-            wait(rules.delay_ns, shared)
-        # Passing arrays to a call updates their reference counts, so call only when needed.
+            busy_wait(rules.delay_ns, shared)
+        # Passing arrays to a call updates their reference counts, so avoid needless calls.
         needs_lock = rules.locked != NOTHING and (is_nonzero or round_robin)
         if needs_lock:
-            enter(costs, edge, rules, shared, j)
+            acquire_locks(costs, edge, rules, shared, j)
         if not is_nonzero:
-            pass
+            pass  # Rewriting unchanged values would invalidate other cores' caches.
         elif watch.on:
-            lag = total(watch.finished) - updates_before
-            watch.lag[thread, 0] += lag
-            watch.lag[thread, 1] = max(watch.lag[thread, 1], lag)
+            lag = total_updates(watch.finished) - updates_before
+            watch.lag[thread, LAG_SUM] += lag
+            watch.lag[thread, LAG_MAX] = max(watch.lag[thread, LAG_MAX], lag)
             watched_write(costs, edge, x, change, step, rules, watch, stamps, thread)
-            watch.finished[thread, 0] += 1
+            watch.finished[thread, UPDATES] += 1
         elif rules.atomic:
             write_atomically(costs, edge, x, change, step)
         else:
             write(costs, edge, x, change, step)
         if needs_lock:
-            leave(costs, edge, rules, shared, j)
+            release_locks(costs, edge, rules, shared, j)
         # HogWild++: exchange when the token arrives, and pass it on `ring.hold` edges later.
-        if leads_cluster and held == 0:
+        if leads_cluster and token_age == 0:
             if atomic_load(ring.token, 0) == thread:
                 exchange(costs, ring, thread)
-                held = 1
+                token_age = 1
         elif leads_cluster:
-            held += 1
-            if held > ring.hold:
+            token_age += 1
+            if token_age > ring.hold:
                 atomic_store(ring.token, 0, (thread + 1) % clusters)
-                held = 0
+                token_age = 0
         j += stride
 
 
 @part
 def write(costs: Any, edge: int, x: Any, change: Any, step: Any) -> None:
     """x_v <- x_v - step * change_v for all v in e."""
-    wide, first = width(costs), np.uint64(begin(costs, edge))
-    touched = np.uint64(end(costs, edge)) - first
+    per_vertex, first = width(costs), np.uint64(begin(costs, edge))
+    size = np.uint64(end(costs, edge)) - first
     if projected(costs):
-        for j in range(touched):
-            update(costs, x, costs.vertices[first + j] * wide, change, j * wide, step)
+        for j in range(size):
+            update(costs, x, costs.vertices[first + j] * per_vertex, change, j * per_vertex, step)
     else:
         # Avoid calling `update`, which would change the reference counts of its arguments.
-        for j in range(touched):
-            for k in range(wide):
-                x[costs.vertices[first + j] * wide + k] -= step * change[j * wide + k]
+        for j in range(size):
+            for k in range(per_vertex):
+                x[costs.vertices[first + j] * per_vertex + k] -= step * change[j * per_vertex + k]
 
 
 @part
 def write_atomically(costs: Any, edge: int, x: Any, change: Any, step: Any) -> None:
     """Like `write`, but with atomic additions. Projected costs are not supported."""
-    wide, first = width(costs), np.uint64(begin(costs, edge))
+    per_vertex, first = width(costs), np.uint64(begin(costs, edge))
     for j in range(np.uint64(end(costs, edge)) - first):
-        for k in range(wide):
-            at = costs.vertices[first + j] * wide + k
-            atomic_add(x, at, -step * change[j * wide + k])
+        for k in range(per_vertex):
+            at = costs.vertices[first + j] * per_vertex + k
+            atomic_add(x, at, -step * change[j * per_vertex + k])
 
 
 @part
@@ -190,8 +196,8 @@ def watched_write(
     thread: int,
 ) -> None:
     """Like `write` or `write_atomically`, but also record the update and its collisions."""
-    wide, first, threads = width(costs), begin(costs, edge), len(watch.finished)
-    number = (watch.finished[thread, 0] + 1) * threads + thread
+    per_vertex, first, threads = width(costs), begin(costs, edge), len(watch.finished)
+    update_id = (watch.finished[thread, UPDATES] + 1) * threads + thread
     collided = 0
     for j in range(end(costs, edge) - first):
         vertex = costs.vertices[first + j]
@@ -200,36 +206,36 @@ def watched_write(
             collided = 1
         watch.made[thread, vertex] += 1
         if rules.atomic:
-            for k in range(wide):
-                atomic_add(x, vertex * wide + k, -step * change[j * wide + k])
+            for k in range(per_vertex):
+                atomic_add(x, vertex * per_vertex + k, -step * change[j * per_vertex + k])
             atomic_add(watch.counted, vertex, 1)
         else:
-            update(costs, x, vertex * wide, change, j * wide, step)
+            update(costs, x, vertex * per_vertex, change, j * per_vertex, step)
             watch.counted[vertex] += 1
-        watch.last[vertex] = number
-    watch.finished[thread, 1] += collided
+        watch.last[vertex] = update_id
+    watch.finished[thread, COLLIDED] += collided
 
 
 @part
-def enter(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
+def acquire_locks(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
     """Acquire the scheme's locks. `number` is this update's position in the round-robin order."""
     if rules.locked == EDGE:
         # Lock in increasing order, which prevents deadlock.
         for k in range(begin(costs, edge), end(costs, edge)):
-            acquire(shared.locks, costs.vertices[k])
+            acquire_spin_lock(shared.locks, costs.vertices[k])
     elif rules.locked == VECTOR:
-        acquire(shared.locks, 0)
+        acquire_spin_lock(shared.locks, 0)
     elif rules.locked == TURNS:
         spins = 0
         while atomic_load(shared.turn, 0) != number and atomic_load(shared.stop, 0) == 0:
             spins += 1
-            if spins % SPINS == 0:
+            if spins % SPINS_PER_YIELD == 0:
                 yield_core()
 
 
 @part
-def leave(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
-    """Release the locks that `enter` acquired."""
+def release_locks(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
+    """Release the locks that `acquire_locks` acquired."""
     if rules.locked == EDGE:
         for k in range(begin(costs, edge), end(costs, edge)):
             atomic_store(shared.locks, costs.vertices[k], 0)
@@ -240,28 +246,28 @@ def leave(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
 
 
 @part
-def acquire(locks: Any, at: int) -> None:
+def acquire_spin_lock(locks: Any, at: int) -> None:
     """Acquire the spin lock `locks[at]`. While it is held, only read it, which is cheaper."""
     spins = 0
     while atomic_swap(locks, at, 1) != 0:
         while atomic_load(locks, at) != 0:
             spins += 1
-            if spins % SPINS == 0:
+            if spins % SPINS_PER_YIELD == 0:
                 yield_core()
 
 
 @part
-def wait(ns: int, shared: Any) -> None:
+def busy_wait(ns: int, shared: Any) -> None:
     """Busy-wait for `ns` nanoseconds, or until the threads must stop."""
-    until = nanoseconds() + ns
-    while nanoseconds() < until and atomic_load(shared.stop, 0) == 0:
+    deadline = nanoseconds() + ns
+    while nanoseconds() < deadline and atomic_load(shared.stop, 0) == 0:
         pass
 
 
 @part
-def total(finished: Any) -> int:
+def total_updates(finished: Any) -> int:
     """Return the number of updates that all threads together have completed."""
-    made = 0
+    total = 0
     for thread in range(len(finished)):
-        made += finished[thread, 0]
-    return made
+        total += finished[thread, UPDATES]
+    return total

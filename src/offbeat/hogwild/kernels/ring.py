@@ -28,13 +28,15 @@ from scipy.optimize import brentq
 from .compiling import compiled, part
 from .costs import update, width
 
-LEAST_HOLD = 64
+MIN_HOLD_EDGES = 64
 """The minimum default `hold`, in edges. The paper's authors recommend it for few clusters."""
-WORK = 8.0
+UPDATED_PER_EXCHANGED = 8.0
 """The target ratio of coordinates updated by all clusters to coordinates exchanged."""
 
 
 class Ring(NamedTuple):
+    """The replicas of all clusters, and the state of their token ring."""
+
     x: NDArray[Any]  # (clusters, d)
     snapshots: NDArray[Any]  # (clusters, d) each replica after its last exchange
     token: NDArray[np.int64]  # (1,) the cluster that holds the token
@@ -75,7 +77,7 @@ def default_hold(coordinates: int, touched: float, clusters: int) -> int:
         touched: the mean number of coordinates per edge.
         clusters: the number of clusters, which all train meanwhile.
     """
-    return max(LEAST_HOLD, math.ceil(WORK * coordinates / touched / clusters))
+    return max(MIN_HOLD_EDGES, math.ceil(UPDATED_PER_EXCHANGED * coordinates / touched / clusters))
 
 
 @compiled
@@ -89,30 +91,26 @@ def go_round(costs: Any, ring: Any) -> None:
 def exchange(costs: Any, ring: Any, cluster: int) -> None:
     """Add this cluster's changes to the next cluster's replica, and move toward that replica.
 
-        change <- x_i - snapshot_i
-        x_i, x_j <- lambda x_j + (1 - lambda) snapshot_i + beta change, x_j + beta change
-        snapshot_i <- x_i
-
-    Here i is `cluster` and j is the next one, which keeps training during the exchange.
+    This is the module docstring's rule, with i = `cluster`. Cluster j keeps training meanwhile.
     """
-    mine, old = ring.x[cluster], ring.snapshots[cluster]
-    following = ring.x[(cluster + 1) % len(ring.x)]
-    beta, mixing, wide = ring.share, ring.mixing, width(costs)
-    if wide == 1:
-        for k in range(len(mine)):
-            change, there = beta * (mine[k] - old[k]), following[k]
-            following[k] = there + change
-            old[k] = mixing * there + (1 - mixing) * old[k] + change
-            mine[k] = old[k]
+    replica, snapshot = ring.x[cluster], ring.snapshots[cluster]
+    next_replica = ring.x[(cluster + 1) % len(ring.x)]
+    beta, mixing, per_vertex = ring.share, ring.mixing, width(costs)
+    if per_vertex == 1:
+        for k in range(len(replica)):
+            change, theirs = beta * (replica[k] - snapshot[k]), next_replica[k]
+            next_replica[k] = theirs + change
+            snapshot[k] = mixing * theirs + (1 - mixing) * snapshot[k] + change
+            replica[k] = snapshot[k]
         return
     # Blocks of coordinates go through `update`, because some costs project them.
-    change, still = np.empty(wide, mine.dtype), np.zeros(wide, mine.dtype)
-    for first in range(0, len(mine), wide):
-        for k in range(wide):
-            change[k] = beta * (mine[first + k] - old[first + k])
-            there = following[first + k]
-            mine[first + k] = mixing * there + (1 - mixing) * old[first + k] + change[k]
-        update(costs, following, first, change, 0, -1)
-        update(costs, mine, first, still, 0, 0)
-        for k in range(wide):
-            old[first + k] = mine[first + k]
+    change, zeros = np.empty(per_vertex, replica.dtype), np.zeros(per_vertex, replica.dtype)
+    for first in range(0, len(replica), per_vertex):
+        for k in range(per_vertex):
+            change[k] = beta * (replica[first + k] - snapshot[first + k])
+            theirs = next_replica[first + k]
+            replica[first + k] = mixing * theirs + (1 - mixing) * snapshot[first + k] + change[k]
+        update(costs, next_replica, first, change, 0, -1)  # A step of -1 adds the change.
+        update(costs, replica, first, zeros, 0, 0)  # A step of 0 only projects.
+        for k in range(per_vertex):
+            snapshot[first + k] = replica[first + k]
