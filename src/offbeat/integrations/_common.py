@@ -57,7 +57,11 @@ def unfrozen(parameters: Iterable[Tensor]) -> Generator[None]:
 
 
 def exactness(method: Method) -> bool | None:
-    """Return `state_dict`'s `exact` argument. A replicated method needs only one rank's state."""
+    """Return the `exact` argument for `DistributedOptimizer.state_dict`.
+
+    None saves each rank's part if possible. False omits the parts, which a replicated method does
+    not need, since all of its ranks have the same state.
+    """
     return False if method.replicated else None
 
 
@@ -65,6 +69,7 @@ def rank_part(state: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the state that this rank must save, in addition to rank 0's, for an exact resume."""
     if "nodes" not in state or state["rank"] == 0:  # Only an exact state dict has "nodes".
         return None
+    # Omit the plain copies of the parameters and optimizer state, which "nodes" holds too.
     return {key: value for key, value in state.items() if key != "parameters"} | {"state": {}}
 
 
@@ -82,4 +87,5 @@ def reading_rank_file(path: object) -> Generator[None]:
 
 def state_to_load(main: Mapping[str, Any], part: Mapping[str, Any] | None) -> Mapping[str, Any]:
     """Return this rank's `part`, or rank 0's `main` if `part` is missing or from another save."""
+    # The parts of one exact checkpoint have the same identifier under "save".
     return part if part is not None and part.get("save") == main.get("save") else main

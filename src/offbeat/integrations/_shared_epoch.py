@@ -20,7 +20,7 @@ from ..distributed.sharing.loading import Prefetcher, Shards
 from ..distributed.sharing.loop import LoopIterator
 from ..util.patches import replace
 
-_BALANCING = "run the plain Trainer with offbeat launch --balance-batches"
+_ALTERNATIVE_ADVICE = "run the plain Trainer with offbeat launch --balance-batches"
 
 
 class _Segment(BatchLoop):
@@ -43,11 +43,13 @@ class SharedEpoch:
     def __init__(self, trainer: Any, arguments: dict[str, Any]) -> None:
         self._trainer, self._arguments = trainer, arguments
         self._batches_per_step: int = trainer.args.gradient_accumulation_steps
-        self._shards = _shards(arguments["train_dataloader"], arguments["epoch"], trainer.args)
+        self._shards = _gather_shards(
+            arguments["train_dataloader"], arguments["epoch"], trainer.args
+        )
         self._prefetcher = Prefetcher(arguments["train_dataloader"].base_dataloader)
         is_resumed = arguments["epoch"] == arguments["epochs_trained"]
-        skipped = arguments["steps_trained_in_current_epoch"] if is_resumed else 0
-        self._start = self._stop = skipped // self._batches_per_step
+        skipped_batches = arguments["steps_trained_in_current_epoch"] if is_resumed else 0
+        self._start = self._stop = skipped_batches // self._batches_per_step
         """The range of this epoch's steps that forms the current segment."""
         self._first_global_step: int = trainer.state.global_step - self._start
         """The value of `global_step` at the start of the epoch."""
@@ -58,10 +60,10 @@ class SharedEpoch:
     def run(self, run_epoch: Callable[..., None]) -> None:
         """Call the `Trainer`'s own `run_epoch`, but supply its batches and decide when it ends."""
         trainer, handler = self._trainer, self._trainer.callback_handler
-        collect, on_step_end = trainer.get_batch_samples, handler.on_step_end
+        get_samples, on_step_end = trainer.get_batch_samples, handler.on_step_end
 
         def get_batch_samples(_: Iterator[Any], count: int, device: Any) -> Any:
-            return collect(iter(self._next_batches or self._begin_segment()), count, device)
+            return get_samples(iter(self._next_batches or self._begin_segment()), count, device)
 
         def end_step(*args: Any) -> Any:
             self._advance()
@@ -86,10 +88,10 @@ class SharedEpoch:
         self._start, self._stop = self._stop, self._stop + 1
         while not self._ends_segment(self._stop):
             self._stop += 1
-        part = slice(self._start * self._batches_per_step, self._stop * self._batches_per_step)
-        whole = self._shards
-        shards = Shards(whole.index, whole.count, lambda shard: whole.batches(shard)[part])
-        self._loop = _Segment(shards, self._prefetcher, _BALANCING)
+        segment = slice(self._start * self._batches_per_step, self._stop * self._batches_per_step)
+        epoch = self._shards
+        shards = Shards(epoch.index, epoch.count, lambda shard: epoch.batches(shard)[segment])
+        self._loop = _Segment(shards, self._prefetcher, _ALTERNATIVE_ADVICE)
         self._batches = iter(self._loop)
         return list(islice(self._batches, self._batches_per_step))
 
@@ -116,17 +118,18 @@ class SharedEpoch:
         assert self._batches is not None
         trainer, arguments = self._trainer, self._arguments
         self._next_batches = list(islice(self._batches, self._batches_per_step))
-        step = self._stop
+        step = self._stop  # If no batches are left, the job completes the segment.
         if self._next_batches:
+            # `position` is the job's progress through the segment, over all ranks.
             # Stay below the segment's last step, at which the `Trainer` would wait for all ranks.
             step = min(self._start + self._loop.position + 1, self._stop - 1)
-        done = min(step * self._batches_per_step / arguments["steps_in_epoch"], 1.0)
+        epoch_fraction = min(step * self._batches_per_step / arguments["steps_in_epoch"], 1.0)
         trainer.state.global_step = self._first_global_step + step
-        trainer.state.epoch = arguments["epoch"] + done
+        trainer.state.epoch = arguments["epoch"] + epoch_fraction
         trainer.control.should_epoch_stop |= step == arguments["num_update_steps_per_epoch"]
 
 
-def _shards(loader: Any, epoch: int, args: Any) -> Shards:
+def _gather_shards(loader: Any, epoch: int, args: Any) -> Shards:
     """Return the batches that Accelerate would give each rank in this epoch. A collective."""
     sampler = getattr(loader, "batch_sampler", None)
     if not isinstance(sampler, BatchSamplerShard):

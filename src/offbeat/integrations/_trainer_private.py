@@ -8,6 +8,7 @@ from ..util.private_names import Library
 
 LIBRARY = Library("transformers", "5.27")
 FINALIZE, UNLOGGED_LOSS = LIBRARY.declare("transformers:Trainer", "_finalize_training", "_tr_loss")
+"""The method that ends training, and the loss that a rank has summed since it last logged."""
 
 
 def average_unlogged_loss(trainer: Any) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,7 +33,8 @@ LIBRARY = Library("accelerate", "1.16")
 LIBRARY.declare("accelerate:Accelerator", "_optimizers")
 _STEP_CALLED, _PLAIN_STEP, _SCALED_STEP = LIBRARY.declare(
     "accelerate.optimizer:AcceleratedOptimizer",
-    *("_accelerate_step_called", "_optimizer_original_step_method"),
+    "_accelerate_step_called",
+    "_optimizer_original_step_method",
     "_optimizer_patched_step_method",
 )
 
@@ -89,40 +90,54 @@ def distribute(
         reason = "Make the prepared optimizer step and save through the method"
         enter(replace(optimizer, "optimizer", distributed, reason))
         if scaler is not None:
-            # With a scaler, Accelerate detects a skipped step by whether `step` was called at all.
-            step = distributed.step
-
-            def scaled_step(closure: Any = None) -> Any:
-                # This also runs after an overflow, which the other ranks must learn of. So set
-                # Accelerate's flag explicitly.
-                loss = step(closure)
-                # When batches are shared, count a skipped step too. Only this rank has overflowed,
-                # and its learning rate schedule must keep pace with the others.
-                counts_as_step = not distributed.step_was_skipped or current_loop() is not None
-                setattr(optimizer, _STEP_CALLED.name, counts_as_step)
-                return loss
-
-            enter(replace(optimizer, _PLAIN_STEP.name, step, reason))
+            scaled_step = _scaled_step(optimizer, distributed)
+            enter(replace(optimizer, _PLAIN_STEP.name, distributed.step, reason))
             enter(replace(optimizer, _SCALED_STEP.name, scaled_step, reason))
         files = RankFiles(distributed, method, accelerator._optimizers.index(optimizer))
         enter(replace(optimizer, "state_dict", files.state_dict, reason))
         enter(replace(optimizer, "load_state_dict", files.load_state_dict, reason))
+        # The last argument of these hooks is the checkpoint's directory.
         enter(accelerator.register_save_state_pre_hook(lambda *args: files.write(args[-1])))
         enter(accelerator.register_load_state_pre_hook(lambda *args: files.read(args[-1])))
         yield distributed
 
 
+def _scaled_step(
+    prepared: AcceleratedOptimizer, distributed: DistributedOptimizer
+) -> Callable[..., Any]:
+    """Return the `step` that Accelerate lets a gradient scaler call.
+
+    Accelerate assumes that the scaler calls it only if no gradient overflowed. But `distributed`
+    steps even then, to tell the other ranks, so this sets Accelerate's flag for a taken step.
+    """
+    step = distributed.step
+
+    def scaled_step(closure: Any = None) -> Any:
+        loss = step(closure)
+        # When batches are shared, count a skipped step too. Only this rank has overflowed, and its
+        # learning rate schedule must keep pace with the others.
+        counts_as_step = not distributed.step_was_skipped or current_loop() is not None
+        setattr(prepared, _STEP_CALLED.name, counts_as_step)
+        return loss
+
+    return scaled_step
+
+
 def require_data_parallel(accelerator: Accelerator) -> None:
-    kind = accelerator.distributed_type.value
-    if kind != "NO" and not kind.startswith("MULTI_"):
+    """Raise ValueError unless Accelerate runs one process ("NO") or DDP ("MULTI_GPU" etc.)."""
+    mode = accelerator.distributed_type.value
+    if mode != "NO" and not mode.startswith("MULTI_"):
         raise ValueError(
-            f"offbeat replaces DDP and cannot be combined with Accelerate's {kind} mode; for a "
+            f"offbeat replaces DDP and cannot be combined with Accelerate's {mode} mode; for a "
             "sharded model, use offbeat.distribute(mesh=...) in a plain training loop"
         )
 
 
 class RankFiles:
-    """Stores each rank's state next to the optimizer file that rank 0 writes."""
+    """Stores each rank's part of an exact checkpoint next to rank 0's optimizer file.
+
+    `index` is the optimizer's position among those that the accelerator has prepared.
+    """
 
     def __init__(self, optimizer: DistributedOptimizer, method: Method, index: int) -> None:
         self._optimizer, self._exact = optimizer, exactness(method)

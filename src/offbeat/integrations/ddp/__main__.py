@@ -41,11 +41,12 @@ def _run(arguments: list[str]) -> None:
         run_module("__main__", alter_argv=False)
         return
     # Replace that entry, if there is one, with the script's directory.
-    sys.path[:implicit_entries] = [os.path.dirname(os.path.realpath(path))] * implicit_entries
+    if implicit_entries:
+        sys.path[:1] = [os.path.dirname(os.path.realpath(path))]
     loader_class = SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader
     loader: Any = loader_class("__main__", path)
     vars(main).update(__file__=path, __cached__=None, __loader__=loader)
-    if loader_class is SourceFileLoader:  # `get_code` would also write bytecode.
+    if loader_class is SourceFileLoader:  # Avoid `get_code`, which would write a .pyc file.
         exec(loader.source_to_code(loader.get_data(path), path), vars(main))
     else:
         exec(loader.get_code("__main__"), vars(main))
@@ -58,6 +59,7 @@ def _finish(*, succeeded: bool) -> None:
 
 
 def main(arguments: list[str]) -> int:
+    """Run the script, and return the exit code."""
     with tempfile.NamedTemporaryFile(prefix="offbeat-launch-") as marker:
         os.environ[MARKER] = marker.name
         try:

@@ -24,7 +24,7 @@ from ...util.torch_private import default_store
 from .._trainer_private import FINALIZE, UNLOGGED_LOSS, average_unlogged_loss
 from .environment import Settings
 
-_JOBS = itertools.count()
+_STORE_NUMBERS = itertools.count()
 
 
 class ScriptBalancer(Balancer):
@@ -32,39 +32,40 @@ class ScriptBalancer(Balancer):
 
     def __init__(self, settings: Settings) -> None:
         assert settings.balance is not None
-        store = PrefixStore(f"offbeat/balance/{next(_JOBS)}", default_store())
+        store = PrefixStore(f"offbeat/balance/{next(_STORE_NUMBERS)}", default_store())
         job = Rank(rank=dist.get_rank(), size=dist.get_world_size(), store=store)
-        self._worker_size: int = settings.options.get("ranks_per_worker", 1)
+        self._ranks_per_worker: int = settings.options.get("ranks_per_worker", 1)
         try:
-            super().__init__(job, settings.balance, settings.method, self._worker_size)
+            super().__init__(job, settings.balance, settings.method, self._ranks_per_worker)
         except ValueError as error:
             raise RunError(str(error)) from None
         reason = "Stop exchanging indices before waiting for ranks with more data"
         self.cleanup.enter_context(wrap(Join, "__exit__", self._exit_join, reason))
 
     def add_model(self, model: nn.Module) -> None:
-        """Register a wrapped model. If its setup rules out balancing, decline with the reason."""
+        """Register a wrapped model. If its setup rules out balancing, keep equal batches."""
         super().add_model(model)
         if (module := sys.modules.get("transformers.trainer")) is not None:
-            self._follow_trainers(module.Trainer)
+            self._patch_trainer(module.Trainer)
         group, job = getattr(model, "process_group", None), self.agreement.job
         if job.size == 1:
             self.agreement.decline("the job has one rank")
-        elif group is None or group.size() not in (job.size, self._worker_size):
+        elif group is None or group.size() not in (job.size, self._ranks_per_worker):
             self.agreement.decline("the model is sharded, or DDP spans only some of the ranks")
 
     def _exit_join(self, original: Any, /, *args: Any) -> None:
+        """Leave the balanced epoch before `Join` waits for the ranks that have more data."""
         self.leave()
         original(*args)
 
-    def _follow_trainers(self, kind: type) -> None:
-        """Patch the Hugging Face `Trainer` class `kind` to handle batches of unequal size."""
+    def _patch_trainer(self, cls: type) -> None:
+        """Patch the Hugging Face `Trainer` to handle batches of unequal size."""
         if not (FINALIZE.exists() and UNLOGGED_LOSS.exists()):
             self.agreement.decline(str(FINALIZE.error()))
             return
         reason = "Tell the `Trainer`'s token sums from means, and keep its reported losses right"
-        self.cleanup.enter_context(wrap(kind, "training_step", self._training_step, reason))
-        self.cleanup.enter_context(wrap(kind, FINALIZE.name, self._finalize, reason))
+        self.cleanup.enter_context(wrap(cls, "training_step", self._training_step, reason))
+        self.cleanup.enter_context(wrap(cls, FINALIZE.name, self._finalize, reason))
 
     def _training_step(
         self,
@@ -88,7 +89,7 @@ class ScriptBalancer(Balancer):
         return loss if self.is_summed else loss * self.share
 
     def _finalize(self, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Average the remaining loss over the ranks if their batches have differed in size."""
+        """Average the unlogged loss over the ranks if their batches have differed in size."""
         if self.agreement.has_divided:
             average_unlogged_loss(trainer)
         return original(trainer, *args, **kwargs)

@@ -1,4 +1,8 @@
-"""Pass the settings of `offbeat launch` to the script's processes. This does not import torch."""
+"""Pass the settings of `offbeat launch` to the script's processes, in environment variables.
+
+This module does not import torch, but unpickling the settings imports the method. `hooks.install`
+runs too early for that, so the few settings that it needs also have variables of their own.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +21,21 @@ if TYPE_CHECKING:
     from ...distributed.output import Output
 
 SETTINGS = "OFFBEAT_LAUNCH"
+"""The pickled `Settings`, in Base64."""
 MARKER = "OFFBEAT_LAUNCH_MARKER"
 """Names a file that any process of the script writes to when it creates a DDP wrapper."""
 RANKS = "OFFBEAT_LAUNCH_RANKS"
-"""The value of `--ranks-per-worker`, or empty. It is needed before the settings can be read."""
+"""The value of `--ranks-per-worker`, or empty."""
 KEEPS_DDP = "OFFBEAT_LAUNCH_KEEPS_DDP"
-"""Non-empty if `Settings.keeps_ddp` is true. Also needed before the settings can be read."""
+"""Non-empty if `Settings.keeps_ddp` is true."""
 SHARES_BATCHES = "OFFBEAT_LAUNCH_SHARES_BATCHES"
 """Non-empty if `Settings.shares_batches` is true."""
 BALANCES_BATCHES = "OFFBEAT_LAUNCH_BALANCES_BATCHES"
 """Non-empty if `Settings.balance` is set."""
-INTERRUPTED = "interrupted; run the same command again to resume from the script's last checkpoint"
 HAS_LAUNCHER = "OFFBEAT_LAUNCH_HAS_LAUNCHER"
 """Set if `offbeat launch` supervises this rank, and thus reports interrupts itself."""
+
+INTERRUPTED = "interrupted; run the same command again to resume from the script's last checkpoint"
 
 
 def mark_wrapper() -> None:
@@ -61,12 +67,14 @@ class Settings:
 
     def export(self, import_paths: Sequence[str] = ()) -> None:
         """Pass the settings to processes started from now on. `import_paths` locate the method."""
+        # Pickle twice, so that the paths can be read before the method is imported.
         encoded = pickle.dumps((list(import_paths), pickle.dumps(self)))
         os.environ[SETTINGS] = base64.b64encode(encoded).decode()
         os.environ[RANKS] = str(self.options.get("ranks_per_worker", ""))
         os.environ[KEEPS_DDP] = "1" if self.keeps_ddp else ""
         os.environ[SHARES_BATCHES] = "1" if self.shares_batches else ""
         os.environ[BALANCES_BATCHES] = "1" if self.balance else ""
+        # Make Python run boot/sitecustomize.py at startup, which installs the hooks.
         paths = (str(Path(__file__).with_name("boot")), os.environ.get("PYTHONPATH"))
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 

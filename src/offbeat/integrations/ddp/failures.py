@@ -1,8 +1,8 @@
 """Stop a job whose ranks resume differently, and tell the user what to do after a lost rank.
 
 `Session` and `PlainSession` use `ResumeCheck` to catch a script in which only some ranks loaded a
-checkpoint, or they loaded different ones. The other functions replace the traceback that follows
-the loss of a rank with a short explanation.
+checkpoint, or they loaded different ones. The functions after it recognize the errors that follow
+a lost rank, print expected errors without a traceback, and release ranks that wait for this one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -35,54 +35,68 @@ from ...util.torch_private import default_store
 from .environment import RANKS
 from .restarts import will_restart
 
-_LOST = re.compile(
+_LOST_RANK_MESSAGE = re.compile(
     r"(rank|worker|node) \d+ (is gone|has failed|(has )?disconnected)"
     r"|gloo.*Connection (closed|reset) by peer"
 )
 """Matches the messages of offbeat and Gloo that mean that another rank was lost."""
-_loaded = WeakSet[Optimizer]()
+_loaded_optimizers = WeakSet[Optimizer]()
 """The optimizers into which the script has loaded a state dict."""
-_checks = itertools.count()
+_CHECK_NUMBERS = itertools.count()
+_UNUSED_TAG = 1 << 30
+"""A tag with which no rank sends, so that a receive with it times out."""
+
+
+class _Origin(NamedTuple):
+    """Where an optimizer's loaded state came from. A field is None if it is unknown."""
+
+    saver: str | None  # "RANK/SHARD"
+    steps: int | None
 
 
 def note_load(optimizer: Optimizer) -> None:
     """Record that the script loaded optimizer state, unless Accelerate is only moving it."""
     if not is_called_from("accelerate.accelerator", through="accelerate.optimizer"):
-        _loaded.add(optimizer)
+        _loaded_optimizers.add(optimizer)
 
 
 def was_loaded(optimizer: Optimizer) -> bool:
-    return optimizer in _loaded
+    return optimizer in _loaded_optimizers
 
 
-def _origin(optimizer: Optimizer) -> tuple[str | None, int | None]:
-    """Return the rank and shard that saved the loaded state, and its step count, if known."""
+def _origin(optimizer: Optimizer) -> _Origin:
     # A state dict that offbeat saved carries its own metadata in the first parameter group.
     header = optimizer.param_groups[0].get(EMBEDDED, {})
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
     steps = [int(torch.as_tensor(s["step"]).max()) for s in states if s.get("step") is not None]
     saver = f"{header.get('rank')}/{header.get('shard')}" if header else None
-    return saver, max(filter(None, steps), default=saved_steps(header) if header else None)
+    header_steps = saved_steps(header) if header else None
+    return _Origin(saver, max(filter(None, steps), default=header_steps))
 
 
 class ResumeCheck:
-    """Compares through the store which optimizer state the ranks of a group have loaded."""
+    """Compares through the store which optimizer state the ranks of a group have loaded.
+
+    Each rank appends at most one line of JSON: `[rank, origin]` to the key "loaded", or its rank
+    to the key "fresh" if its optimizers have neither loaded state nor stepped.
+    """
 
     def __init__(self, group: Any) -> None:
-        prefix = f"offbeat/resume/{group.group_name}/{next(_checks)}"
+        prefix = f"offbeat/resume/{group.group_name}/{next(_CHECK_NUMBERS)}"
         self._store: Any = PrefixStore(prefix, default_store())
 
     def announce(self, optimizers: Sequence[Optimizer]) -> None:
         """Publish the origin of this rank's loaded state, or that its optimizers are fresh."""
         states = (state for optimizer in optimizers for state in optimizer.state.values())
-        if origins := [_origin(optimizer) for optimizer in optimizers if optimizer in _loaded]:
-            latest = max(origins, key=lambda origin: origin[1] or 0)
+        if origins := [_origin(optimizer) for optimizer in optimizers if was_loaded(optimizer)]:
+            latest = max(origins, key=lambda origin: origin.steps or 0)
             self._store.append("loaded", f"{json.dumps([dist.get_rank(), latest])}\n")
         # State that has taken steps is not fresh: the script may have copied rank 0's by hand.
+        # Non-empty state without a "step" entry, such as SGD's momentum, counts as having stepped.
         elif optimizers and not any(state and state.get("step", 1) for state in states):
             self._store.append("fresh", f"{dist.get_rank()}\n")
 
-    def _announced(self, key: str) -> list[Any]:
+    def _read_announcements(self, key: str) -> list[Any]:
         with contextlib.suppress(dist.DistError):  # The store may have ended with rank 0.
             if self._store.check([key]):
                 return sorted(map(json.loads, self._store.get(key).splitlines()))
@@ -90,13 +104,15 @@ class ResumeCheck:
 
     def require_agreement(self, warn: Callable[[str], None]) -> None:
         """Raise or warn if the ranks loaded different checkpoints. All must have announced."""
-        loaded = dict(self._announced("loaded"))
-        if loaded and (fresh := self._announced("fresh")):
+        loaded = dict(self._read_announcements("loaded"))
+        if loaded and (fresh := self._read_announcements("fresh")):
             raise RunError(
                 f"only some ranks loaded a checkpoint: {named('rank', loaded)} loaded optimizer "
                 f"state, but {named('rank', fresh)} did not; {LOAD_LATEST}"
             )
-        known = {rank: origin for rank, origin in loaded.items() if origin[1] is not None}
+        known = {
+            rank: (saver, steps) for rank, (saver, steps) in loaded.items() if steps is not None
+        }
         if text := different_saves(known):
             raise RunError(text)
         if len({steps for _, steps in known.values()}) > 1:
@@ -111,9 +127,9 @@ def describe_loss(error: BaseException | None) -> str | None:
     if not isinstance(error, RunError | RuntimeError):
         return None
     text = str(error)
-    if not _LOST.search(text):
+    if not _LOST_RANK_MESSAGE.search(text):
         return None
-    if not isinstance(error, RunError):
+    if not isinstance(error, RunError):  # Gloo's message does not name the rank.
         return "another rank has disconnected"
     # Remove advice that does not apply to `launch`, and say "rank" unless workers have several.
     text = re.sub(r"; set min_workers.*", "", text)
@@ -128,7 +144,7 @@ def has_known_cause() -> bool:
     return is_known or describe_loss(error) is not None
 
 
-def _explain_loss(error: BaseException) -> bool:
+def _explain_lost_rank(error: BaseException) -> bool:
     """If the error means that another rank was lost, say so and return True."""
     if (text := describe_loss(error)) and will_restart():
         say(f"{text}; torchrun restarts the script")
@@ -148,7 +164,7 @@ def leave_process_group() -> None:
     if dist.is_initialized() and dist.get_backend() == "gloo":
         for rank in set(range(dist.get_world_size())) - {dist.get_rank()}:
             with contextlib.suppress(RuntimeError), marked(OWN_COLLECTIVES):
-                work: Any = dist.irecv(torch.zeros(1), rank, tag=1 << 30)
+                work: Any = dist.irecv(torch.zeros(1), rank, tag=_UNUSED_TAG)
                 work.wait(timedelta(milliseconds=1))
 
 
@@ -160,9 +176,10 @@ def explain_lost_ranks() -> None:
 def _print_error(original: Any, kind: type, error: BaseException, trace: Any) -> None:
     if isinstance(error, CannotShare):
         say(str(error))
-    elif _explain_loss(error):
+    elif _explain_lost_rank(error):
         pass
     elif kind in (RunError, Diverged) and error.__cause__ is None:
+        # Adapt the advice, which is written for `distribute`, to `launch`.
         text = str(error).replace("pass a longer timeout to distribute()", "raise --timeout")
         text = text.partition(", or use a method with min_workers")[0]
         say(f"error: {text}{user_code_location(error)}")
@@ -175,7 +192,7 @@ def finish_at_exit(finish: Callable[..., None], succeeded: bool) -> None:
     try:
         finish(succeeded=succeeded)
     except (RunError, ValueError, OSError) as error:
-        if not _explain_loss(error):
+        if not _explain_lost_rank(error):
             say(str(error))
         sys.stdout.flush()
         os._exit(1)  # An exit handler has no other way to set the status.

@@ -14,7 +14,7 @@ from typing import Any
 from ...util.patches import wrap
 from .._trainer_private import FINALIZE
 
-_ENDS = (
+_END_OF_TRAINING_METHODS = (
     # This method runs before the best checkpoint is loaded, and before callbacks see the model.
     ("transformers.trainer", "Trainer", FINALIZE.name),
     ("lightning.pytorch.strategies.strategy", "Strategy", "on_train_end"),
@@ -24,7 +24,7 @@ _ENDS = (
 
 def watch_end_of_training(hook: Callable[..., Any], patches: contextlib.ExitStack) -> None:
     """Wrap the method that follows the last step, in each framework that has been imported."""
-    for module, class_name, method_name in _ENDS:
+    for module, class_name, method_name in _END_OF_TRAINING_METHODS:
         owner = getattr(sys.modules.get(module), class_name, None)
         if hasattr(owner, method_name):
             reason = "Load the consensus when a framework has finished training"

@@ -52,6 +52,10 @@ def _session() -> Any:
     return PlainSession(settings) if settings.keeps_ddp else Session(settings)
 
 
+def _has_session() -> bool:
+    return _session.cache_info().currsize > 0
+
+
 def install() -> None:
     """Patch torch for the rest of this process, if it belongs to an `offbeat launch` job."""
     if SETTINGS not in os.environ:
@@ -67,21 +71,22 @@ def install() -> None:
         wrap(module, "destroy_process_group", _destroy_process_group, reason)
     if os.environ.get(BALANCES_BATCHES):
         reason = "Exchange the indices of a step's samples between ranks"
-        wrap(DataLoader, "__iter__", _iterate_early, reason)
+        wrap(DataLoader, "__iter__", _iterate_balanced, reason)
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         reason = "Keep restarted ranks from reading the previous attempt's addresses"
         wrap(dist.distributed_c10d, "rendezvous", _rendezvous, reason)
     if os.environ.get(KEEPS_DDP):
-        if SYNC_BUFFERS.exists():  # Otherwise a wrapper raises the error, rather than the import.
+        # If this torch lacks the method, let `_create_wrapper` raise rather than `import torch`.
+        if SYNC_BUFFERS.exists():
             reason = "Measure how long the script waits for other ranks"
             wrap(DistributedDataParallel, SYNC_BUFFERS.name, _sync_buffers, reason)
-        return
+        return  # The remaining hooks are only for a method that replaces DDP.
     reason = "Warn about weights that are loaded after the last step"
     wrap(nn.Module, "load_state_dict", _load_weights, reason)
     wrap(GradScaler, "step", _scaler_step, "Tell other ranks about an overflow")
     wrap(Join, "__exit__", _exit_join, "Wait for ranks with more data through the method")
     if os.environ.get(SHARES_BATCHES):
-        wrap(DataLoader, "__iter__", _iterate, "Turn each training epoch into a shared loop")
+        wrap(DataLoader, "__iter__", _iterate_shared, "Turn each training epoch into a shared loop")
     if os.environ.get(RANKS):
         from torch.distributed import fsdp
 
@@ -96,13 +101,14 @@ def finish(*, succeeded: bool) -> None:
     try:
         for balancer in _BALANCERS:
             balancer.leave()
-        if _session.cache_info().currsize:  # The session has been created.
+        if _has_session():
             _session().finish(succeeded=succeeded)
     finally:
         _close_balancer(succeeded)
 
 
 def _balancer() -> ScriptBalancer:
+    """Return the balancer, creating it on first use."""
     if not _BALANCERS:
         from ...distributed import at_exit
         from .balancing import ScriptBalancer
@@ -117,8 +123,9 @@ def _add_to_balancer(model: nn.Module) -> None:
         _balancer().add_model(model)
 
 
-def _iterate_early(original: Any, loader: DataLoader[Any], /) -> Any:
+def _iterate_balanced(original: Any, loader: DataLoader[Any], /) -> Any:
     """Start balancing at `iter(loader)`, which the script may call before creating its wrapper."""
+    # An existing balancer has its own hook on `DataLoader.__iter__`.
     if _BALANCERS or not (os.environ.get(BALANCES_BATCHES) and dist.is_initialized()):
         return original(loader)
     return _balancer().iterate(original, loader)
@@ -148,8 +155,8 @@ def _create_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwar
 
 
 def _restore_optimizer(original: Any, optimizer: Optimizer, /, state: Any) -> None:
-    """Handle `__setstate__`. Unpickling passes an empty object, `load_state_dict` a full one."""
-    if "param_groups" not in vars(optimizer):
+    """Handle `__setstate__`, which both unpickling and `load_state_dict` call."""
+    if "param_groups" not in vars(optimizer):  # Unpickling creates a new optimizer.
         _create_optimizer(original, optimizer, state)
         return
     original(optimizer, state)
@@ -166,30 +173,30 @@ def _create_wrapper(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -
 
 def _fully_shard(original: Any, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
     """Shard a module among the ranks of its worker only, and report it like a DDP wrapper."""
-    sharded = original(module, mesh=_confined(mesh, int(os.environ[RANKS])), **kwargs)
+    sharded = original(module, mesh=_confine_to_worker(mesh, int(os.environ[RANKS])), **kwargs)
     for each in module if isinstance(module, list) else [module]:
         _add_to_balancer(each)
         _session().add_sharded(each)
     return sharded
 
 
-def _confined(mesh: DeviceMesh | None, ranks: int) -> DeviceMesh | None:
-    """Return the mesh that replaces the one passed to `fully_shard`, for workers of `ranks`."""
-    world = dist.get_world_size() if dist.is_initialized() else 1
-    if world % ranks or (mesh is not None and mesh.size() != world):
+def _confine_to_worker(mesh: DeviceMesh | None, worker_size: int) -> DeviceMesh | None:
+    """Replace a `fully_shard` mesh of all ranks, or None, with the mesh of this rank's worker."""
+    world_size = dist.get_world_size() if dist.is_initialized() else 1
+    if world_size % worker_size or (mesh is not None and mesh.size() != world_size):
         return mesh  # Leave an unusual layout as it is, for `distribute` to check.
     if mesh is not None:
-        return _worker_mesh(mesh.device_type, ranks, dist.group.WORLD)
+        return _worker_mesh(mesh.device_type, worker_size, dist.group.WORLD)
     device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    return _worker_mesh("cpu" if device is None else device.type, ranks, dist.group.WORLD)
+    return _worker_mesh("cpu" if device is None else device.type, worker_size, dist.group.WORLD)
 
 
 @functools.lru_cache(1)
-def _worker_mesh(device_type: str, ranks: int, world: object) -> DeviceMesh:
+def _worker_mesh(device_type: str, worker_size: int, world: object) -> DeviceMesh:
     """Return the mesh of this rank's worker. `world` only ties the cache to a process group."""
     from torch.distributed.device_mesh import init_device_mesh
 
-    shape = (dist.get_world_size() // ranks, ranks)
+    shape = (dist.get_world_size() // worker_size, worker_size)
     return init_device_mesh(device_type, shape, mesh_dim_names=("worker", "shard"))["shard"]
 
 
@@ -212,18 +219,18 @@ def _sync_buffers(original: Any, wrapper: DistributedDataParallel, /) -> None:
 
     with WAITING:
         original(wrapper)
-    for balancer in _BALANCERS:
+    for balancer in _BALANCERS:  # Keep it from taking the broadcast for a script's collective.
         balancer.collectives.restart_count()
 
 
-def _iterate(original: Any, loader: DataLoader[Any], /) -> Any:
+def _iterate_shared(original: Any, loader: DataLoader[Any], /) -> Any:
     from .sharing import shared_iterator
 
     return original(loader) if (shared := shared_iterator(loader)) is None else shared
 
 
 def _load_weights(original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-    if _session.cache_info().currsize:
+    if _has_session():
         _session().before_load(module)
     return original(module, *args, **kwargs)
 
@@ -232,16 +239,17 @@ def _load_weights(original: Any, module: nn.Module, /, *args: Any, **kwargs: Any
 def _scaler_step(
     original: Any, scaler: GradScaler, /, optimizer: Optimizer, *args: Any, **kwargs: Any
 ) -> Any:
+    """Replace `GradScaler.step` for an optimizer that `distribute` manages."""
     managed = _session().managed_for_step(optimizer) if scaler.is_enabled() else None
     if managed is None:
         return original(scaler, optimizer, *args, **kwargs)
     return managed.scaled_step(scaler, optimizer, lambda: optimizer.step(*args, **kwargs))
 
 
-def _exit_join(original: Any, join: Join, kind: Any, *error: Any) -> None:
+def _exit_join(original: Any, join: Join, error_type: Any, *error: Any) -> None:
     """Let the session wait for the other ranks at the end of `Join`, or else let DDP do it."""
-    if kind is not None or not JOIN_ENABLED.of(join) or not _session().join(join):
-        original(join, kind, *error)
+    if error_type is not None or not JOIN_ENABLED.of(join) or not _session().join(join):
+        original(join, error_type, *error)
 
 
 def _destroy_process_group(original: Any, group: Any = None) -> None:

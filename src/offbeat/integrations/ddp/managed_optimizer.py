@@ -50,8 +50,8 @@ class ManagedOptimizer:
         for wrapper in wrappers:
             if isinstance(wrapper, DistributedDataParallel):
                 _require_replaceable(wrapper, settings.options.get("ranks_per_worker"))
-        outside = parameters_of(optimizer) - set(model.parameters())
-        if shapes := sorted(tuple(p.shape) for p in outside if p.requires_grad):
+        outside_model = parameters_of(optimizer) - set(model.parameters())
+        if shapes := sorted(tuple(p.shape) for p in outside_model if p.requires_grad):
             raise RunError(
                 f"{type(optimizer).__name__} has a parameter of shape {shapes[0]} outside the DDP "
                 "wrappers, which DDP does not synchronize; move it into the wrapped model, or give "
@@ -114,12 +114,13 @@ class ManagedOptimizer:
 
         Args:
             optimizer: The optimizer passed to the scaler: the managed one or a wrapper of it.
-            step: Calls its `step`, which the script may have patched to learn of skipped steps.
+            step: Calls its `step`, which the script may have patched to detect skipped steps.
         """
         state = SCALER_STATES.of(scaler)[id(optimizer)]
         if state["stage"] is not OptState.UNSCALED:
             scaler.unscale_(optimizer)
-        state["stage"], overflow_flags = OptState.STEPPED, state["found_inf_per_device"].values()
+        state["stage"] = OptState.STEPPED
+        overflow_flags = state["found_inf_per_device"].values()
         is_managed_optimizer = optimizer is self.owner()
         vars(self.distributed)["found_inf"] = sum(overflow_flags)  # As the scaler would.
         try:
@@ -129,11 +130,11 @@ class ManagedOptimizer:
         if self.distributed.step_was_skipped:
             for flag in overflow_flags:
                 flag.fill_(1.0)  # All ranks that skip the step lower their scales.
+        if not is_managed_optimizer:
+            return result
         # When batches are shared, report a skipped step as taken too. Only this rank has
         # overflowed, and its learning rate schedule must keep pace with the others.
-        if is_managed_optimizer and (
-            current_loop() is not None or not self.distributed.step_was_skipped
-        ):
+        if current_loop() is not None or not self.distributed.step_was_skipped:
             with overridden(self, "_has_stepped", True):
                 step()
         return result
@@ -143,10 +144,11 @@ class ManagedOptimizer:
         saved = self.distributed.state_dict(exact=False)  # All ranks load one rank's file.
         if not (self._is_like_ddp and "parameters" in saved):
             return saved
+        # "custom" holds the state dict of an optimizer that has its own format.
         return saved.get("custom") or {key: saved[key] for key in ("state", "param_groups")}
 
     def close(self) -> None:
-        """Load the consensus model. Under DDP, each rank would keep its own buffers."""
+        """Load the consensus model. A method like DDP keeps each rank's buffers, as DDP would."""
         with contextlib.ExitStack() as stack:
             for module in self.modules if self._is_like_ddp else ():
                 stack.enter_context(restoring_buffers(module))
@@ -162,10 +164,10 @@ def unwrapped(wrapper: nn.Module) -> nn.Module:
 
 def _require_replaceable(wrapper: DistributedDataParallel, ranks_per_worker: int | None) -> None:
     """Raise RunError if the wrapper uses a feature of DDP that a method cannot replace."""
-    size, world = dist.get_world_size(wrapper.process_group), dist.get_world_size()
-    if size not in (world, ranks_per_worker):
+    size, world_size = dist.get_world_size(wrapper.process_group), dist.get_world_size()
+    if size not in (world_size, ranks_per_worker):
         raise RunError(
-            f"DDP's process group has {size} of the {world} ranks; pass --ranks-per-worker "
+            f"DDP's process group has {size} of the {world_size} ranks; pass --ranks-per-worker "
             f"{size} if they form a worker, or call offbeat.distribute(mesh=...) in the script to "
             "combine a method with model parallelism"
         )

@@ -33,12 +33,12 @@ from .environment import Settings, mark_wrapper
 from .failures import ResumeCheck, explain_lost_ranks, finish_at_exit, note_load, was_loaded
 from .reporting import Reporter
 
-_JOBS = itertools.count()
+_STORE_NUMBERS = itertools.count()
 
 
-def _job() -> Rank:
+def _this_rank() -> Rank:
     """Return the default process group's ranks and store, without a collective."""
-    prefix = f"offbeat/monitor/{next(_JOBS)}"
+    prefix = f"offbeat/monitor/{next(_STORE_NUMBERS)}"
     store = PrefixStore(prefix, default_store())
     return Rank(rank=dist.get_rank(), size=dist.get_world_size(), store=store)
 
@@ -52,40 +52,45 @@ class _Model:
         trained: Sequence[Tensor],
         optimizers: Iterable[Optimizer],
     ) -> None:
-        self.wrapper, self.resume = weakref.ref(wrapper), ResumeCheck(wrapper.process_group)
-        self._parameters, self._optimizers = set(map(id, trained)), optimizers
+        self.wrapper = weakref.ref(wrapper)
+        self.resume_check = ResumeCheck(wrapper.process_group)
+        self._parameter_ids, self._optimizers = set(map(id, trained)), optimizers
         self.to_save: list[nn.Module] = []
         """The wrapped module if it must be saved at the end, which keeps it alive. Else empty."""
-        self.reductions = self._counted = 0
+        self.reductions = self._reported_reductions = 0
         """The number of DDP's all-reduces so far, and at the last call of `take_bytes`."""
-        self.has_run = self.has_stepped = False
+        self.has_run_forward = self.has_stepped = False
         """Whether a forward pass has run since the last step, and whether any step was taken."""
         ranks = dist.get_world_size(wrapper.process_group)
         self._ring_bytes = 2 * (ranks - 1) / ranks * sum(p.nbytes for p in trained)
-        with unfrozen(trained[-1:]):
+        with unfrozen(trained[-1:]):  # Only a parameter that requires gradients accepts a hook.
             self.hook = trained[-1].register_post_accumulate_grad_hook(self._on_gradient)
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
-        return not self._parameters.isdisjoint(map(id, parameters_of(optimizer)))
+        return not self._parameter_ids.isdisjoint(map(id, parameters_of(optimizer)))
 
     def _on_gradient(self, parameter: Tensor) -> None:
         """Count a backward pass in which DDP reduces gradients. This hooks one parameter."""
         wrapper = None if torch.compiler.is_compiling() else self.wrapper()
         if wrapper is not None and wrapper.require_backward_grad_sync:
-            if not self.reductions:  # All ranks pass this before any takes a step.
-                self.resume.announce([*filter(self.is_trained_by, self._optimizers)])
+            if not self.reductions:  # Announce before the first all-reduce, which all wait for.
+                self.resume_check.announce([*filter(self.is_trained_by, self._optimizers)])
             self.reductions += 1
             after_backward(self._before_wait)
 
     def _before_wait(self) -> None:
-        """Time DDP's wait for the mean gradient, which runs in the callback after this one."""
+        """Time DDP's wait for the mean gradient.
+
+        DDP waits in its own callback, which is queued after this one and before the one added here.
+        """
         WAITING.__enter__()
         after_backward(WAITING.__exit__)
 
     def take_bytes(self) -> int:
         """Return the bytes that a ring all-reduce would have sent since the last call."""
-        reductions, self._counted = self.reductions - self._counted, self.reductions
-        return round(reductions * self._ring_bytes)
+        new_reductions = self.reductions - self._reported_reductions
+        self._reported_reductions = self.reductions
+        return round(new_reductions * self._ring_bytes)
 
 
 class PlainSession:
@@ -103,7 +108,7 @@ class PlainSession:
 
     def after_load(self, optimizer: Optimizer) -> None:
         note_load(optimizer)
-        optimizer.param_groups[0].pop(EMBEDDED, None)  # The state of another method.
+        optimizer.param_groups[0].pop(EMBEDDED, None)  # Drop any state that another method saved.
 
     def add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         self._has_wrapper = True
@@ -117,13 +122,14 @@ class PlainSession:
         if not (torch.is_grad_enabled() and dist.is_initialized()):
             return
         model = next((m for m in self._models if m.wrapper() is wrapper), None)
-        if model := model or self._open(wrapper):
-            model.has_run = True
+        model = model or self._start_measuring(wrapper)
+        if model is not None:
+            model.has_run_forward = True
             # The first all-reduce is complete, so every rank has announced what it loaded.
             if model.reductions == 1:
-                model.resume.require_agreement(self._reporter.say_once)
+                model.resume_check.require_agreement(self._reporter.say_once)
 
-    def _open(self, wrapper: DistributedDataParallel) -> _Model | None:
+    def _start_measuring(self, wrapper: DistributedDataParallel) -> _Model | None:
         """Start monitoring a wrapper, or return None if its model does not train.
 
         A frozen model still trains if an optimizer holds it, since GANs freeze theirs temporarily.
@@ -137,10 +143,11 @@ class PlainSession:
         ]
         if not trained:
             return None
-        # Collect dropped wrappers that are in reference cycles, so that they are closed now.
+        # Collect dropped wrappers that are in reference cycles, so that their models are saved now.
         gc.collect()
-        self._close([model for model in self._models if model.wrapper() is None])
-        self._models.append(model := _Model(wrapper, trained, self._optimizers))
+        self._stop_measuring([model for model in self._models if model.wrapper() is None])
+        model = _Model(wrapper, trained, self._optimizers)
+        self._models.append(model)
         if self._settings.consensus_file is not None:
             model.to_save.append(wrapper.module)
         self._reporter.opened([wrapper.module], dist.get_world_size())
@@ -149,23 +156,26 @@ class PlainSession:
         return model
 
     def _start_monitor(self, optimizer: Optimizer) -> Monitor:
+        """Return the job's monitor, which is started with this optimizer if there is none."""
         if (monitor := self._reporter.monitor) is None:
-            job = _job()
+            job = _this_rank()
             return self._reporter.follow(optimizer, job, job.rank, job.size, was_loaded(optimizer))
         return monitor
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         """Report a step for each of the optimizer's models that has run since its last step."""
-        for model in () if torch.compiler.is_compiling() else self._models:
-            if model.has_run and model.is_trained_by(optimizer):
-                model.has_run, model.has_stepped = False, True
+        if torch.compiler.is_compiling():
+            return
+        for model in self._models:
+            if model.has_run_forward and model.is_trained_by(optimizer):
+                model.has_run_forward, model.has_stepped = False, True
                 monitor = self._start_monitor(optimizer)
                 # With several models, the progress report follows the oldest one that steps.
                 if model is next(each for each in self._models if each.has_stepped):
                     monitor.follow(optimizer)
                 monitor.on_step(optimizer, model.take_bytes())
 
-    def _close(self, models: list[_Model]) -> None:
+    def _stop_measuring(self, models: list[_Model]) -> None:
         for model in models:
             self._models.remove(model)
             model.hook.remove()
@@ -174,8 +184,9 @@ class PlainSession:
     def finish(self, *, succeeded: bool) -> None:
         at_exit.unregister(self._finish_at_exit)
         self._reporter.stop_monitor(succeeded=succeeded)
-        if succeeded and self._has_wrapper:  # Otherwise this process may have spawned the ranks.
-            self._close(list(self._models))
+        # Without a wrapper, this may be the parent that spawned the ranks, so report nothing.
+        if succeeded and self._has_wrapper:
+            self._stop_measuring(list(self._models))
             self._reporter.finished()
         elif self._models:
             self._models.clear()

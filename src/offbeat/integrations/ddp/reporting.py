@@ -37,9 +37,10 @@ class Reporter:
         self._output = settings.output
         self.monitor: Monitor | None = None
         self.name = label(settings.method)
-        self._printed, self._is_unused = set[str](), True
-        """The notices printed so far, and whether no model has started training yet."""
-        self._model_numbers, self._numbers = WeakKeyDictionary[nn.Module, int](), itertools.count()
+        self._printed = set[str]()
+        self._has_trained_nothing = True
+        self._model_counter = itertools.count()
+        self._model_numbers = WeakKeyDictionary[nn.Module, int]()
         """Numbers the models, so that each after the first is saved as, for example, final.1.pt."""
         self._is_rank_zero = False
         """Whether this is rank 0. The process group may end before the last report."""
@@ -47,23 +48,21 @@ class Reporter:
         """This rank, if it is training and is the first rank on a machine other than rank 0's."""
 
     def say_once(self, text: str) -> None:
+        """Print a notice on rank 0 only, unless it has been printed before."""
         if text not in self._printed and (not dist.is_initialized() or dist.get_rank() == 0):
             self._printed.add(text)
             say(text)
 
     def opened(self, modules: Sequence[nn.Module], size: int) -> None:
         """Announce that these modules train on `size` workers."""
-        self._is_unused, self._is_rank_zero = False, dist.get_rank() == 0
-        if (
-            self._remote_rank is None
-            and not self._is_rank_zero
-            and os.environ.get("LOCAL_RANK") == "0"
-        ):
+        self._has_trained_nothing, self._is_rank_zero = False, dist.get_rank() == 0
+        is_first_on_other_machine = not self._is_rank_zero and os.environ.get("LOCAL_RANK") == "0"
+        if self._remote_rank is None and is_first_on_other_machine:
             self._remote_rank = dist.get_rank()
             say(f"rank {self._remote_rank} has joined the job; rank 0 prints the progress")
         for module in modules:
             if module not in self._model_numbers:
-                self._model_numbers[module] = next(self._numbers)
+                self._model_numbers[module] = next(self._model_counter)
         ranks_per_worker = dist.get_world_size() // size
         plural = "s" if size > 1 else ""
         unit = (
@@ -82,7 +81,10 @@ class Reporter:
     def follow(
         self, optimizer: Optimizer, job: Rank, worker: int, workers: int, has_resumed: bool
     ) -> Monitor:
-        """Monitor the steps of this optimizer from now on. Call it on a worker's first rank."""
+        """Monitor the steps of this optimizer from now on. Call it on a worker's first rank.
+
+        `job` has this rank and the job's store. `worker` is this one's index among `workers`.
+        """
         if self.monitor is not None:
             self.monitor.follow(optimizer)
             return self.monitor
@@ -91,11 +93,11 @@ class Reporter:
         return self.monitor
 
     def stop_monitor(self, *, succeeded: bool) -> None:
-        """Print the summary, and complete the record."""
+        """Print the summary, and complete the run directory of `--out`."""
         monitor, self.monitor = self.monitor, None
         if monitor is not None:
-            lost = describe_loss(sys.exception() or getattr(sys, "last_value", None))
-            monitor.close(None if succeeded else lost or "the script failed")
+            lost_rank_message = describe_loss(sys.exception() or getattr(sys, "last_value", None))
+            monitor.close(None if succeeded else lost_rank_message or "the script failed")
 
     def closed(self, all_managed: Sequence[ManagedOptimizer]) -> None:
         """Save the models of closed optimizers, which now hold the consensus."""
@@ -129,11 +131,13 @@ class Reporter:
         if self._remote_rank is not None:
             say(f"rank {self._remote_rank} has finished training")
             self._remote_rank = None
-        if self._is_unused:
-            self._is_unused = False  # Later, without a process group, every rank would report it.
+        if self._has_trained_nothing:
+            # Warn only in the first call. In a later one, without a process group, all ranks would.
+            self._has_trained_nothing = False
             unsaved = f" and {self._path} was not written" if self._path else ""
             self.say_once(f"the script trained no DDP model, so {self.name} was not used{unsaved}")
 
     def aborted(self) -> None:
+        """Say that the consensus file was not written, unless the user interrupted the job."""
         if self._path is not None and not isinstance(sys.exception(), KeyboardInterrupt):
             self.say_once("training did not finish, so the consensus was not saved")

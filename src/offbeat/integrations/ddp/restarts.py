@@ -11,14 +11,16 @@ from ...runtime.rendezvous.torchrun import store_for_attempt
 
 def will_restart() -> bool:
     """Return whether torchrun starts this rank again if it fails."""
-    count, limit = (
-        os.environ.get(f"TORCHELASTIC_{n}", "0") for n in ("RESTART_COUNT", "MAX_RESTARTS")
-    )
+    count = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    limit = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0")
     return int(count) < int(limit)
 
 
 def rendezvous_of_attempt(original: Any, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
-    """Hide the keys of earlier attempts, such as their addresses, from `init_process_group`."""
+    """Wrap torch's `rendezvous`, so that `init_process_group` sees only this attempt's keys.
+
+    torchrun's store survives a restart, and still has the addresses of the previous ranks.
+    """
     for store, rank, size in original(*args, **kwargs):
         if (timeout := kwargs.get("timeout")) is not None:
             store.set_timeout(timeout)

@@ -1,8 +1,8 @@
 """Redirect the calls that a script makes on its optimizer, without replacing the object.
 
 The script, its schedulers and its framework all hold references to the optimizer. So `route`
-changes the object's class to a subclass whose methods call the session. The method still needs the
-real `step`, and gets it from `unrouted`: a twin of the original class with the same `__dict__`.
+changes the object's class to a subclass whose methods call the session. `distribute` still needs
+the real `step`, and gets it from `unrouted`: a twin of the original class with the same `__dict__`.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from ...util.patches import replace
 
 Router = Callable[..., Any]
 """`router(optimizer, name, *args, **kwargs)` handles a call of the method `name`."""
-ROUTED = ("step", "zero_grad", "state_dict", "load_state_dict", "add_param_group")
+ROUTED_METHODS = ("step", "zero_grad", "state_dict", "load_state_dict", "add_param_group")
 
 
 def route(optimizer: Optimizer, router: Router) -> None:
-    """Send the `ROUTED` methods of this optimizer to `router`. Its type becomes a subclass."""
+    """Send the `ROUTED_METHODS` of this optimizer to `router`. Its type becomes a subclass."""
     reason = "Send the calls of the script's optimizer to the method"
     replace(optimizer, "__class__", _routed_class(unrouted_class(optimizer), router), reason)
 
@@ -72,7 +72,7 @@ class _RoutedMethod:
 
 @functools.cache
 def _routed_class(base: Any, router: Router) -> Any:
-    """Return a subclass of `base`, with the same name, whose `ROUTED` methods call `router`."""
+    """Return a subclass of `base`, with the same name, whose `ROUTED_METHODS` call `router`."""
 
     def reduce(optimizer: Any, protocol: int) -> Any:
         """Pickle as the original class, which loads without offbeat."""
@@ -80,6 +80,6 @@ def _routed_class(base: Any, router: Router) -> Any:
         return reconstruct, (base, object, None), optimizer.__getstate__()
 
     router = torch.compiler.disable(router)
-    members = {name: _RoutedMethod(name, getattr(base, name), router) for name in ROUTED}
-    others = {"__module__": base.__module__, "__reduce_ex__": reduce, "_unrouted_class": base}
-    return type(base)(base.__name__, (base,), members | others)
+    methods = {name: _RoutedMethod(name, getattr(base, name), router) for name in ROUTED_METHODS}
+    attributes = {"__module__": base.__module__, "__reduce_ex__": reduce, "_unrouted_class": base}
+    return type(base)(base.__name__, (base,), methods | attributes)

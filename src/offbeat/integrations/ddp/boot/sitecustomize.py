@@ -15,7 +15,7 @@ from typing import Any
 
 
 class _AfterTorch:
-    """An import finder that lets the other finders locate torch, and runs the hooks after it."""
+    """An import finder that lets the other finders locate torch, and then installs the hooks."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
         if name != "torch":
@@ -27,7 +27,7 @@ class _AfterTorch:
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
-                # Check for offbeat, since the script may start Python from another environment.
+                # The script may have started a Python from an environment without offbeat.
                 if module.__name__ == "torch" and importlib.util.find_spec("offbeat"):
                     importlib.import_module("offbeat.integrations.ddp.hooks").install()
 
@@ -45,4 +45,4 @@ def _run_hidden_sitecustomize() -> None:
 
 if __name__ == "sitecustomize":
     sys.meta_path.insert(0, _AfterTorch())
-    _run_hidden_sitecustomize()  # It may import torch.
+    _run_hidden_sitecustomize()  # Last, because it may import torch.
