@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from .kernels.compiling import compiled
 
-MAX_VISITS = 400_000_000
+WORK = 400_000_000
 """The most vertex-edge incidences visited to compute rho. More would take seconds."""
 MIN_CHANCE_OF_NEW_VERTEX = 1e-4
 """`random_edges` refuses to sample an edge if a draw is less likely than this to extend it."""
@@ -94,7 +94,7 @@ class Hypergraph:
         bounds = np.minimum(bounds, self.edges)
         order = np.argsort(-bounds, kind="stable")
         intersections, exact = _max_intersections(
-            self.offsets, self.vertices, starts, incident, bounds, order, MAX_VISITS
+            self.offsets, self.vertices, starts, incident, bounds, order, WORK
         )
         return Sparsity(
             omega=int(sizes.max()),

@@ -12,7 +12,7 @@ from ..problems.digits import read_digits
 from .kernels.kinds import PerceptronCosts
 from .problem import Instance, SparseProblem, at_least
 
-TEST_FRACTION = 0.2
+TESTED = 0.2
 """The fraction of the samples used as the test set."""
 
 
@@ -42,7 +42,7 @@ class Perceptron(SparseProblem):
         pixels, labels = read_digits()
         rng = np.random.default_rng(self.seed)
         order = rng.permutation(len(labels))
-        test_size = round(TEST_FRACTION * len(order))
+        test_size = round(TESTED * len(order))
         inputs = pixels / 16  # Intensities range from 0 to 16.
         test, train = order[:test_size], order[test_size:]
         return perceptron_instance(
