@@ -32,8 +32,8 @@ _SCRIPT_VARIABLES = (
     *("WANDB_RUN_ID", "WANDB_NAME", "WANDB_RESUME", "WANDB_FORK", "WANDB_SWEEP", "WANDB_LAUNCH"),
     *("WANDB_CONFIG_PATHS", "WANDB_SERVICE", "OFFBEAT_LAUNCH"),
 )
-"""Prefixes of the environment variables that describe a script's own run."""
-_TIMEOUT = 60.0
+"""Prefixes of the environment variables about the script's own run, which `Isolated` hides."""
+_CHILD_TIMEOUT_SECONDS = 60.0
 
 
 class Logger(ABC):
@@ -69,7 +69,7 @@ class TensorBoard(Logger):
     """
 
     def __init__(self, directory: Path | str, experiment: Experiment | None = None) -> None:
-        _require("tensorboard", "tensorboard")
+        _import_extra("tensorboard", "tensorboard")
         self._directory, self._experiment = directory, experiment
 
     @cached_property
@@ -85,9 +85,10 @@ class TensorBoard(Logger):
         return writer
 
     def __call__(self, row: Metrics) -> None:
-        if self._experiment is not None and "_writer" not in self.__dict__:
+        is_first_row = "_writer" not in self.__dict__  # `cached_property` stores it there.
+        if self._experiment is not None and is_first_row:
             self._log_hyperparameters(self._experiment, row)
-        for name, value in _finite(row).items():
+        for name, value in _finite_metrics(row).items():
             self._writer.add_scalar(name, value, row.samples, walltime=row.seconds)
 
     def _log_hyperparameters(self, experiment: Experiment, row: Metrics) -> None:
@@ -129,7 +130,7 @@ class WeightsAndBiases(Logger):
         directory: Path | str | None = None,
         experiment: Experiment | None = None,
     ) -> None:
-        wandb: Any = _require("wandb", "wandb")
+        wandb: Any = _import_extra("wandb", "wandb")
         self._run = wandb.init(
             project=project,
             mode=mode,
@@ -144,7 +145,7 @@ class WeightsAndBiases(Logger):
         self._run.define_metric("*", step_metric="samples")
 
     def __call__(self, row: Metrics) -> None:
-        self._run.log({"samples": row.samples, "seconds": row.seconds, **_finite(row)})
+        self._run.log({"samples": row.samples, "seconds": row.seconds, **_finite_metrics(row)})
 
     def close(self) -> None:
         self._run.finish()
@@ -161,15 +162,15 @@ class Isolated(Logger):
     """
 
     def __init__(self, log: str, directory: Path) -> None:
-        self._errors = tempfile.TemporaryFile("w+")  # noqa: SIM115
+        self._child_stderr = tempfile.TemporaryFile("w+")  # noqa: SIM115
         self._socket, child_end = socket.socketpair()
-        self._socket.settimeout(_TIMEOUT)
+        self._socket.settimeout(_CHILD_TIMEOUT_SECONDS)
         with child_end:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, log, str(directory)],
                 stdin=child_end.fileno(),
                 stdout=subprocess.DEVNULL,
-                stderr=self._errors,
+                stderr=self._child_stderr,
                 env={k: v for k, v in os.environ.items() if not k.startswith(_SCRIPT_VARIABLES)},
                 start_new_session=True,  # After Ctrl-C, it still writes the last rows.
             )
@@ -178,32 +179,32 @@ class Isolated(Logger):
         try:
             self._socket.sendall(f"{json.dumps(row.as_dict())}\n".encode())
         except ConnectionError:
-            self.close()
+            self.close()  # Raises the child's own error, if it failed.
             raise
 
     def close(self) -> None:
-        if self._errors.closed:
+        if self._child_stderr.closed:
             return
-        with self._socket, self._errors, self._process:
+        with self._socket, self._child_stderr, self._process:
             with suppress(OSError, subprocess.TimeoutExpired):
                 # Signal the end with `shutdown`, because forked processes may hold the socket too.
                 self._socket.shutdown(socket.SHUT_WR)
-                self._process.wait(_TIMEOUT)
+                self._process.wait(_CHILD_TIMEOUT_SECONDS)
             self._process.kill()
             if self._process.wait():
-                self._errors.seek(0)
-                error_lines = self._errors.read().splitlines()
+                self._child_stderr.seek(0)
+                error_lines = self._child_stderr.read().splitlines()
                 raise OSError(error_lines[-1] if error_lines else "it did not finish")
 
 
 def require_installed(log: str) -> None:
     """Raise ValueError if the package for a value of `--log` is missing."""
     package = log.removesuffix("-online")
-    _require(package, package)
+    _import_extra(package, package)
 
 
 def open_logger(log: str, directory: Path, experiment: Experiment | None = None) -> Logger:
-    """Return the logger for a value of `--log`, which writes into a run directory."""
+    """Return a run directory's logger for `--log`: "tensorboard", "wandb" or "wandb-online"."""
     if log == "tensorboard":
         return TensorBoard(directory / "tensorboard", experiment)
     mode = "online" if log == "wandb-online" else "offline"
@@ -212,26 +213,26 @@ def open_logger(log: str, directory: Path, experiment: Experiment | None = None)
 
 def settings(experiment: Experiment) -> dict[str, Any]:
     """Return an experiment's settings, keyed by their dotted command-line names."""
-    return _flat(to_config(experiment), "")
+    return _flatten(to_config(experiment), "")
 
 
-def _flat(config: Any, path: str) -> dict[str, Any]:
-    """Flatten a config to dotted keys, leaving out the parts `class_path` and `init_args`."""
+def _flatten(config: Any, path: str) -> dict[str, Any]:
+    """Flatten a config to dotted keys, in which "method.init_args.k" becomes "method.k"."""
     if not isinstance(config, dict):
         return {path: config}
     flat: dict[str, Any] = {}
     for key, value in config.items():
-        name = {"class_path": "", "init_args": ""}.get(key, key)
-        flat |= _flat(value, ".".join(filter(None, (path, name))))
+        name = "" if key in ("class_path", "init_args") else key
+        flat |= _flatten(value, ".".join(filter(None, (path, name))))
     return flat
 
 
-def _finite(row: Metrics) -> dict[str, float]:
+def _finite_metrics(row: Metrics) -> dict[str, float]:
     values = {name: row[name] for name in (*LOGGED, *row.extra)}
     return {name: value for name, value in values.items() if math.isfinite(value)}
 
 
-def _require(package: str, extra: str) -> Any:
+def _import_extra(package: str, extra: str) -> Any:
     try:
         return importlib.import_module(package)
     except ImportError:

@@ -2,6 +2,7 @@
 
 `setup` wraps each optimizer with `distribute` for the duration of `fit`. The ranks' models differ
 during training, so validation and checkpoints temporarily load the consensus, which combines them.
+Lightning saves only rank 0's optimizer state, so each other rank writes `<checkpoint>.rank<N>`.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from lightning.pytorch.trainer.states import TrainerFn  # noqa: E402
 
 __all__ = ["OffbeatStrategy"]
 
+# Check that this version of Lightning has the private names that are used below.
 LIBRARY = Library("lightning", "2.6")
 LIBRARY.declare("lightning.pytorch:Trainer", "_run_stage", "_checkpoint_connector")
 LIBRARY.declare("lightning.pytorch.strategies:DDPStrategy", "_ddp_kwargs", "_timeout")
@@ -55,7 +57,7 @@ LIBRARY.declare("lightning.pytorch.callbacks:StochasticWeightAveraging", "_avera
 LIBRARY.declare("lightning.pytorch.callbacks:WeightAveraging", "_average_model")
 LIBRARY.require_all()
 
-_STATES = "optimizer_states"
+_STATES_KEY = "optimizer_states"
 
 
 class OffbeatStrategy(DDPStrategy):
@@ -98,6 +100,7 @@ class OffbeatStrategy(DDPStrategy):
         self._distributed: list[DistributedOptimizer] = []
         self._in_consensus = False
         self._initial_parameters = set[Tensor]()
+        """The parameters that were in the optimizers at `setup`."""
 
     def configure_ddp(self) -> None:
         """Leave the module unwrapped."""
@@ -109,15 +112,17 @@ class OffbeatStrategy(DDPStrategy):
         enter, module = self._fit_contexts.enter_context, trainer.lightning_module
         scaler = getattr(self.precision_plugin, "scaler", None)
         options: dict[str, Any] = {"method": self.method, "scaler": scaler}
+        # Let `AllReduceSGD` average in backward, unless an option needs the local gradients.
         options["sync_gradients"] = not self._distribute_options.keys() & {"clip_norm", "record"}
         if self._timeout is not None:
             options["timeout"] = self._timeout.total_seconds()
         options |= self._distribute_options
         # Set these for `distribute`, because Lightning's own launchers do not.
         with temporary_variables({"RANK": self.global_rank, "WORLD_SIZE": self.world_size}):
-            distributed = [enter(distribute(module, own, **options)) for own in self.optimizers]
+            distributed = [enter(distribute(module, plain, **options)) for plain in self.optimizers]
         enter(overridden(self, "_distributed", distributed))
         enter(overridden(self, "_initial_parameters", self._optimized_parameters()))
+        # Give Lightning the distributed optimizers, and put the plain ones back after `fit`.
         self._fit_contexts.callback(setattr, self, "optimizers", self.optimizers)
         self.optimizers = [*distributed]
         self._allow_clipping(scaler)
@@ -151,10 +156,11 @@ class OffbeatStrategy(DDPStrategy):
             (fit_loop.epoch_loop.val_loop, "run"),
             (trainer._checkpoint_connector, "dump_checkpoint"),
         ):
-            enter(replace(target, name, self._consensus()(getattr(target, name)), reason))
+            with_consensus = self._use_consensus()(getattr(target, name))  # Used as a decorator.
+            enter(replace(target, name, with_consensus, reason))
 
         run_stage, run, on_run_end = trainer._run_stage, fit_loop.run, fit_loop.on_run_end
-        running: list[str] = []
+        running: list[str] = []  # The calls of `run_stage` and `run` in progress, outermost first.
 
         @contextmanager
         def inside(name: str) -> Generator[None]:
@@ -188,7 +194,7 @@ class OffbeatStrategy(DDPStrategy):
                         tensor.copy_(self.reduce(tensor.to(self.root_device, copy=True)))
 
     @contextmanager
-    def _consensus(self) -> Generator[None]:
+    def _use_consensus(self) -> Generator[None]:
         """Temporarily load the consensus model. Nested uses have no further effect."""
         with ExitStack() as stack:
             if not self._in_consensus:
@@ -228,22 +234,23 @@ class OffbeatStrategy(DDPStrategy):
         self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None
     ) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        parts = [rank_part(state) for state in checkpoint.get(_STATES, ())]
-        if any(parts):
+        parts = [rank_part(state) for state in checkpoint.get(_STATES_KEY, ())]
+        if any(parts):  # Rank 0's file alone would not resume this rank exactly.
             path = self._rank_file(filepath)
-            self.checkpoint_io.save_checkpoint({_STATES: parts}, path, storage_options)
+            self.checkpoint_io.save_checkpoint({_STATES_KEY: parts}, path, storage_options)
 
     def load_checkpoint(
         self, checkpoint_path: str | Path, weights_only: bool | None = None
     ) -> dict[str, Any]:
+        """Load rank 0's checkpoint, with the optimizer states from this rank's file, if any."""
         checkpoint = super().load_checkpoint(checkpoint_path, weights_only)
         is_link = os.path.islink(checkpoint_path)  # ModelCheckpoint(save_last="link")
         path = self._rank_file(os.path.realpath(checkpoint_path) if is_link else checkpoint_path)
-        if _STATES in checkpoint and get_filesystem(path).exists(path):
+        if _STATES_KEY in checkpoint and get_filesystem(path).exists(path):
             with reading_rank_file(path):
-                parts = self.checkpoint_io.load_checkpoint(path, weights_only=True)[_STATES]
-            if len(parts) == len(checkpoint[_STATES]):
-                checkpoint[_STATES] = [*map(state_to_load, checkpoint[_STATES], parts)]
+                parts = self.checkpoint_io.load_checkpoint(path, weights_only=True)[_STATES_KEY]
+            if len(parts) == len(checkpoint[_STATES_KEY]):
+                checkpoint[_STATES_KEY] = [*map(state_to_load, checkpoint[_STATES_KEY], parts)]
         return checkpoint
 
     def remove_checkpoint(self, filepath: str | Path) -> None:

@@ -84,7 +84,7 @@ class OffbeatTrainer(Trainer):
         """Holds the `distribute` context during training. Closing it loads the final consensus."""
         self._distributed: DistributedOptimizer | None = None
         self._in_consensus = False
-        self._saves: _CallAgreement | None = None
+        self._save_agreement: _CallAgreement | None = None
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         with self._training_contexts:
@@ -98,16 +98,17 @@ class OffbeatTrainer(Trainer):
         options = {"timeout": self.args.ddp_timeout} | self._distribute_options
         model: Any = self.model_wrapped
         optimizer: Any = self.optimizer
-        block = distribute(self.accelerator, model, optimizer, method=self.method, **options)
-        distributed = enter(block)
+        context = distribute(self.accelerator, model, optimizer, method=self.method, **options)
+        distributed = enter(context)
         enter(overridden(self, "_distributed", distributed))
-        enter(overridden(self, "_saves", _CallAgreement(Rendezvous.of_job(options["timeout"]))))
-        self._averages_tokens = self.args.average_tokens_across_devices
+        agreement = _CallAgreement(Rendezvous.of_job(options["timeout"]))
+        enter(overridden(self, "_save_agreement", agreement))
+        self._user_token_averaging = self.args.average_tokens_across_devices
         if self.method.family != "all-reduce":
-            enter(self._averaging_tokens(False))
+            enter(self._set_token_averaging(False))
         return distributed
 
-    def _averaging_tokens(self, is_enabled: bool | None) -> Patch:
+    def _set_token_averaging(self, is_enabled: bool | None) -> Patch:
         reason = "Counting the tokens of all ranks would synchronize them at every step"
         return replace(self.args, "average_tokens_across_devices", is_enabled, reason)
 
@@ -124,7 +125,8 @@ class OffbeatTrainer(Trainer):
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         if self.share_batches and self.args.world_size > 1:
-            kwargs.pop("learning_rate", None)  # This rank's step may be far behind the schedule.
+            # Log the scheduler's current rate, because this rank's last step may be far behind it.
+            kwargs.pop("learning_rate", None)
         super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
@@ -135,53 +137,53 @@ class OffbeatTrainer(Trainer):
         return super()._finalize_training(*args, **kwargs)
 
     @contextmanager
-    def _consensus(self) -> Generator[None]:
+    def _use_consensus(self) -> Generator[None]:
         """Temporarily load the consensus model, and restore the user's token averaging setting."""
         with ExitStack() as stack:
             if self._distributed is not None and not self._in_consensus:
                 stack.enter_context(overridden(self, "_in_consensus", True))
                 stack.enter_context(self._distributed.consensus())
-                stack.enter_context(self._averaging_tokens(self._averages_tokens))
+                stack.enter_context(self._set_token_averaging(self._user_token_averaging))
             yield
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
-        with self._consensus():
+        with self._use_consensus():
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with self._consensus():
+        with self._use_consensus():
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save the consensus model. During training, that requires all ranks to call this."""
         all_ranks_save = False
-        if self._saves is not None and not (self._in_consensus or self.method.replicated):
-            all_ranks_save = self._saves.on_all_ranks(self.state.global_step)
+        if self._save_agreement is not None and not (self._in_consensus or self.method.replicated):
+            all_ranks_save = self._save_agreement.on_all_ranks(self.state.global_step)
             if not all_ranks_save and self.args.should_save:
                 say(
                     "save_model() saves this worker's model because not all ranks called it in "
                     "time; call it on all ranks to save the consensus"
                 )
-        with self._consensus() if all_ranks_save else nullcontext():
+        with self._use_consensus() if all_ranks_save else nullcontext():
             super().save_model(*args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
-        with self._consensus():
+        with self._use_consensus():
             return super()._evaluate(*args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        with self._consensus():
+        with self._use_consensus():
             super()._save_checkpoint(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         if self._distributed is not None:
-            RankFiles(self._distributed, self.method, 0).write(output_dir)
+            RankFiles(self._distributed, self.method, index=0).write(output_dir)
         super()._save_optimizer_and_scheduler(output_dir)
         self.accelerator.wait_for_everyone()  # Older checkpoints may be deleted next.
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            files = RankFiles(self._distribute(), self.method, 0)
+            files = RankFiles(self._distribute(), self.method, index=0)
             files.read(checkpoint)
             reason = "Make the prepared optimizer step and save through the method"
             with replace(self.optimizer, "load_state_dict", files.load_state_dict, reason):
@@ -189,27 +191,29 @@ class OffbeatTrainer(Trainer):
 
 
 class _CallAgreement:
-    """Decides whether all ranks make a call that DDP also allows on one rank alone."""
+    """Finds out whether all ranks call `save_model`, which a script may also call on only one."""
 
     def __init__(self, job: Rendezvous) -> None:
-        self._store, self._size = job.store, job.size
-        self._counts = Counter[int]()
-        self._previous: str | None = None
+        self._store, self._world_size = job.store, job.size
+        self._calls_by_step = Counter[int]()
+        self._previous_key: str | None = None
 
     def on_all_ranks(self, step: int) -> bool:
-        """Return the same answer on every rank that calls this at `step`.
+        """Return whether all ranks make this call at `step`. Every caller gets the same answer.
 
         Each caller increments a counter in the store, and waits for it to reach the number of
         ranks. The first to stop waiting stores the answer for all. If some rank never made the
         previous call, the script probably saves on one rank only, so this call does not wait.
         """
-        self._counts[step] += 1
-        store, key = self._store, f"{step}/{self._counts[step]}"
-        was_alone = self._previous is not None and store.add(self._previous, 0) < self._size
+        self._calls_by_step[step] += 1
+        store, key = self._store, f"{step}/{self._calls_by_step[step]}"
+        previous = self._previous_key  # Below, adding 0 reads a counter.
+        was_alone = previous is not None and store.add(previous, 0) < self._world_size
         deadline = time.monotonic() + (0 if was_alone else SAVE_TIMEOUT)
-        self._previous = key
+        self._previous_key = key
         callers = store.add(key, 1)
-        while callers < self._size and time.monotonic() < deadline:
+        while callers < self._world_size and time.monotonic() < deadline:
             time.sleep(0.01)
             callers = store.add(key, 0)
-        return store.compare_set(f"{key}/answer", "", str(callers == self._size)) == b"True"
+        first_answer = store.compare_set(f"{key}/answer", "", str(callers == self._world_size))
+        return first_answer == b"True"

@@ -31,55 +31,57 @@ from .routing import is_routed
 
 SYNCHRONIZED_STEPS = 10
 """The number of consecutive steps with a collective after which the user is warned."""
-_STRATEGY = "offbeat.integrations.lightning.OffbeatStrategy"
+_LIGHTNING_STRATEGY = "offbeat.integrations.lightning.OffbeatStrategy"
 _INTEGRATIONS = {
-    "lightning.pytorch.trainer.trainer": _STRATEGY,
+    "lightning.pytorch.trainer.trainer": _LIGHTNING_STRATEGY,
     "pytorch_lightning.trainer.trainer": (
-        f"{_STRATEGY}, with lightning.pytorch imported instead of pytorch_lightning,"
+        f"{_LIGHTNING_STRATEGY}, with lightning.pytorch imported instead of pytorch_lightning,"
     ),
     "transformers.trainer": "offbeat.integrations.transformers.OffbeatTrainer",
 }
 """The integration to recommend if the training loop in each module issues collectives."""
-_TRUSTED = ("torch.optim.", "offbeat.", "lightning.", "pytorch_lightning.", "accelerate.")
+_TRUSTED_MODULES = ("torch.optim.", "offbeat.", "lightning.", "pytorch_lightning.", "accelerate.")
 """Modules whose optimizers do not communicate, although they may run hooks that log metrics."""
 _STEPPING = ContextVar[Optimizer | None]("stepping", default=None)
 """The optimizer whose own `step` is running, unless it is running its closure."""
 
 
 class ScriptCollectives:
-    """Observes the script's collectives while any optimizer is managed.
+    """Observes the script's collectives while `distribute` manages any of its optimizers.
 
     Args:
-        all_managed: The session's list of managed optimizers.
+        all_managed: The `Session`'s own list of those optimizers, which it keeps up to date.
     """
 
     def __init__(
         self, settings: Settings, reporter: Reporter, all_managed: Sequence[ManagedOptimizer]
     ) -> None:
         self._method, self._reporter, self._all_managed = settings.method, reporter, all_managed
-        self._worker_size: int = settings.options.get("ranks_per_worker", 1)
+        self._ranks_per_worker: int = settings.options.get("ranks_per_worker", 1)
         self._lockstep, self._patches = Lockstep(reporter.name), contextlib.ExitStack()
         self._observed_calls, self._is_watching = 0, False
 
     def start(self) -> None:
         """Start observing, unless the ranks step as under DDP. Repeat for each new optimizer."""
         self.stop()
-        is_like_ddp = isinstance(self._method, AllReduceSGD) and self._worker_size == 1
+        is_like_ddp = isinstance(self._method, AllReduceSGD) and self._ranks_per_worker == 1
         if dist.get_world_size() == 1 or is_like_ddp:
             return
         self._is_watching, enter = True, self._patches.enter_context
-        enter(observe_collectives(self._on_collective, any_thread=True))  # Servers have threads.
+        # Observe all threads, because a parameter server steps its optimizer in its own thread.
+        enter(observe_collectives(self._on_collective, any_thread=True))
         reason = "Refuse an optimizer that communicates in its step"
-        for kind in definers(Optimizer, "step"):
-            if not kind.__module__.startswith(_TRUSTED):
-                enter(wrap(kind, "step", _step_optimizer, reason))
+        for optimizer_class in definers(Optimizer, "step"):
+            if not optimizer_class.__module__.startswith(_TRUSTED_MODULES):
+                enter(wrap(optimizer_class, "step", _step_optimizer, reason))
 
     def stop(self) -> None:
         self._is_watching = False
         self._patches.close()
 
     def step(self, managed: ManagedOptimizer, closure: Any) -> Any:
-        """Take a step, and check for collectives that bypass Python."""
+        """Print any warnings, take a step, and raise if a collective in it bypassed Python."""
+        # Under an all-reduce method, the ranks wait for each other in every step anyway.
         lockstep_matters = (
             self._method.family != "all-reduce" and managed.distributed.world_size > 1
         )
@@ -89,6 +91,7 @@ class ScriptCollectives:
                 self._reporter.say_once(text)
         observed_before, issued_before = self._observed_calls, world_collectives()
         loss = managed.step(closure)
+        # A closure or FSDP2 may issue collectives too, which the counter cannot tell apart.
         is_checked = self._is_watching and closure is None and not managed.is_sharded
         if (
             is_checked
@@ -104,7 +107,8 @@ class ScriptCollectives:
         """Record a collective across workers, and raise if an optimizer's `step` issued it."""
         self._observed_calls += 1
         try:
-            workers = {r // self._worker_size for r in dist.get_process_group_ranks(call.group)}
+            ranks = dist.get_process_group_ranks(call.group)
+            workers = {rank // self._ranks_per_worker for rank in ranks}
         except KeyError:  # The group was not created by torch.distributed.
             workers = range(call.group.size())
         if len(workers) > 1:
@@ -113,7 +117,8 @@ class ScriptCollectives:
             return  # It involves no other rank, or may be FSDP2's own, within a worker.
         if (optimizer := _STEPPING.get()) is None:
             return
-        # Allow it only in a script's optimizer that shares no parameters with a managed one.
+        # Allow it only in an optimizer that the method leaves alone. One that is not routed to the
+        # `Session` is a copy that the method steps.
         if not is_routed(optimizer) or any(
             managed.overlaps(optimizer) for managed in self._all_managed
         ):
@@ -122,7 +127,7 @@ class ScriptCollectives:
 
 def _step_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
     """Run an optimizer's `step` with `_STEPPING` set, except during its closure."""
-    if args or kwargs:
+    if args or kwargs:  # A closure is the script's code, which may communicate.
         call = inspect.signature(original).bind(optimizer, *args, **kwargs)
         if (closure := call.arguments.get("closure")) is not None:
             call.arguments["closure"] = marked(_STEPPING, None)(closure)
@@ -132,7 +137,7 @@ def _step_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs
 
 
 class Lockstep:
-    """Finds the collectives that run in every step."""
+    """Finds the collectives that run in every step, and so keep all ranks in lockstep."""
 
     def __init__(self, method: str) -> None:
         self._method = method
@@ -140,28 +145,30 @@ class Lockstep:
         """The collectives across workers since the last step, by location."""
         self._streaks: dict[str, int] = {}
         """The number of consecutive steps with a collective, by location."""
-        self._count = self._unobserved_streak = 0
-        """The total of collectives so far, and the streak of steps with only unobserved ones."""
+        self._issued = 0
+        """The process group's count of collectives at the last step."""
+        self._unobserved_streak = 0
+        """The number of consecutive steps with collectives that all bypassed Python."""
 
     def warnings(self) -> list[str]:
         """Return the warnings that are due. Call this once per step."""
         calls, self.calls = self.calls, {}
-        before, self._count = self._count, world_collectives()
+        issued_before, self._issued = self._issued, world_collectives()
         self._streaks = {location: self._streaks.get(location, 0) + 1 for location in calls}
-        self._unobserved_streak = (
-            self._unobserved_streak + 1 if self._count > before and not calls else 0
-        )
+        only_unobserved = self._issued > issued_before and not calls
+        self._unobserved_streak = self._unobserved_streak + 1 if only_unobserved else 0
         due = [calls[key] for key, steps in self._streaks.items() if steps == SYNCHRONIZED_STEPS]
-        texts = [*map(self._warning, due)]
+        texts = [*map(self._warning_for_call, due)]
         if self._unobserved_streak == SYNCHRONIZED_STEPS:
-            texts.append(self._text("a functional or compiled collective"))
+            texts.append(self._format_warning("a functional or compiled collective"))
         return texts
 
-    def _warning(self, call: CollectiveCall) -> str:
+    def _warning_for_call(self, call: CollectiveCall) -> str:
         issuer = f", issued by {call.entry.partition('.')[0]}," if call.entry else ""
-        return self._text(f"{call.operation} at {call.location}{issuer}", call.entry)
+        return self._format_warning(f"{call.operation} at {call.location}{issuer}", call.entry)
 
-    def _text(self, what: str, entry: str = "") -> str:
+    def _format_warning(self, what: str, entry: str = "") -> str:
+        """Return the warning. `entry` is the library module, if any, that the script called."""
         advice = "remove it, or call it less often"
         if entry in _INTEGRATIONS:
             advice = f"use {_INTEGRATIONS[entry]} in place of offbeat launch"

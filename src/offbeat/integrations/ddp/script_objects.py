@@ -28,7 +28,7 @@ class Wrapper:
     trainable: list[Tensor]
     """The parameters that required gradients when DDP was created."""
     seen_optimizers: int = -1
-    """The number of optimizers that the script had created when this was last matched."""
+    """The number of optimizers that the script had created at the last `take_new_optimizers`."""
     forwards: int = 0
     """The number of forward passes with gradients enabled."""
     checksum: Tensor | None = None
@@ -58,7 +58,7 @@ class ScriptObjects:
     def __init__(self) -> None:
         self.wrappers = WeakKeyDictionary[nn.Module, Wrapper]()
         self.optimizers = WeakKeyDictionary[Optimizer, bool]()
-        """The optimizers, oldest first, and whether a forward pass may still distribute each."""
+        """The optimizers, oldest first. Each maps to True until `Session` has considered it."""
         self._created_optimizers = 0
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
@@ -89,7 +89,7 @@ class ScriptObjects:
             for optimizer, is_new in self.optimizers.items()
             if is_new
             and not parameters_of(optimizer).isdisjoint(trainable)
-            and not inner_optimizers(optimizer)
+            and not inner_optimizers(optimizer)  # For SAM, take the optimizer that it steps.
         ]
         self.optimizers.update(dict.fromkeys(new, False))
         return new[::-1]
@@ -100,12 +100,15 @@ def trainable_parameters(wrapper: nn.Module) -> list[Tensor]:
 
 
 def inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
-    """Return the optimizers that a wrapper such as SAM or Lookahead steps."""
+    """Return the optimizers inside one such as SAM or Lookahead. A plain optimizer has none."""
     # Search the optimizer's attributes, including the items of lists and tuples.
-    values = vars(optimizer).values()
-    items = (item for v in values for item in (v if isinstance(v, list | tuple) else [v]))
-    inner = {id(i): i for i in items if isinstance(i, Optimizer) and i is not optimizer}.values()
+    by_id: dict[int, Optimizer] = {}
+    for value in vars(optimizer).values():
+        for item in value if isinstance(value, list | tuple) else [value]:
+            if isinstance(item, Optimizer) and item is not optimizer:
+                by_id[id(item)] = item
+    inner = [*by_id.values()]
     uncovered = parameters_of(optimizer).difference(*map(parameters_of, inner))
-    if inner and any(parameter.requires_grad for parameter in uncovered):
+    if inner and any(parameter.requires_grad for parameter in uncovered):  # As with ZeRO.
         raise communicates(optimizer, "gives only some parameters to the optimizer that it wraps")
-    return [*inner]
+    return inner

@@ -1,4 +1,7 @@
-"""Run `distribute` for each of the script's optimizers, and redirect their calls to it."""
+"""Run `distribute` for each of the script's optimizers, and redirect their calls to it.
+
+A *wrapper* is a `DistributedDataParallel` instance, or an outermost module that FSDP2 has sharded.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +56,8 @@ class Session:
 
     Each of the script's optimizers goes through these states:
 
-    1. Known: `add_optimizer` has recorded it in `_script` and routed its methods to `_call`, which
-       still runs the original ones.
+    1. Known: `add_optimizer` has recorded it in `_script` and routed its methods to
+       `_handle_call`, which still runs the original ones.
     2. Managed: `_open` has put a `ManagedOptimizer` in `_all_managed`, and calls go to the method.
        This happens in its model's first training forward pass, because by then the script has
        loaded its checkpoint on all ranks, or else in its first step.
@@ -85,7 +88,7 @@ class Session:
     def add_optimizer(self, optimizer: Optimizer) -> None:
         if optimizer not in self._script.optimizers:
             self._script.add_optimizer(optimizer)
-            route(optimizer, self._call)
+            route(optimizer, self._handle_call)
 
     def add_wrapper(self, wrapper: nn.Module) -> None:
         self._script.wrappers[wrapper] = Wrapper(trainable_parameters(wrapper))
@@ -108,7 +111,7 @@ class Session:
             return
         if wrapper not in self._script.wrappers:  # A copy, or an unpickled one.
             self._script.wrappers[wrapper] = Wrapper(trainable_parameters(wrapper))
-        self._open_new(wrapper)
+        self._open_new_optimizers(wrapper)
         state = self._script.wrappers[wrapper]
         state.forwards += 1
         if not self._all_managed_of([wrapper]):
@@ -124,7 +127,7 @@ class Session:
         """Return the `ManagedOptimizer`, opened if necessary, or None for a local optimizer."""
         if (managed := self._managed_of(optimizer)) is not None:
             return managed
-        if inner := inner_optimizers(optimizer):
+        if inner := inner_optimizers(optimizer):  # For SAM and the like, manage those it steps.
             all_managed = [self.managed_for_step(each) for each in inner]
             return all_managed[0] if len(all_managed) == 1 else None
         # Ignore the step of size zero with which torch.distributed.checkpoint creates state.
@@ -145,14 +148,14 @@ class Session:
         self._reporter.say_once(f"{name} has no parameter in a DDP wrapper, so it stays local")
         return None
 
-    def _call(self, optimizer: Optimizer, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Handle a call of one of the optimizer's methods."""
+    def _handle_call(self, optimizer: Optimizer, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the optimizer's method `name`: through `distribute` if it is managed, else as is."""
         if name == "step" and optimizer in self._script.optimizers:
-            self.managed_for_step(optimizer)
+            self.managed_for_step(optimizer)  # Opens it, if no forward pass has.
         if name == "load_state_dict":
             note_load(optimizer)
         if name not in ("state_dict", "zero_grad"):
-            self._aborted.pop(optimizer, None)
+            self._aborted.pop(optimizer, None)  # The call outdates the state kept from a failure.
         if (managed := self._managed_of(optimizer)) is None:
             if name == "state_dict" and optimizer in self._aborted:
                 return self._aborted[optimizer].state_dict()
@@ -171,10 +174,10 @@ class Session:
         return loss
 
     def join(self, context: Join) -> bool:
-        """Take the place of DDP at the end of a `Join` context. Returns False if DDP is active."""
+        """Handle the end of a `Join` context for DDP. Return False if no wrapper is managed."""
         wrappers = [each for each in self._script.wrappers if each in JOINABLES.of(context)]
         for wrapper in wrappers:
-            self._open_new(wrapper)  # This rank may have had no data.
+            self._open_new_optimizers(wrapper)  # This rank may have had no data.
         if not (all_managed := self._all_managed_of(wrappers)):
             return False
         if JOIN_THROWS.of(context) or not all(map(DIVIDES_BY_WORLD.of, wrappers)):
@@ -183,7 +186,7 @@ class Session:
                 "throw_on_early_termination=False; use these defaults"
             )
         for managed in reversed(all_managed):
-            with managed.distributed.join():
+            with managed.distributed.join():  # Leaving this context waits for the other ranks.
                 pass
         return True
 
@@ -198,25 +201,25 @@ class Session:
         modules = set(map(unwrapped, wrappers))
         return [managed for managed in self._all_managed if not modules.isdisjoint(managed.modules)]
 
-    def _abandoned(self) -> list[ManagedOptimizer]:
+    def _find_abandoned(self) -> list[ManagedOptimizer]:
         """Return the managed optimizers that all ranks have dropped, as in cross-validation."""
         if not self._all_managed:
             return []
         device = next(self._all_managed[0].modules[0].parameters()).device
         is_alive = [managed.owner() is not None for managed in self._all_managed]
-        in_use = torch.tensor(is_alive, dtype=torch.int32)
+        user_counts = torch.tensor(is_alive, dtype=torch.int32)
         with marked(OWN_COLLECTIVES):
-            in_use = in_use.to(device)
-            dist.all_reduce(in_use)
+            user_counts = user_counts.to(device)
+            dist.all_reduce(user_counts)
         return [
             managed
-            for managed, is_used in zip(self._all_managed, in_use.tolist(), strict=True)
-            if not is_used
+            for managed, count in zip(self._all_managed, user_counts.tolist(), strict=True)
+            if not count
         ]
 
     # Opening and closing managed optimizers
 
-    def _open_new(self, wrapper: nn.Module) -> None:
+    def _open_new_optimizers(self, wrapper: nn.Module) -> None:
         """Distribute the wrapper's new optimizers, unless their parameters are already managed."""
         for optimizer in self._script.take_new_optimizers(wrapper):
             if not any(managed.overlaps(optimizer) for managed in self._all_managed):
@@ -225,7 +228,7 @@ class Session:
     def _open(self, optimizer: Optimizer) -> ManagedOptimizer:
         """Start managing an optimizer: check how it was resumed, and call `distribute` for it."""
         self._make_room_for(optimizer)
-        self._script.optimizers[optimizer] = False
+        self._script.optimizers[optimizer] = False  # It is no longer new.
         wrappers = self._script.wrappers_of(optimizer)
         resume = ResumeCheck(dist.group.WORLD)
         resume.announce([optimizer])
@@ -236,12 +239,12 @@ class Session:
         at_exit.register(self._finish_at_exit)
         resume.require_agreement(self._reporter.say_once)
         self._collectives.start()
-        watch_end_of_training(self._end_training, self._patches)
+        watch_end_of_training(self._on_training_end, self._patches)
         self._reporter.opened(managed.modules, managed.distributed.world_size)
         # The progress report follows the oldest managed optimizer.
-        inner, first = self._all_managed[0].inner, self._all_managed[0].distributed
-        if first.local_rank == 0 and (job := first.rendezvous) is not None:
-            self._reporter.follow(inner, job, first.rank, first.world_size, was_loaded(optimizer))
+        inner, oldest = self._all_managed[0].inner, self._all_managed[0].distributed
+        if oldest.local_rank == 0 and (job := oldest.rendezvous) is not None:
+            self._reporter.follow(inner, job, oldest.rank, oldest.world_size, was_loaded(optimizer))
         return managed
 
     def _make_room_for(self, optimizer: Optimizer) -> None:
@@ -258,7 +261,7 @@ class Session:
                 and (owner := managed.owner()) is not None
             ):
                 self._replaced.add(owner)
-        abandoned = self._abandoned()
+        abandoned = self._find_abandoned()
         self._close(
             [old for old in self._all_managed if old.overlaps(optimizer) or old in abandoned]
         )
@@ -266,12 +269,17 @@ class Session:
             raise RunError("the script calls offbeat.distribute() itself; run it with torchrun")
 
     def _close(self, all_managed: list[ManagedOptimizer]) -> None:
+        """Load the consensus of these optimizers. The reporter then saves it, if requested."""
         self._load_consensus(all_managed)
         self._reporter.closed(all_managed)
 
-    def _end_training(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Load the consensus, and save it after the framework may have loaded its best model."""
-        self._load_consensus(all_managed := list(self._all_managed))
+    def _on_training_end(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Close all optimizers around `original`, a framework's method that ends its training.
+
+        The model is saved only afterwards, because that method may load the best checkpoint.
+        """
+        all_managed = list(self._all_managed)
+        self._load_consensus(all_managed)
         result = original(*args, **kwargs)
         self._reporter.closed(all_managed)
         return result
@@ -292,10 +300,11 @@ class Session:
         try:
             with contextlib.suppress(_Stopped):
                 if succeeded:
-                    self._complete()
+                    self._finish_after_success()
                 else:
                     self._save_survivors()
         finally:
+            # After a success, the monitor has stopped and no optimizer is left to abort.
             self._reporter.stop_monitor(succeeded=False)
             if self._all_managed:
                 self._reporter.aborted()
@@ -319,7 +328,7 @@ class Session:
                 self._close(list(self._all_managed))
                 self._reporter.say_once("that is the model of the ranks that remained")
 
-    def _complete(self) -> None:
+    def _finish_after_success(self) -> None:
         if self._lacks_shared_loop and self._all_managed:
             self._reporter.say_once(nothing_shared())
         if self._reporter.monitor is not None:

@@ -21,7 +21,7 @@ from .._common import LIGHTNING_CANNOT_SHARE
 
 MAX_UNSHARED_STEPS = 10
 """The number of steps outside a shared loop after which the user is warned."""
-_BALANCING = "use --balance-batches with AllReduceSGD instead"
+_FALLBACK = "use --balance-batches with AllReduceSGD instead"
 _obstacle = f"the script does not train on {SHAREABLE}; use optimizer.share(range(steps)) in it"
 """Why the latest loader that may be used for training is not shared, and what to do."""
 
@@ -35,18 +35,18 @@ def nothing_shared() -> str:
     return f"--share-batches shares nothing, because {_obstacle}"
 
 
-def _obstacle_of(loader: DataLoader[Any]) -> str:
+def _why_not_shareable(loader: DataLoader[Any]) -> str:
     """Return why a loader's batches cannot be shared, and what to do instead."""
     if is_stream(loader):
         return "the dataset is iterable; use optimizer.share(range(steps)) in the script"
     if is_called_from("transformers.trainer"):
-        return f"the Trainer loads them; use OffbeatTrainer(share_batches=True), or {_BALANCING}"
+        return f"the Trainer loads them; use OffbeatTrainer(share_batches=True), or {_FALLBACK}"
     # Name the custom sampler, or the loader itself if its sampler is the usual one.
     batch_sampler = loader.batch_sampler
     sampler = loader.sampler if batch_sampler is None else batch_sampler
     sampler = sampler.sampler if type(sampler) is BatchSampler else sampler
-    kind = type(loader if isinstance(sampler, DistributedSampler) else sampler)
-    return f"it needs {SHAREABLE}, and the script uses {kind.__name__}; {_BALANCING}"
+    unsupported = type(loader if isinstance(sampler, DistributedSampler) else sampler)
+    return f"it needs {SHAREABLE}, and the script uses {unsupported.__name__}; {_FALLBACK}"
 
 
 def _refuse_lightning() -> None:
@@ -59,9 +59,9 @@ def shared_iterator(loader: DataLoader[Any]) -> Iterator[Any] | None:
     if not torch.is_grad_enabled():
         return None
     if (shards := shards_of(loader)) is None:
-        _obstacle = _obstacle_of(loader)
+        _obstacle = _why_not_shareable(loader)
         return None
     if is_called_from(("lightning.pytorch.", "pytorch_lightning.")):
         # Raise at the first batch, because Lightning's teardown would hide an error from `iter`.
-        return iter(_refuse_lightning, None)
-    return iter(BatchLoop(shards, Prefetcher(loader), _BALANCING))
+        return iter(_refuse_lightning, None)  # This form of `iter` calls it for each item.
+    return iter(BatchLoop(shards, Prefetcher(loader), _FALLBACK))
