@@ -1,6 +1,9 @@
 """Distributed training methods and their registry, `METHODS`.
 
 A method is imported when it is first used. Using `METHODS` imports all of them.
+
+Each method defines `step`, which a worker runs repeatedly, and `serve` if it has servers.
+`core/method.py` explains the class variables that they declare, such as `serial` and `ledger`.
 """
 
 from __future__ import annotations
@@ -129,12 +132,13 @@ def method_class(name: str) -> type[Method]:
         ValueError: If no built-in method has this name.
     """
     methods: dict[str, type[Method]] = __getattr__("METHODS")
-    if (found := methods.get(class_name_of(name))) is None:
+    if (method_type := methods.get(class_name_of(name))) is None:
         raise ValueError(f"unknown method {name}; choose from {', '.join(methods)}")
-    return found
+    return method_type
 
 
 def __getattr__(name: str) -> Any:
+    """Import `METHODS`, a method's class or a submodule on first use, and cache it."""
     if name == "METHODS":
         value = {method: __getattr__(method) for method in _MODULES}
     elif name in _MODULES:

@@ -63,6 +63,8 @@ class AccumulatedAsyncSGD(GatheringSGD):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} is {getattr(self, name)}; it must be at least 1")
 
+    # `GatheringSGD.serve` calls the next four to get N, w, L and the direction of a step.
+
     def gathers(self, workers: int) -> int:
         return self.global_accumulation
 

@@ -17,13 +17,13 @@ from ..topology import Ring, Topology
 
 
 @message
-class Offer:  # active -> passive
+class Offer:  # starts an exchange
     parameters: Tensor  # (d,)
 
 
 @message
-class Difference:  # passive -> active
-    delta: Tensor  # (d,)
+class Difference:  # the answer to an Offer
+    delta: Tensor  # (d,): what the sender of the Offer adds to its parameters
 
 
 @dataclass
@@ -36,7 +36,7 @@ class Exchange:
 
 @dataclass
 class Overdue:
-    """The neighbors whose answers are awaited in the background. It is removed when empty."""
+    """The silent neighbors whose answers a worker still awaits. It is deleted once it is empty."""
 
     peers: set[int] = field(default_factory=set[int])
 
@@ -102,7 +102,7 @@ class ADPSGD(Method):
             _, answer = await node.recv(Difference, source=peer)
             node.mix(add=answer.delta)
         except PeerLost:  # Skip this round's averaging.
-            if peer not in node.departed:
+            if peer not in node.departed:  # It is only silent, so its answer may still come.
                 node.state(Overdue).peers.add(peer)
                 node.start(self._add_late_answer(node, peer))
         exchange.under_way = False
@@ -119,6 +119,7 @@ class ADPSGD(Method):
             del node.states[Overdue]
 
     async def answer(self, node: Node) -> None:
+        """Accept a neighbor's offer, or defer it. This runs in the background, beside `step`."""
         peer, offer = await node.recv(Offer)
         exchange = node.state(Exchange)
         if exchange.under_way and peer > node.rank:

@@ -48,7 +48,9 @@ class RingAllReduceSGD(AllReduceSGD):
 
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
-        node.require_finite(vector := gradient.vector)
+        vector = gradient.vector
+        node.require_finite(vector)
+        # `reduce` supplies the participants, and repeats the ring if one fails under `min_workers`.
         ring = partial(ring_all_reduce, node, vector)
         mean = await node.reduce(ring, tag=(0, node.round))
         node.apply(mean, taken_at=gradient.version)

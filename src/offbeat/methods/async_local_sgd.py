@@ -60,11 +60,11 @@ def delayed_nesterov(
 
 
 def dynamic_steps(seconds: float, fastest: float, local_steps: int) -> int:
-    """Return max(1, floor(v_w / max v * H)) for a worker whose step takes `seconds` = 1 / v_w."""
+    """Scale `local_steps` down for a worker whose step takes `seconds` instead of `fastest`."""
+    if seconds <= fastest:
+        return local_steps
     # The 1e-9 keeps rounding errors from pushing an integer result just below that integer.
-    return (
-        local_steps if seconds <= fastest else max(1, floor(fastest / seconds * local_steps + 1e-9))
-    )
+    return max(1, floor(fastest / seconds * local_steps + 1e-9))
 
 
 @dataclass
@@ -164,11 +164,11 @@ class AsyncLocalSGD(ServerMethod):
         if outer.momentum is None or outer.collected is None:
             outer.momentum = torch.zeros_like(node.parameters)
             outer.collected = torch.zeros_like(node.parameters)
-        worker, local = await node.recv(PseudoGradient)
+        worker, pseudo_gradient = await node.recv(PseudoGradient)
         period = self.momentum_period or len(node.workers)
         theta, outer.momentum, outer.collected = delayed_nesterov(
             node.parameters,
-            local.change,
+            pseudo_gradient.change,
             outer.momentum,
             outer.collected,
             due=(node.version + 1) % period == 0,
@@ -177,8 +177,8 @@ class AsyncLocalSGD(ServerMethod):
             period=period,
             activation=self.momentum_activation,
         )
-        node.load(theta, node.version + 1, taken_at=local.taken_at)
-        outer.seconds[worker] = local.seconds
+        node.load(theta, node.version + 1, taken_at=pseudo_gradient.taken_at)
+        outer.seconds[worker] = pseudo_gradient.seconds
         steps = self._next_local_steps(node, worker, outer.seconds)
         node.send(worker, Model(node.parameters, node.version, steps))
 
@@ -210,6 +210,6 @@ class AsyncLocalSGD(ServerMethod):
         for shard in node.shards:
             _, model = await node.recv(Model, source=shard.server)
             node.load(model.parameters, model.version, shard)
-            if shard.index == 0:
+            if shard.index == 0:  # Every server proposes a count, so follow the first.
                 run.steps = model.local_steps
         run.start = None

@@ -75,7 +75,7 @@ class BackupSyncSGD(AsyncSGD):
             else:
                 node.drop()  # Discard the stale gradient, but count its samples.
                 node.send(worker, Pull(node.parameters, node.version))
-        if not pushes or len(pushes) < self._needed(node, pushes):
+        if not pushes or len(pushes) < self._required_pushes(node, pushes):
             return
         node.apply(
             ring_mean([pushes[worker].gradient for worker in sorted(pushes)]),
@@ -86,7 +86,7 @@ class BackupSyncSGD(AsyncSGD):
         pushes.clear()
         arrived.waiting.clear()
 
-    def _needed(self, node: Node, pushes: dict[int, Push]) -> int:
+    def _required_pushes(self, node: Node, pushes: dict[int, Push]) -> int:
         """Return N, or the number of workers that have pushed or still can, if that is smaller."""
-        able = pushes.keys() | {worker for worker in node.workers if node.is_live(worker)}
-        return min(len(node.workers) - self.backups, len(able))
+        contributors = pushes.keys() | {worker for worker in node.workers if node.is_live(worker)}
+        return min(len(node.workers) - self.backups, len(contributors))

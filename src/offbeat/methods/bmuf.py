@@ -98,7 +98,7 @@ class BMUF(LocalSGD):
         block.model, block.change = block_update(
             block.model, block.start, mean, block.change, eta, self.block_lr
         )
-        ahead = eta if self.variant == "nesterov" else 0.0
-        block.start = block.model + ahead * block.change
+        look_ahead = eta if self.variant == "nesterov" else 0.0
+        block.start = block.model + look_ahead * block.change
         charge(node, "optimizer")  # Count the outer step in simulated time.
         node.load(block.start)

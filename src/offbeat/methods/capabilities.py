@@ -1,7 +1,7 @@
 """The capabilities of each method, as used by the runtimes, the planner and the documentation.
 
-The lists below hold class names, so that asking about one method imports no other. They match the
-exact type: a subclass may communicate differently, so it does not inherit a fast path.
+The lists below hold class names, so that asking about one method imports no other. `is_one_of`
+matches the exact type, because a subclass may communicate differently.
 
 A backend is a `torch.distributed` library such as NCCL. A script can use one instead of offbeat's
 own transport only if all ranks issue the same operations in the same order.
@@ -62,9 +62,10 @@ def is_built_in(method: Method) -> bool:
 
 
 def parts(method: Method) -> list[Method]:
-    """Return a method and the methods that it wraps."""
+    """Return a method and the methods that it wraps, such as the `inner` of `SlowMo`."""
     values = (getattr(method, field.name) for field in dataclasses.fields(method))
-    return [method, *(part for v in values if isinstance(v, Method) for part in parts(v))]
+    wrapped = (value for value in values if isinstance(value, Method))
+    return [method, *(part for inner in wrapped for part in parts(inner))]
 
 
 def runs_in_script(method: Method) -> bool:
@@ -102,8 +103,9 @@ def allows_backend(method: Method, *, tolerate_failures: bool) -> bool:
     """Return whether all ranks are known to issue the same operations in the same order."""
     if method.server_count or not is_built_in(method):
         return False
+    # A backend needs every rank. Only a gossip method gives up surviving failures to use one.
     if method.survives_loss and (tolerate_failures or gossip_message(method) is None):
-        return False  # A backend needs every rank.
+        return False
     return method.synchronous
 
 
@@ -131,7 +133,7 @@ def gossip_message(method: Method) -> type | None:
 
 def all_gathers(method: Method) -> bool:
     """Return whether one fixed-size all-gather can carry the method's messages."""
-    # Exclude custom compressors, whose sizes may vary. Without that field, check the method itself.
+    # Exclude a user's compressor, whose sizes may vary. A method without one stands in for it.
     compressor = getattr(method, "compressor", method)
     return is_one_of(method, ALL_GATHERING) and type(compressor).__module__.startswith("offbeat.")
 

@@ -100,9 +100,9 @@ class ChocoSGD(Method):
         for peer in peers.out:
             node.send(peer, sent)
         copies[node.rank] += decompress(node, self.compressor, sent, node.layout)
-        drift = torch.zeros_like(node.parameters)
+        gossip = torch.zeros_like(node.parameters)
         for peer in peers.into:
             _, received = await node.recv(Compressed, source=peer)
             copies[peer] += decompress(node, self.compressor, received, node.layout)
-            drift += peers.out[peer] * (copies[peer] - copies[node.rank])  # W is symmetric.
-        node.mix(add=self.gamma * drift)
+            gossip += peers.out[peer] * (copies[peer] - copies[node.rank])  # W is symmetric.
+        node.mix(add=self.gamma * gossip)

@@ -62,8 +62,8 @@ class CompressedAllReduceSGD(Method):
 
     @property
     def needs_whole_vector(self) -> bool:
-        # Include `Half`, although it is elementwise. `distribute` also takes True to mean that the
-        # mean gradient does not preserve the marks of unused parameters (see `tensors.missing`).
+        # Return True even for the elementwise `Half`. `distribute` also takes it to mean that the
+        # mean gradient loses the -0.0 that marks unused parameters (see `tensors.missing`).
         return self.compressor != Identity()
 
     async def step(self, node: Node) -> None:

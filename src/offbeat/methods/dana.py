@@ -73,8 +73,8 @@ class DANA(AsyncSGD):
         momenta = node.state(Momenta)
         for gone in sorted(node.departed):
             momenta.forget(gone)
-        step = momenta.renew(worker, push.gradient, self.momentum)
-        node.apply(step, taken_at=push.taken_at)
+        direction = momenta.renew(worker, push.gradient, self.momentum)
+        node.apply(direction, taken_at=push.taken_at)
         assert momenta.total is not None
-        ahead = node.parameters - node.optimizer.rates * self.momentum * momenta.total
-        node.send(worker, Pull(ahead, node.version))
+        look_ahead = node.parameters - node.optimizer.rates * self.momentum * momenta.total
+        node.send(worker, Pull(look_ahead, node.version))

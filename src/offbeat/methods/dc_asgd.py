@@ -17,16 +17,16 @@ def delay_compensated(
 ) -> Tensor:
     """Return g + lambda * g * g * (x_t - x_bak), a first-order estimate of the gradient at x_t.
 
-    Products are elementwise. All tensors have shape (d,); lambda may be a scalar. See Zheng et al.
-    2017, eq. (5), with the diagonal approximation of section 3.2.
+    x_t is `now`, x_bak is `backup` and lambda is `strength`. Tensors are (d,), and products are
+    elementwise. See Zheng et al. 2017, eq. (5), with the diagonal approximation of section 3.2.
     """
-    # A missing gradient is marked as -0.0. Adding 0.0 makes its correction +0.0, and subtracting
-    # that keeps the mark.
+    # An unused parameter's gradient is -0.0, and must stay so (see `tensors.missing`). Adding 0.0
+    # makes its correction +0.0, and -0.0 minus +0.0 is still -0.0.
     return gradient - (strength * gradient * gradient * (backup - now)).add_(0.0)
 
 
 def mean_square(gradient: Tensor, before: Tensor, decay: float) -> Tensor:
-    """Return m * MeanSquare + (1 - m) * g * g, elementwise. All tensors have shape (d,)."""
+    """Return the moving average (d,) of squared gradients, updated from `before`."""
     return decay * before + (1 - decay) * gradient * gradient
 
 

@@ -78,7 +78,7 @@ class Sync:
     """The workers that are ready and have not sent the fragment yet."""
     reports: list[Report] = field(default_factory=list[Report])
     since: float = 0.0
-    """When the first worker became ready, and later when the fragment was requested."""
+    """When its current phase began: at the first ready worker, and then at the request."""
     deadline: float | None = None
     """The end of the grace window, once there is a quorum."""
 
@@ -98,7 +98,8 @@ class Syncer:
     heard: dict[int, float] = field(default_factory=dict[int, float])
     """When each worker last reported a step."""
     seconds: dict[str, float] = field(default_factory=dict[str, float])
-    """Moving averages of the durations "step", "quorum" and "sync", which `track` updates."""
+    """Moving averages of the time for a "step", for a "quorum" to form, and for a "sync" from
+    request to update. `track` updates them."""
 
     def track(self, name: str, seconds: float) -> None:
         mean = self.seconds.get(name, seconds)
@@ -177,7 +178,7 @@ class DecoupledDiLoCo(ServerMethod):
 
     async def step(self, node: Node) -> None:
         learner, spans = node.state(Learner), node.layout.split_spans(self.fragments)
-        if not learner.steps:
+        if not learner.steps:  # This is the worker's first step.
             learner.version, learner.steps = node.version, [0] * self.fragments
             if model := timed_model(node):
                 # If the simulator times a larger model, give each fragment an equal share of it.
@@ -185,7 +186,7 @@ class DecoupledDiLoCo(ServerMethod):
         node.apply(await node.gradient())
         learner.steps = [steps + 1 for steps in learner.steps]
         if node.server in node.departed:
-            raise PeerLost(node.server)
+            raise PeerLost(node.server)  # Nothing below blocks, so nothing else would notice.
         node.send(node.server, Report(learner.version, node.parameters.new_empty(0)))
         while received := node.poll(FragmentUpdate):
             _, update = received
@@ -201,27 +202,27 @@ class DecoupledDiLoCo(ServerMethod):
         node.send(server, Report(learner.version, values, p, weight))
 
     async def serve(self, node: Node) -> None:
-        syncer, gone = node.state(Syncer), set[int]()
+        syncer, lost_workers = node.state(Syncer), set[int]()
         try:
             worker, report = await node.recv(Report, departures=True)
         except PeerLost as lost:
-            gone.add(lost.peer)
+            lost_workers.add(lost.peer)
             syncer.heard.pop(lost.peer, None)
         else:
-            if report.fragment < 0:
+            if report.fragment < 0:  # The worker has finished a step.
                 self._catch_up(node, syncer, worker, report.version)
                 self._count_step(node, syncer, worker, report.version)
             elif sync := syncer.requested.get(report.fragment):
                 sync.workers.discard(worker)
                 sync.reports.append(report)
-        # Stop waiting for departed workers, and merge each fragment that lacks no more replies.
+        # Stop waiting for departed workers, and merge each fragment that has all its replies.
         for sync in (syncer.upcoming, *syncer.requested.values()):
-            sync.workers -= gone | node.departed
+            sync.workers -= lost_workers | node.departed
             if sync is not syncer.upcoming and not sync.workers:
                 self._outer_step(node, syncer, syncer.requested.pop(sync.fragment))
 
     def _catch_up(self, node: Node, syncer: Syncer, worker: int, version: int) -> None:
-        """Send a returning worker the updates that it missed, without which it is never ready."""
+        """Send a returning worker the updates since its `version`, so that it can become ready."""
         if worker in (skipped := node.state(Skipped).workers):
             skipped.remove(worker)
             spans = node.layout.split_spans(self.fragments)
@@ -241,26 +242,31 @@ class DecoupledDiLoCo(ServerMethod):
         # About H / P steps, rounded so that the intervals of all fragments sum to H.
         interval = (self.local_steps + p) // self.fragments
         if sync.deadline is None and syncer.steps[worker] < interval:
-            return
-        sync.since = sync.since if sync.workers else now
+            return  # It is not ready. During the grace window, any finished step is enough.
+        if not sync.workers:
+            sync.since = now
         sync.workers.add(worker)
-        live = len(_live(node))
-        if len(sync.workers) < min(self.quorum, live):
+        live_count = len(_live_workers(node))
+        if len(sync.workers) < min(self.quorum, live_count):
             return
         if sync.deadline is None:
             # The quorum has just formed, so restart the step counts and open the grace window.
             # Workers that are behind restart at -1: their current step is in the old interval.
             syncer.steps = {
-                rank: -int(syncer.steps.get(rank, 0) < interval) for rank in node.workers
+                rank: -1 if syncer.steps.get(rank, 0) < interval else 0 for rank in node.workers
             }
             syncer.track("quorum", now - sync.since)
-            step, quorum, transfer = (syncer.seconds.get(k, 0) for k in ("step", "quorum", "sync"))
-            sync.deadline = now + self.grace * (self.overlap * step - quorum - transfer)
-        if now >= sync.deadline or len(sync.workers) >= live:
+            sync.deadline = now + self._grace_seconds(syncer)
+        if now >= sync.deadline or len(sync.workers) >= live_count:
             sync.since, syncer.requested[p] = now, sync
             syncer.upcoming = Sync((p + 1) % self.fragments)
             for rank in sorted(sync.workers):
                 node.send(rank, FragmentRequest(p))
+
+    def _grace_seconds(self, syncer: Syncer) -> float:
+        """Return gamma times the slack that a quorum and a sync leave within `overlap` steps."""
+        step, quorum, sync = (syncer.seconds.get(name, 0) for name in ("step", "quorum", "sync"))
+        return self.grace * (self.overlap * step - quorum - sync)
 
     def _outer_step(self, node: Node, syncer: Syncer, sync: Sync) -> None:
         """Merge the replies for one fragment, step it, and send the result to all live workers."""
@@ -276,10 +282,10 @@ class DecoupledDiLoCo(ServerMethod):
         node.load(outer.step(change), node.version + 1, span)
         syncer.versions[p] = node.version
         syncer.track("sync", node.now - sync.since)
-        for rank in _live(node):
+        for rank in _live_workers(node):  # `theta` is a view, so it now holds the new values.
             node.send(rank, FragmentUpdate(theta, p, node.version))
         node.state(Skipped).workers |= node.departed
 
 
-def _live(node: Node) -> list[int]:
+def _live_workers(node: Node) -> list[int]:
     return [rank for rank in node.workers if node.is_live(rank, ANY_ROUND)]

@@ -43,7 +43,7 @@ class DelayAdaptiveSGD(GatheringSGD):
             raise ValueError('late is "drop"; set threshold to the maximum delay to accept')
 
     def gathers(self, workers: int) -> int:
-        return 1
+        return 1  # `GatheringSGD.serve` steps after this many pushes, weighted by `rule_of`.
 
     def rule_of(self) -> StalenessRule:
         if self.late == "drop" and self.threshold is not None:

@@ -64,8 +64,10 @@ class DeMo(Method):
 
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
-        node.optimizer.scale(node.schedule.factor(node.samples))  # This step's learning rate.
-        memory, momentum = node.state(ErrorMemory), gradient.vector * node.optimizer.rates
+        # Advance the schedule now, because the momentum needs this step's learning rate.
+        node.optimizer.scale(node.schedule.factor(node.samples))
+        memory = node.state(ErrorMemory)  # Its `error` is e_i, the momentum that is still unsent.
+        momentum = gradient.vector * node.optimizer.rates
         if memory.error is not None:
             momentum.add_(memory.error, alpha=self.momentum)
         mean, memory.error = await sparse_mean(node, momentum, self.sparsifier())

@@ -19,7 +19,9 @@ from .local_sgd import LocalSGD
 
 @message
 class StateNames:
-    text: Tensor  # uint8 JSON: the numbers of the tensors that have each state on the sender
+    # The sender's optimizer states as JSON bytes, such as {"exp_avg": [0, 2]}. The numbers are
+    # the positions in `node.layout` of the parameter tensors that have the state.
+    text: Tensor
 
 
 @dataclass
@@ -68,20 +70,21 @@ class DESLOC(LocalSGD):
 
     async def step(self, node: Node) -> None:
         await super().step(node)
-        t, periods = node.round + 1, self.state_steps or {}
-        if all(t % period for period in (self.local_steps, *periods.values())):
+        steps_done, periods = node.round + 1, self.state_steps or {}
+        if all(steps_done % period != 0 for period in (self.local_steps, *periods.values())):
             return  # No period ends at this step.
         local = _local_states(node)
         known = await _agree_on_states(node, local)
         # A `Delayed` optimizer has no state until its first gradient is due.
         awaits_first_update = not known and isinstance(node.optimizer.inner, Delayed)
-        if (unknown := sorted(periods.keys() - known.keys())) and not awaits_first_update:
+        unknown = sorted(periods.keys() - known.keys())
+        if unknown and not awaits_first_update:
             raise ValueError(
                 f"state_steps names {', '.join(unknown)}, but the optimizer's states are: "
                 f"{', '.join(known) or 'none'}; change the name or the optimizer"
             )
         for name, tensors in known.items():
-            if t % periods.get(name, self.local_steps) == 0:
+            if steps_done % periods.get(name, self.local_steps) == 0:
                 await _average_state(node, name, tensors, local.get(name, {}))
 
 
@@ -89,8 +92,8 @@ def _local_states(node: Node) -> dict[str, dict[int, Tensor]]:
     """Return views of the elementwise optimizer states, by state name and tensor number."""
     states: dict[str, dict[int, Tensor]] = {}
     by_parameter, layout = node.optimizer.states_by_name(), node.layout
-    for number, (tensor, shape) in enumerate(zip(layout.names, layout.shapes, strict=True)):
-        for name, value in by_parameter.get(tensor, {}).items():
+    for number, (parameter_name, shape) in enumerate(zip(layout.names, layout.shapes, strict=True)):
+        for name, value in by_parameter.get(parameter_name, {}).items():
             if name != "step" and isinstance(value, Tensor) and value.shape == shape:
                 states.setdefault(name, {})[number] = value
     return states

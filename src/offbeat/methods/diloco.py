@@ -1,4 +1,4 @@
-"""DiLoCo."""
+"""DiLoCo, and the outer optimizer helpers that its variants share."""
 
 from __future__ import annotations
 
@@ -87,16 +87,16 @@ class DiLoCo(OuterCompression, LocalSGD):
         check_outer(self.outer_lr, self.outer_momentum, self.outer_warmup)
 
     async def step(self, node: Node) -> None:
-        self._outer(node)  # Copies the parameters before the first step.
+        self._outer_optimizer(node)  # Create it now, so that theta starts at the initial model.
         await super().step(node)
 
     async def synchronize(self, node: Node) -> None:
-        outer = self._outer(node)
+        outer = self._outer_optimizer(node)
         change = outer.pseudo_gradient(node.parameters)
         change = await self.outer_mean(node, change, node.layout, None, node.round)
         charge(node, "optimizer")  # Count the outer step in simulated time.
         is_warmup = node.round < self.outer_warmup * self.local_steps
         node.load(outer_step(outer, change, is_warmup=is_warmup))
 
-    def _outer(self, node: Node) -> OuterOptimizer:
+    def _outer_optimizer(self, node: Node) -> OuterOptimizer:
         return nesterov(node, "theta", node.parameters, self.outer_lr, self.outer_momentum)

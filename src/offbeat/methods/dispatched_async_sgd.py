@@ -102,17 +102,17 @@ class DispatchedAsyncSGD(ServerMethod):
 
     async def step(self, node: Node) -> None:
         assigned = node.state(Assignment)
-        if assigned.batch is None:
+        if assigned.batch is None:  # Ask for the first minibatch with an empty gradient.
             for shard in node.shards:
                 node.send(shard.server, Result(node.parameters[:0], node.versions[shard.index]))
-            assigned.batch = await self._assignment(node)
+            assigned.batch = await self._receive_work(node)
         gradient = await node.gradient(batch=assigned.batch)
         for shard in node.shards:
             taken_at = gradient.versions[shard.index]
             node.send(shard.server, Result(gradient.vector[shard.span], taken_at))
-        assigned.batch = await self._assignment(node)
+        assigned.batch = await self._receive_work(node)
 
-    async def _assignment(self, node: Node) -> Tensor:
+    async def _receive_work(self, node: Node) -> Tensor:
         """Load every server's parameters, and return the next minibatch's sample indices (b,)."""
         batches: list[Tensor] = []
         for shard in node.shards:

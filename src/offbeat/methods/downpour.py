@@ -90,7 +90,7 @@ class Downpour(ServerMethod):
         worker, push = await self._receive(node)
         if len(push.taken_at):
             node.apply(push.gradient, taken_at=push.taken_at.tolist())
-        else:
+        else:  # An empty push is a request to fetch.
             node.send(worker, Pull(node.parameters, node.version))
 
     async def _receive(self, node: Node) -> tuple[int, AccruedPush]:
@@ -116,7 +116,7 @@ class Downpour(ServerMethod):
         accrued.taken_at.append(gradient.versions)
         total = gradient.vector if accrued.gradient is None else accrued.gradient + gradient.vector
         accrued.gradient = total
-        node.mix(add=-self.local_lr * gradient.vector)
+        node.mix(add=-self.local_lr * gradient.vector)  # The local step bypasses the optimizer.
         if (node.round + 1) % self.push_every == 0:
             self._push(node, total, accrued.taken_at)
             accrued.gradient, accrued.taken_at = None, []

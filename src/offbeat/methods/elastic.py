@@ -38,7 +38,7 @@ class ElasticMethod(Method):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.min_workers is not None:
+        if self.min_workers is not None:  # Override these class variables on the frozen instance.
             object.__setattr__(self, "survives_loss", True)
             # Do not share one copy of the parameters: a failure during a step would corrupt it.
             object.__setattr__(self, "replicated", False)
@@ -62,12 +62,13 @@ class ElasticMethod(Method):
         return super().model(self._contributors(nodes))
 
     def _contributors(self, nodes: Sequence[Holder]) -> Sequence[Holder]:
-        """With `min_workers`, omit workers with non-finite parameters, which all-reduces drop."""
+        """Return the workers to evaluate. Under `min_workers`, those that diverged are left out."""
         if self.min_workers is None:
             return nodes
         return [node for node in nodes if are_finite(node.parameters)] or nodes
 
     async def _work(self, node: Node) -> None:
+        """Run the worker's endless loop of `step` calls."""
         await (super()._work(node) if node.elastic is None else node.elastic.work(self.step))
 
 

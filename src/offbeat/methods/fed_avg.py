@@ -1,4 +1,4 @@
-"""Federated averaging."""
+"""Federated averaging. Its clients are offbeat's workers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def live_workers(node: Node) -> Sequence[int]:
 
 
 def absent_workers(node: Node) -> list[int]:
-    """Return the workers that are not live, in order, without visiting the others."""
+    """Return the workers that have left or not joined yet, in order, without scanning all."""
     return sorted(rank for rank in {*node.departed, *node.first_round} if not node.is_live(rank))
 
 
@@ -141,6 +141,7 @@ class FedAvg(ServerMethod):
             for worker in cohort.awaited:
                 node.send(worker, self.invitation(node, worker))
             return
+        # Handle a sampled worker that is already gone, or else wait for a reply or a departure.
         absent = (rank for rank in absent_workers(node) if cohort.position(rank) is not None)
         worker, model = next(absent, None), None
         if worker is None:
@@ -149,7 +150,7 @@ class FedAvg(ServerMethod):
             except PeerLost as lost:
                 worker = lost.peer
         if (position := cohort.position(worker)) is None:
-            return
+            return  # This round does not wait for that worker.
         del cohort.awaited[position]
         if model is not None:
             cohort.models[worker] = model
@@ -166,7 +167,7 @@ class FedAvg(ServerMethod):
             settings = {"lr": lr or 0.01, "betas": betas, "eps": self.outer_eps}
             return node.outer("theta", theta, torch.optim.Adam, **settings).step(theta - mean)
         if lr in (None, 1) and not momentum:
-            return mean
+            return mean  # Plain SGD with a learning rate of 1 steps exactly to the mean.
         settings = {"lr": lr or 1.0, "momentum": momentum or 0.0}
         return node.outer("theta", theta, torch.optim.SGD, **settings).step(theta - mean)
 

@@ -83,7 +83,7 @@ class FedBuff(ServerMethod):
     keeps_small_shards: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        if self.concurrency is not None:
+        if self.concurrency is not None:  # Override the class variable: only sampled workers train.
             object.__setattr__(self, "unequal_rounds", True)
 
     def active_workers(self, workers: int) -> int:
@@ -111,7 +111,7 @@ class FedBuff(ServerMethod):
             return
         # With a concurrency limit, a push gets no reply. The worker idles until it is sampled.
         training = node.state(Sampled).workers
-        if self._sample(node, training):
+        if self._start_idle_workers(node, training):
             return
         try:
             worker, push = await node.recv(Push, departures=True)
@@ -120,16 +120,16 @@ class FedBuff(ServerMethod):
             worker = lost.peer
         training.pop(worker, None)
 
-    def _sample(self, node: Node, training: dict[int, None]) -> bool:
-        """Start idle workers up to the limit, and return whether there were any."""
+    def _start_idle_workers(self, node: Node, training: dict[int, None]) -> bool:
+        """Send the model to random idle workers up to the limit. Return whether any got it."""
         for worker in absent_workers(node):
             training.pop(worker, None)
-        live, before = live_workers(node), len(training)
+        live, count_before = live_workers(node), len(training)
         while len(training) < self.active_workers(len(live)):
             if (worker := node.rng.choice(live)) not in training:
                 training[worker] = None
                 node.send(worker, Pull(node.parameters, node.version))
-        return len(training) > before
+        return len(training) > count_before
 
     def _buffer_change(self, node: Node, push: Push) -> None:
         """Add a change, weighted by its staleness, and take a server step if the buffer is full."""
@@ -148,7 +148,7 @@ class FedBuff(ServerMethod):
         run = node.state(Training)
         if run.start is None:
             if self.concurrency is not None:
-                await self._pull(node)
+                await self._pull(node)  # Idle until the server samples this worker.
             run.start, run.versions, run.steps = node.parameters.clone(), tuple(node.versions), 0
         node.apply(await node.gradient())
         run.steps += 1

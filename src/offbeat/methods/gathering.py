@@ -41,19 +41,21 @@ class Gathered:
         The product of the first two is the mean of the weighted gradients.
         """
         assert self.total is not None
-        taken = torch.div(self.total, self.weight), self.weight / self.pushes, self.taken_at
+        mean, mean_weight = torch.div(self.total, self.weight), self.weight / self.pushes
+        taken_at = self.taken_at
         self.total, self.weight, self.pushes, self.taken_at = None, 0.0, 0, []
-        return taken
+        return mean, mean_weight, taken_at
 
 
 @dataclass(frozen=True, kw_only=True)
 class GatheringSGD(AsyncSGD):
     """Asynchronous SGD whose steps are x <- x - lr * (1/c) sum_i w(tau_i) g_i over c gradients.
 
-    Subclasses define w and c. The server replies to each push immediately with the current
-    parameters, whether the gradient was applied, buffered or dropped (w = 0). A dropped gradient
-    counts toward the sample budget but not toward c. For scale-invariant optimizers such as Adam,
-    the mean of w scales the learning rate.
+    tau_i is a gradient's staleness. Subclasses define the weight w in `rule_of`, and c in
+    `gathers`. The server replies to each push immediately with the current parameters, whether the
+    gradient was applied, buffered or dropped (w = 0). A dropped gradient counts toward the sample
+    budget but not toward c. For scale-invariant optimizers such as Adam, the mean of w scales the
+    learning rate.
     """
 
     serial: ClassVar[dict[str, Any] | None] = {"servers": 1}
@@ -96,5 +98,5 @@ class GatheringSGD(AsyncSGD):
         node.send(worker, Pull(node.parameters, node.version))
 
     def reduced(self, mean: Tensor, count: int) -> Tensor:
-        """Return the step direction (d,), given the mean of `count` gradients."""
+        """Return the gradient (d,) to apply, given the mean of `count` gradients."""
         return mean

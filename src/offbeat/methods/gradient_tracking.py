@@ -33,7 +33,7 @@ class Tracking:
 
 
 def _held(node: Node) -> Tensor:
-    """Return y - g (d,). Conformance checks verify that its sum, with y in flight, stays zero."""
+    """Return y - g (d,) for the `ledger`. Its sum over workers, plus y in flight, stays zero."""
     state = node.state(Tracking)
     if state.tracker is None or state.gradient is None:
         return torch.zeros_like(node.parameters)
@@ -71,13 +71,13 @@ class GradientTracking(DPSGD):
     async def step(self, node: Node) -> None:
         state = node.state(Tracking)
         if state.tracker is None or state.gradient is None:
-            # Start y at -0.0, which makes the optimizer skip parameters without a gradient so far.
+            # Start y at -0.0, which marks a parameter as unused (see `tensors.missing`).
             state.tracker = torch.full_like(node.parameters, -0.0)
             state.gradient = torch.zeros_like(node.parameters)
         peers = node.peers(self.topology)
         for peer, weight in peers.out.items():
             node.send(peer, WeightedPair(node.scaled(weight), weight * state.tracker))
-        # Leave y unchanged until the gradient is ready, so that a restarted round resends the same.
+        # Scale y only after the gradient, so that a round that restarts sends the same y again.
         state.kept = peers.self_weight
         gradient = await node.gradient()
         state.tracker, state.kept = state.kept * state.tracker, 1.0
@@ -92,6 +92,6 @@ class GradientTracking(DPSGD):
             own_weight = 1.0  # Scale this worker's own parameters only once.
         # In this order of operations, a single worker's y is bitwise identical to its g.
         state.tracker = state.tracker - state.gradient + gradient.vector
-        # Store -0.0 as 0.0, so that subtracting it in the next round keeps a -0.0 in y.
+        # Adding 0.0 turns -0.0 into +0.0, so that the next round's y - g keeps a -0.0 in y.
         state.gradient = gradient.vector + 0.0
         node.apply(state.tracker, taken_at=gradient.version)

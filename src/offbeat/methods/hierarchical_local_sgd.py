@@ -49,7 +49,7 @@ class HierarchicalLocalSGD(LocalSGD):
             raise ValueError(f"group_size is {self.group_size}; it must be at least 1")
 
     async def step(self, node: Node) -> None:
-        await super().step(node)  # Averages over all workers in the rounds that are `agreed`.
+        await super().step(node)  # Also averages over all workers, if `agreed` returns True.
         if (node.round + 1) % self.local_steps == 0 and not self.agreed(node.round):
             node.load(await node.all_reduce(node.parameters, group=self.group_of(node)))
 

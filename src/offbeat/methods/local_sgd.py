@@ -47,4 +47,5 @@ class LocalSGD(ElasticMethod):
         node.load(await node.all_reduce(node.parameters))
 
     def agreed(self, round: int) -> bool:
+        """Return whether the workers synchronize at the end of `round`, which counts from 0."""
         return (round + 1) % self.local_steps == 0

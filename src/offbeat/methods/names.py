@@ -31,7 +31,7 @@ ALIASES = {
 _METHOD_NAME = re.compile(
     r"""(^|\b(?:inner|class_path)['"]?\s*[=:]\s*['"]?)(\w[\w !-]*)(?=[(,)}'"]|$)"""
 )
-"""Matches each method name in text such as "slowmo(inner=sgp)". Group 1 is its prefix."""
+"""Matches each name in "slowmo(inner=sgp)" or "{class_path: sgp}". Group 1 is any key before it."""
 
 
 def class_name_of(name: str) -> str:
@@ -50,7 +50,10 @@ def class_name_of(name: str) -> str:
 
 
 def with_class_names(method: Any) -> Any:
-    """Apply `class_name_of` to a method and its inner methods, as a name, a call or a mapping."""
+    """Apply `class_name_of` to the names of a method and its inner methods.
+
+    `method` may be "sgp", "slowmo(inner=sgp)" or {"class_path": "sgp", "init_args": {...}}.
+    """
     if isinstance(method, str):
         return _METHOD_NAME.sub(lambda match: match[1] + class_name_of(match[2]), method)
     if isinstance(method, dict):

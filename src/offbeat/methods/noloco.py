@@ -86,15 +86,16 @@ class NoLoCo(Method):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        for outer in self.topology.typical_rounds(workers):
+        for outer_round in self.topology.typical_rounds(workers):
             for rank in range(workers):
-                partners = self.topology.out_neighbors(rank, workers, outer)
-                back = [self.topology.out_neighbors(p, workers, outer) for p in partners]
-                if len(partners) > 1 or any(other != (rank,) for other in back):
+                partners = self.topology.out_neighbors(rank, workers, outer_round)
+                reverse = [self.topology.out_neighbors(p, workers, outer_round) for p in partners]
+                is_mutual = all(chosen == (rank,) for chosen in reverse)
+                if len(partners) > 1 or not is_mutual:
                     raise ValueError(
                         f"NoLoCo needs a matching, but {type(self.topology).__name__} gives "
-                        f"worker {rank} of {workers} the partners {partners} at round {outer}; "
-                        "use RandomMatching or BipartiteMatching"
+                        f"worker {rank} of {workers} the partners {partners} at round "
+                        f"{outer_round}; use RandomMatching or BipartiteMatching"
                     )
         if self.local_steps < 1:
             raise ValueError(f"local_steps is {self.local_steps}; it must be at least 1")
@@ -107,12 +108,12 @@ class NoLoCo(Method):
             state.momentum = torch.zeros_like(state.slow)
         gradient = await node.gradient()
         node.apply(gradient)
-        if (node.round + 1) % self.local_steps:
+        if (node.round + 1) % self.local_steps != 0:
             return
         mean_slow, mean_change = state.slow, node.parameters - state.slow
         outer_round = node.round // self.local_steps
         peers = neighbors(self.topology, len(node.workers), node.rank, outer_round, node.is_live)
-        for partner in peers.out:
+        for partner in peers.out:  # There is at most one.
             node.send(partner, Progress(mean_slow, mean_change))
             try:
                 _, theirs = await node.recv(Progress, source=partner)

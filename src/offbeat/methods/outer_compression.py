@@ -1,7 +1,7 @@
 """Compressed outer gradients, shared by DiLoCo and Streaming DiLoCo.
 
-An outer gradient, Delta, is the change of a worker's parameters over its local steps. Streaming
-DiLoCo averages it one fragment of the model at a time. For DiLoCo, the fragment is None.
+An outer gradient Delta, or pseudo-gradient, is a worker's parameters before its local steps minus
+those after. Streaming DiLoCo averages it one fragment of the model at a time.
 """
 
 from __future__ import annotations
@@ -85,7 +85,11 @@ class OuterCompression(ElasticMethod):
     async def outer_mean(
         self, node: Node, change: Tensor, layout: Layout, fragment: int | None, round: int
     ) -> Tensor:
-        """Return the workers' mean of `change`, which follows `layout` and may be overwritten."""
+        """Return the workers' mean of the outer gradient `change`, which may be overwritten.
+
+        `layout` describes the tensors in `change`. `fragment` is its index, or None for the whole
+        model. Together with `round`, it tells this reduction's messages from those of others.
+        """
         if self.compressor == Identity():
             return await node.all_reduce(change, key=fragment)
         node.require_finite(change)  # A compressor could hide non-finite values.
@@ -97,7 +101,7 @@ class OuterCompression(ElasticMethod):
         collective = scattered_mean if self._scatters else compressed_mean
         mean = await node.reduce(
             partial(collective, node, change, self.compressor, layout, residual=residual),
-            (key, round),
+            tag=(key, round),
         )
         if residual is not None:
             node.state(OuterErrors).errors[key] = residual

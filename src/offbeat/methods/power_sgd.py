@@ -94,7 +94,7 @@ class PowerSGD(Method):
         """Return the tensors that are compressed."""
         matrices: list[Matrix] = []
         for span, shape, size in zip(layout.spans, layout.shapes, layout.sizes, strict=True):
-            n = shape[0] if len(shape) > 1 else 0
+            n = shape[0] if len(shape) > 1 else 0  # 0 makes a vector fail the test below.
             m = size // n if n else 0
             r = min(self.rank, n, m)
             if (n + m) * r * self.min_compression_rate < n * m:
@@ -103,6 +103,7 @@ class PowerSGD(Method):
 
     def reduced_sizes(self, layout: Layout) -> tuple[int, int]:
         """Return the number of elements in the first and the second all-reduce of a step."""
+        # The first has the uncompressed tensors and each P (n, r). The second has each Q (m, r).
         matrices = self.matrices(layout)
         saved = sum(M.rows * (M.columns - M.rank) for M in matrices)
         return layout.size - saved, sum(M.columns * M.rank for M in matrices)
@@ -136,8 +137,8 @@ class PowerSGD(Method):
         if compresses:
             charge(node, "compress")
         means = await _all_reduce(node, [*uncompressed, *Ps], first_size)
-        for other in uncompressed:
-            other.copy_(means.pop(0))
+        for view in uncompressed:  # Write their means into `mean`, leaving those of the Ps.
+            view.copy_(means.pop(0))
         if matrices:
             Ps = [orthonormal(P) for P in means]
             Qs = [M.T @ P for M, P in zip(Ms, Ps, strict=True)]

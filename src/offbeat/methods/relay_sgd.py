@@ -30,7 +30,7 @@ class Relays:
 @dataclass
 class Padding:
     initial: Tensor | None = None
-    """(d,): the initial model, until all models have arrived."""
+    """The initial model (d,), which stands in for missing ones until all have arrived."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,12 +77,12 @@ class RelaySGD(Method):
 
     async def step(self, node: Node) -> None:
         received = node.state(Relays).of
-        if self.padding and not received:
+        if self.padding and not received:  # This is the first step, or the first after a restart.
             node.state(Padding).initial = node.parameters.clone()
         gradient = await node.gradient()
         node.apply(gradient)
         peers = node.peers(self.topology).into
-        for peer in peers:
+        for peer in peers:  # Relay this model plus the other neighbors' latest messages.
             others = [received[other] for other in peers if other != peer and other in received]
             models = sum((relay.models for relay in others), start=node.parameters)
             node.send(peer, Relay(models, 1 + sum(relay.count for relay in others)))

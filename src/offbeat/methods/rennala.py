@@ -46,6 +46,7 @@ class RennalaSGD(GatheringSGD):
             raise ValueError(f"gradients is {self.gradients}; it must be at least 1")
 
     def gathers(self, workers: int) -> int:
+        # `GatheringSGD.serve` steps after this many pushes, weighted by `rule_of`.
         return workers if self.gradients is None else self.gradients
 
     def rule_of(self) -> StalenessRule:

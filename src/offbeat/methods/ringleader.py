@@ -67,13 +67,13 @@ class RingleaderASGD(AsyncSGD):
         has_stepped = bool(round.due) and worker not in round.due
         table = round.following if has_stepped else round.table
         table.add(worker, push)
-        if not round.due and round.table.is_complete(node):
+        if not round.due and round.table.is_complete(node):  # Collecting ends, and stepping begins.
             round.due = sorted(round.table.sums)
         if worker in round.due:
             round.table.apply(node)
             round.remove_due([worker])
             node.send(worker, Pull(node.parameters, node.version))
-        else:
+        else:  # An empty reply tells the worker to keep its parameters.
             node.send(worker, Pull(node.parameters[:0], push.taken_at))
 
     async def exchange(self, node: Node, gradient: Tensor, versions: Sequence[int]) -> None:

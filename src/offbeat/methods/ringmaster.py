@@ -38,7 +38,7 @@ class RingmasterSGD(GatheringSGD):
         super().validate(workers)
 
     def gathers(self, workers: int) -> int:
-        return 1
+        return 1  # `GatheringSGD.serve` steps after this many pushes, weighted by `rule_of`.
 
     def rule_of(self) -> StalenessRule:
         if self.delay_threshold is None:

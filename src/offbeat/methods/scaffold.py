@@ -59,9 +59,11 @@ class SCAFFOLD(FedAvg):
     reply: ClassVar[type] = ControlledModel
     weights_by_samples: ClassVar[bool] = False
 
+    # `FedAvg` calls the following in this order. The first and the last run on the server.
+
     def invitation(self, node: Node, worker: int) -> Any:
         controls, absent = node.state(Controls), absent_workers(node)
-        for rank in absent:
+        for rank in absent:  # Remove their c_i from c.
             controls.total = controls.total - controls.clients.pop(rank, 0.0)
         client_control = controls.clients.get(worker, torch.zeros_like(node.parameters))
         mean = controls.total / (len(node.workers) - len(absent))

@@ -39,7 +39,7 @@ class PushSum:
 
 
 def _held(node: Node) -> Tensor:
-    """Return this worker's part of x and w (d + 1,), whose sum the conformance checks track."""
+    """Return the x and w (d + 1,) that this worker still owns, which the `ledger` sums."""
     push_sum = node.state(PushSum)
     weight = node.parameters.new_tensor([push_sum.weight])
     return push_sum.kept * torch.cat([node.parameters, weight])
@@ -100,18 +100,18 @@ class StochasticGradientPush(Method):
         push_sum = node.state(PushSum)
         z = node.parameters if push_sum.weight == 1.0 else node.parameters / push_sum.weight
         gradient = await node.gradient(at=z)
-        # Check that no worker joined late or left before this round. One that departed after this
-        # round, because its training loop finished, still counts as present.
+        # Guard against a vanishing w if any worker joined late or left before this round. One that
+        # left later, because its training loop finished, still counts as present.
         all_present = not node.first_round and all(map(node.is_live, node.departed))
         lr_scale = 1.0 if all_present else min(1.0, push_sum.weight)
         node.apply(gradient, lr_scale=lr_scale)
         peers = node.peers(self.topology)
-        drained = not all_present and push_sum.weight < LEAST
+        is_drained = not all_present and push_sum.weight < LEAST
         for peer, weight in peers.out.items():
-            share = 0.0 if drained else weight
+            share = 0.0 if is_drained else weight
             node.send(peer, Share(node.scaled(share), push_sum.weight * share))
         # `_mix` scales x and w by `kept` later, in the same pass that adds the first share.
-        push_sum.kept = 1.0 if drained else peers.self_weight
+        push_sum.kept = 1.0 if is_drained else peers.self_weight
         push_sum.owed += [(node.round, peer) for peer in peers.into]
         await self._add_shares(node, due=node.round - self.overlap)
         self._mix(node)  # Applies `kept` if no share did.
@@ -141,7 +141,8 @@ class StochasticGradientPush(Method):
             if received is None:
                 late.append((round, peer))
             else:
-                self._mix(node, received[1].parameters, received[1].weight)
+                _, share = received
+                self._mix(node, share.parameters, share.weight)
         push_sum.owed = late
 
     async def settle(self, node: Node) -> None:

@@ -21,7 +21,8 @@ def slow_momentum(
 ) -> tuple[Tensor, Tensor]:
     """Return the new (x, u) after u <- beta u + (x_0 - x_tau) / lr and x <- x_0 - alpha lr u.
 
-    If lr is zero, u would be unbounded, so x is x_tau and u is unchanged. All tensors are (d,).
+    x_0 is `start`, x_tau is `end` and u is `momentum`. All are (d,). If lr is zero, u would be
+    unbounded, so x is x_tau and u is unchanged.
     """
     if lr == 0:
         return end, momentum
@@ -134,11 +135,11 @@ class SlowMo(ElasticMethod):
             slow.start = node.parameters.clone()
             slow.momentum = torch.zeros_like(slow.start)
         await self.inner.step(node)
-        if (node.round + 1) % self.period:
+        if (node.round + 1) % self.period != 0:
             return
         await self.inner.settle(node)  # Receive messages in flight, so the mean includes them.
         mean = node.parameters
-        if not self.inner.agreed(node.round):
+        if not self.inner.agreed(node.round):  # Otherwise, the inner method has just averaged.
             mean = await node.all_reduce(mean)
         assert slow.momentum is not None
         lr = node.optimizer.lr

@@ -43,6 +43,7 @@ class SoftsyncSGD(GatheringSGD):
             )
 
     def gathers(self, workers: int) -> int:
+        # `GatheringSGD.serve` steps after this many pushes, weighted by `rule_of`.
         return workers // self.splitting
 
     def rule_of(self) -> StalenessRule:

@@ -70,15 +70,15 @@ class SparseAsyncSGD(AsyncSGD):
         indices, values = gradient.sparse()
         for shard in node.shards:
             taken_at = gradient.versions[shard.index]
-            part = part_of(indices, values, shard.span)
+            shard_indices, shard_values = part_of(indices, values, shard.span)
             if model := timed_model(node):
-                # The simulator times a larger model, so declare its size at the same density.
+                # The simulator times a larger model. Declare that model's push, at this density.
                 shard_size = shard.span.stop - shard.span.start
                 timed_size = model.elements(shard_size)
-                entries = len(part[0]) * timed_size // shard_size
-                model.declare(part[0], entries * index_bytes(timed_size))
-                model.declare(part[1], entries * model.itemsize)
-            node.send(shard.server, SparsePush(*part, taken_at))
+                entries = len(shard_indices) * timed_size // shard_size
+                model.declare(shard_indices, entries * index_bytes(timed_size))
+                model.declare(shard_values, entries * model.itemsize)
+            node.send(shard.server, SparsePush(shard_indices, shard_values, taken_at))
         for shard in node.shards:
             _, pull = await node.recv(Pull, source=shard.server)
             node.load(pull.parameters, pull.version, shard)

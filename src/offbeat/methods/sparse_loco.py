@@ -72,13 +72,14 @@ class SparseLoCo(LocalSGD):
         return True
 
     async def step(self, node: Node) -> None:
-        self._outer(node)  # Copies the parameters before the first step.
+        self._outer_optimizer(node)  # Create it now, so that theta starts at the initial model.
         await super().step(node)
 
     async def synchronize(self, node: Node) -> None:
-        outer, memory = self._outer(node), node.state(ErrorMemory)
+        outer, memory = self._outer_optimizer(node), node.state(ErrorMemory)
         change = outer.pseudo_gradient(node.parameters)
-        if is_warmup := node.round < self.outer_warmup * self.local_steps:
+        is_warmup = node.round < self.outer_warmup * self.local_steps
+        if is_warmup:
             mean = await node.all_reduce(change)
         else:
             change.mul_(self.outer_lr)
@@ -88,5 +89,5 @@ class SparseLoCo(LocalSGD):
         charge(node, "optimizer")  # Count the outer step in simulated time.
         node.load(outer_step(outer, mean, is_warmup=is_warmup))
 
-    def _outer(self, node: Node) -> OuterOptimizer:
-        return nesterov(node, "theta", node.parameters, self.outer_lr, 0.0)
+    def _outer_optimizer(self, node: Node) -> OuterOptimizer:
+        return nesterov(node, "theta", node.parameters, self.outer_lr, momentum=0.0)

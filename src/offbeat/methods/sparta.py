@@ -58,13 +58,13 @@ class SPARTA(Method):
         values = node.parameters[indices]
         if model := timed_model(node):
             # The simulator times the messages of a larger model, so draw that model's mask size.
-            # If only the trained model's mask is empty, reduce a placeholder in order to be timed.
-            count = int(_generator(node).binomial(model.layout.size, self.fraction))
-            if count and not len(values):
-                values = node.parameters.new_zeros(1)
-            model.declare(values, count * model.itemsize)
+            timed_count = int(_generator(node).binomial(model.layout.size, self.fraction))
+            if timed_count and not len(values):
+                values = node.parameters.new_zeros(1)  # A placeholder, so that there is a message.
+            model.declare(values, timed_count * model.itemsize)
         if len(values):
-            node.load((await node.all_reduce(values))[: len(indices)], part=indices)
+            mean = await node.all_reduce(values)
+            node.load(mean[: len(indices)], part=indices)  # The slice drops any placeholder.
 
 
 def _generator(node: Node) -> np.random.Generator:

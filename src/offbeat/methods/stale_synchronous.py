@@ -64,7 +64,7 @@ class StaleSynchronousSGD(AsyncSGD):
             raise ValueError(f"bound is {self.bound}; it must not be negative")
 
     def staleness_bound(self, workers: int) -> int | None:
-        """Between a worker's pull and push, others can advance from clock c - s to c + s + 1."""
+        # Between a worker's pull and push, each other one can go from clock c - s to c + s + 1.
         return None if self.bound is None else (2 * self.bound + 1) * (workers - 1)
 
     async def serve(self, node: Node) -> None:
@@ -77,7 +77,7 @@ class StaleSynchronousSGD(AsyncSGD):
             node.apply(update.gradient, taken_at=update.taken_at)
             clocks.of[worker] = update.clock
             clocks.waiting.append(worker)
-        slowest = self._slowest(node, clocks)
+        slowest = self._slowest_clock(node, clocks)
         ready = [rank for rank in clocks.waiting if self._is_within_bound(clocks.of[rank], slowest)]
         clocks.waiting = [rank for rank in clocks.waiting if rank not in ready]
         for rank in ready:
@@ -86,7 +86,7 @@ class StaleSynchronousSGD(AsyncSGD):
     def _is_within_bound(self, clock: int, slowest: int) -> bool:
         return self.bound is None or clock - slowest <= self.bound
 
-    def _slowest(self, node: Node, clocks: Clocks) -> int:
+    def _slowest_clock(self, node: Node, clocks: Clocks) -> int:
         """Return the lowest clock of a live worker. A late joiner starts at its first round."""
         live = [rank for rank in node.workers if rank not in node.departed]
         reached = (max(clocks.of.get(r, 0), node.first_round.get(r, 0)) for r in live)

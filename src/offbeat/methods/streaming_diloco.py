@@ -33,7 +33,7 @@ def fragment_spans(layout: Layout, fragments: int, pattern: str) -> tuple[Spans,
     if pattern == "consecutive":
         return tuple((span,) for span in layout.split_spans(fragments))
     named_spans = zip(layout.names, layout.spans, strict=True)
-    layers = [
+    layers = [  # Group by the module's name: "blocks.0" for "blocks.0.weight".
         [span for _, span in tensors]
         for _, tensors in groupby(named_spans, key=lambda tensor: tensor[0].rpartition(".")[0])
     ]
@@ -170,17 +170,17 @@ class StreamingDiLoCo(OuterCompression):
         ]
         gradient = await node.gradient()
         node.apply(gradient)
-        t, pending = node.round + 1, node.state(Reductions).pending
+        steps_done, pending = node.round + 1, node.state(Reductions).pending
         for p, spans in enumerate(fragments):
-            offset = p * self.local_steps // self.fragments
-            if (t - offset) % self.local_steps == 0:  # Start averaging in the background.
+            offset = p * self.local_steps // self.fragments  # t_p, which staggers the fragments.
+            if (steps_done - offset) % self.local_steps == 0:  # Start averaging in the background.
                 change = outers[p].pseudo_gradient(part_of(node.parameters, spans))
                 node.require_finite(change)  # Fail in this round, not later when the mean is due.
                 layout = layout_of(node.layout, spans)
                 pending[p] = node.start(self.outer_mean(node, change, layout, p, node.round))
-            if p in pending and (t - offset - self.overlap) % self.local_steps == 0:
+            if p in pending and (steps_done - offset - self.overlap) % self.local_steps == 0:
                 # `overlap` steps later, wait for the mean, take the outer step and merge it in.
-                is_warmup = t - self.overlap <= self.outer_warmup * self.local_steps
+                is_warmup = steps_done - self.overlap <= self.outer_warmup * self.local_steps
                 theta = outer_step(outers[p], await pending.pop(p), is_warmup=is_warmup)
                 charge(node, "optimizer", len(theta))  # Count the outer step in simulated time.
                 local = part_of(node.parameters, spans)

@@ -75,7 +75,8 @@ class SyncSGD(ServerMethod):
         new round.
         """
         pushes: dict[int, Push] = {}
-        # Recheck after each push, because workers may join or leave while the server waits.
+        # Recheck after each push, because workers may join or leave while the server waits. If no
+        # worker is live, `awaited` is None, which accepts a push from any worker that joins.
         while (awaited := self._next_awaited(node, pushes)) is not None or not pushes:
             try:
                 worker, push = await node.recv(Push, source=awaited)
@@ -87,7 +88,7 @@ class SyncSGD(ServerMethod):
                     break
         for worker in sorted(node.departed - pushes.keys()):
             if unread := node.poll(Push, source=worker):
-                pushes[worker] = unread[1]
+                _, pushes[worker] = unread
         return pushes
 
     def _next_awaited(self, node: Node, pushes: dict[int, Push]) -> int | None:
@@ -105,8 +106,8 @@ class SyncSGD(ServerMethod):
                 _, pull = await node.recv(Pull, source=shard.server)
                 node.load(pull.parameters, pull.version, shard)
         else:
-            means = [(await node.recv(Mean, source=shard.server))[1] for shard in node.shards]
-            mean = torch.cat([mean.gradient for mean in means])
+            replies = [await node.recv(Mean, source=shard.server) for shard in node.shards]
+            mean = torch.cat([reply.gradient for _, reply in replies])
             node.apply(mean, taken_at=gradient.version)
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
