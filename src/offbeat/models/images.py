@@ -51,6 +51,7 @@ def _padding(shape: tuple[int, int, int]) -> dict[str, int]:
     return {"padding": (padded_size - shape[-1]) // 2, "padded_size": padded_size}
 
 
+# Each value builds a network from the image shape, the number of classes and the width.
 IMAGE_NETWORKS: dict[ImageNetwork, Callable[[tuple[int, int, int], int, int], nn.Module]] = {
     "lenet5": lambda shape, classes, width: lenet5(shape[0], classes, **_padding(shape)),
     "course-lenet": lambda shape, classes, width: course_lenet(

@@ -5,7 +5,7 @@ from collections import OrderedDict
 from torch import nn
 
 
-def _positions(padded_size: int) -> int:
+def _output_pixels(padded_size: int) -> int:
     """Return the pixels left after two 5x5 convolutions, each followed by 2x2 pooling."""
     return (((padded_size - 4) // 2 - 4) // 2) ** 2
 
@@ -29,7 +29,7 @@ def lenet5(
             relu2=nn.ReLU(),
             pool2=nn.MaxPool2d(2),
             flatten=nn.Flatten(),
-            linear1=nn.Linear(16 * _positions(padded_size), 120),
+            linear1=nn.Linear(16 * _output_pixels(padded_size), 120),
             relu3=nn.ReLU(),
             linear2=nn.Linear(120, 84),
             relu4=nn.ReLU(),
@@ -48,9 +48,9 @@ def course_lenet(
 ) -> nn.Sequential:
     """The wide LeNet of course projects on CIFAR: (N, channels, p, p) to logits (N, classes).
 
-    Two 5x5 convolutions with 64 channels, each with ReLU and 2x2 max-pooling, and linear
-    layers of 1600-384-192-classes with ReLUs between; p as for `lenet5`. 815,332 parameters for
-    CIFAR-100. `width` sets the channels, and scales the hidden linear layers in proportion.
+    p is `padded_size` - 2 * `padding`. Both convolutions have `width` channels, and the hidden
+    linear layers have 6 and 3 times as many units. With the default arguments, which suit
+    CIFAR-100, it has 815,332 parameters.
     """
     return nn.Sequential(
         OrderedDict(
@@ -61,7 +61,7 @@ def course_lenet(
             relu2=nn.ReLU(),
             pool2=nn.MaxPool2d(2),
             flatten=nn.Flatten(),
-            linear1=nn.Linear(width * _positions(padded_size), 6 * width),
+            linear1=nn.Linear(width * _output_pixels(padded_size), 6 * width),
             relu3=nn.ReLU(),
             linear2=nn.Linear(6 * width, 3 * width),
             relu4=nn.ReLU(),

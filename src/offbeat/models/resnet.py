@@ -42,18 +42,18 @@ class ResNet(nn.Module):
             raise ValueError(f"depth of a ResNet must be 8, 14, 20 and so on, not {depth}")
         if width < 1:
             raise ValueError(f"width must be at least 1, not {width}")
-        normalized = _group_norm if norm == "group" else nn.BatchNorm2d
+        make_norm = _group_norm if norm == "group" else nn.BatchNorm2d
         self.conv = nn.Conv2d(channels, width, 3, padding=1, bias=False)
-        self.norm = normalized(width)
+        self.norm = make_norm(width)
         blocks: list[nn.Module] = []
-        maps = width
+        in_channels = width
         for stage in range(3):
-            for k in range((depth - 2) // 6):
-                stride = 2 if stage > 0 and k == 0 else 1
-                blocks.append(_Block(maps, maps * stride, stride, normalized))
-                maps *= stride
+            for block in range((depth - 2) // 6):
+                stride = 2 if stage > 0 and block == 0 else 1  # 2 also doubles the channels.
+                blocks.append(_Block(in_channels, in_channels * stride, stride, make_norm))
+                in_channels *= stride
         self.blocks = nn.Sequential(*blocks)
-        self.linear = nn.Linear(maps, classes)
+        self.linear = nn.Linear(in_channels, classes)
         for module in self.modules():
             if isinstance(module, nn.Conv2d):
                 nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
@@ -67,13 +67,13 @@ class _Block(nn.Module):
     """Two 3x3 convolutions and a shortcut, from `before` to `after` channels."""
 
     def __init__(
-        self, before: int, after: int, stride: int, normalized: Callable[[int], nn.Module]
+        self, before: int, after: int, stride: int, make_norm: Callable[[int], nn.Module]
     ) -> None:
         super().__init__()
         self.conv1 = nn.Conv2d(before, after, 3, stride=stride, padding=1, bias=False)
-        self.norm1 = normalized(after)
+        self.norm1 = make_norm(after)
         self.conv2 = nn.Conv2d(after, after, 3, padding=1, bias=False)
-        self.norm2 = normalized(after)
+        self.norm2 = make_norm(after)
         self.stride = stride
         self.appended = after - before
 
@@ -83,7 +83,7 @@ class _Block(nn.Module):
         shortcut = maps
         if self.stride > 1:
             shortcut = maps[..., :: self.stride, :: self.stride]
-            shortcut = F.pad(shortcut, (0, 0, 0, 0, 0, self.appended))
+            shortcut = F.pad(shortcut, (0, 0, 0, 0, 0, self.appended))  # Append zero channels.
         return F.relu(residual + shortcut)
 
 

@@ -38,8 +38,8 @@ class CharacterTransformer(nn.Module):
         self.linear = nn.Linear(width, symbols)
 
     def forward(self, symbols: Tensor) -> Tensor:
-        stream = self.embedding(symbols) + self.positions[: symbols.shape[-1]]
-        return self.linear(self.norm(self.layers(stream))).mT
+        hidden = self.embedding(symbols) + self.positions[: symbols.shape[-1]]
+        return self.linear(self.norm(self.layers(hidden))).mT
 
 
 class CharacterGRU(nn.Module):
@@ -71,6 +71,8 @@ def check_heads(width: int) -> None:
 
 
 class _Layer(nn.Module):
+    """Causal self-attention, whose output projection is `attended`, and then an MLP."""
+
     def __init__(self, width: int) -> None:
         super().__init__()
         self.norm1 = nn.LayerNorm(width)
@@ -80,16 +82,17 @@ class _Layer(nn.Module):
         self.up = nn.Linear(width, 4 * width)
         self.down = nn.Linear(4 * width, width)
 
-    def forward(self, stream: Tensor) -> Tensor:
-        stream = stream + self.attended(self._attention(self.norm1(stream)))
-        return stream + self.down(F.gelu(self.up(self.norm2(stream))))
+    def forward(self, hidden: Tensor) -> Tensor:
+        hidden = hidden + self.attended(self._attention(self.norm1(hidden)))
+        return hidden + self.down(F.gelu(self.up(self.norm2(hidden))))
 
-    def _attention(self, stream: Tensor) -> Tensor:
+    def _attention(self, hidden: Tensor) -> Tensor:
         # Written out, because the backward of F.scaled_dot_product_attention has no vmap rule.
-        n, length, width = stream.shape
-        heads = self.queries_keys_values(stream).view(n, length, 3, HEADS, width // HEADS)
-        queries, keys, values = heads.permute(2, 0, 3, 1, 4).unbind()  # (n, heads, length, .)
+        n, length, width = hidden.shape
+        # Split into queries, keys and values, each (n, HEADS, length, width // HEADS).
+        heads = self.queries_keys_values(hidden).view(n, length, 3, HEADS, width // HEADS)
+        queries, keys, values = heads.permute(2, 0, 3, 1, 4).unbind()
         scores = queries @ keys.mT / math.sqrt(width // HEADS)
-        is_future = torch.ones(length, length, dtype=torch.bool, device=stream.device).triu(1)
+        is_future = torch.ones(length, length, dtype=torch.bool, device=hidden.device).triu(1)
         weights = scores.masked_fill(is_future, -math.inf).softmax(-1)
         return (weights @ values).transpose(1, 2).reshape(n, length, width)

@@ -8,6 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 PAD, BOS, EOS = range(3)
+"""The tokens for padding, and for the beginning and the end of a sentence."""
 
 
 class TranslationTransformer(nn.Module):
@@ -36,11 +37,11 @@ class TranslationTransformer(nn.Module):
         positions = torch.cat([angles.sin(), angles.cos()], 1)[:, :width]
         self.register_buffer("positions", positions, persistent=False)
         self.dropout = nn.Dropout(dropout)
-        sizes: dict[str, Any] = {"d_model": width, "nhead": heads, "dim_feedforward": 4 * width}
-        sizes |= {"dropout": dropout, "batch_first": True, "norm_first": True}
-        self.encoder = nn.ModuleList(nn.TransformerEncoderLayer(**sizes) for _ in range(layers))
+        config: dict[str, Any] = {"d_model": width, "nhead": heads, "dim_feedforward": 4 * width}
+        config |= {"dropout": dropout, "batch_first": True, "norm_first": True}
+        self.encoder = nn.ModuleList(nn.TransformerEncoderLayer(**config) for _ in range(layers))
         self.encoder_norm = nn.LayerNorm(width)
-        self.decoder = nn.ModuleList(nn.TransformerDecoderLayer(**sizes) for _ in range(layers))
+        self.decoder = nn.ModuleList(nn.TransformerDecoderLayer(**config) for _ in range(layers))
         self.decoder_norm = nn.LayerNorm(width)
 
     def forward(self, source: Tensor, prefix: Tensor) -> Tensor:
@@ -59,7 +60,7 @@ class TranslationTransformer(nn.Module):
         limits = (2 * (~padding).sum(1) + 10).clamp(max=len(self.positions))
         tokens = source.new_full((len(source), len(self.positions) + 1), PAD)
         tokens[:, 0] = BOS
-        active = torch.arange(len(source), device=source.device)
+        active = torch.arange(len(source), device=source.device)  # The unfinished sentences.
         step = 0
         while len(active):
             step += 1

@@ -52,6 +52,8 @@ class _Polyak:
     def __init__(self, start: int) -> None:
         self.start = start
         self._residuals: dict[tuple[torch.device, torch.dtype, int | None], list[Tensor]] = {}
+        """The rounding errors of each list of means, by its first tensor's device, dtype and
+        address. The address tells apart averaged models that share this function."""
 
     @torch.no_grad()
     def __call__(
@@ -72,13 +74,13 @@ class _Polyak:
 
     def _residuals_of(self, means: Sequence[Tensor]) -> list[Tensor]:
         """Return the residuals of these means, which are zero on first use."""
-        # Several averaged models may share this function, so key them by address. After a copy,
-        # the address is None until the copied model claims its residuals here.
-        kind, address = (means[0].device, means[0].dtype), means[0].data_ptr()
-        residuals = self._residuals.get((*kind, address)) or self._residuals.pop((*kind, None), [])
+        device, dtype, address = means[0].device, means[0].dtype, means[0].data_ptr()
+        residuals = self._residuals.get((device, dtype, address))
+        if not residuals:  # Adopt those that `__getstate__` left without an address, if any.
+            residuals = self._residuals.pop((device, dtype, None), [])
         if [residual.shape for residual in residuals] != [mean.shape for mean in means]:
             residuals = [torch.zeros_like(mean, dtype=torch.float32) for mean in means]
-        self._residuals[*kind, address] = residuals
+        self._residuals[device, dtype, address] = residuals
         return residuals
 
     def __getstate__(self) -> dict[str, object]:

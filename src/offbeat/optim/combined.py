@@ -30,9 +30,9 @@ class Combined(Wrapper):
 
     def __init__(self, optimizers: Iterable[Optimizer]) -> None:
         self.optimizers = tuple(optimizers)
-        given = list[object](self.optimizers)
-        if not given or not all(isinstance(item, Optimizer) for item in given):
-            kinds = ", ".join(type(item).__name__ for item in given)
+        items = list[object](self.optimizers)
+        if not items or not all(isinstance(item, Optimizer) for item in items):
+            kinds = ", ".join(type(item).__name__ for item in items)
             raise ValueError(f"Combined needs a list of one or more optimizers, got [{kinds}]")
         seen = set[Tensor]()
         for optimizer in self.optimizers:
@@ -68,7 +68,10 @@ class Combined(Wrapper):
         raise ValueError("Combined cannot add a parameter group; add it to one of `optimizers`")
 
     def _save(self) -> dict[str, Any]:
-        """Return the merged state, with parameters numbered across all optimizers."""
+        """Return the merged state, with parameters numbered across all optimizers.
+
+        If optimizer i saves more than "state" and "param_groups", the rest goes under "extra_i".
+        """
         merged: dict[str, Any] = {"state": {}, "param_groups": []}
         offset = 0
         for position, optimizer in enumerate(self.optimizers):
@@ -80,7 +83,7 @@ class Combined(Wrapper):
                 group | {"params": [offset + index for index in group["params"]]}
                 for group in saved.pop("param_groups")
             ]
-            if saved:  # Any other entries, such as the queue of a `Delayed`.
+            if saved:  # For example, the queue of a `Delayed`.
                 merged[f"extra_{position}"] = saved
             offset += len(_parameters(optimizer))
         return merged
@@ -90,9 +93,10 @@ class Combined(Wrapper):
         expected = [len(group["params"]) for group in self.param_groups]
         if saved != expected:
             raise ValueError(f"the saved parameter groups have sizes {saved}; expected {expected}")
-        remaining, states = iter(state_dict["param_groups"]), state_dict["state"]
+        # Give each optimizer its groups. `load_state_dict` maps the numbers to its parameters.
+        remaining_groups, states = iter(state_dict["param_groups"]), state_dict["state"]
         for position, optimizer in enumerate(self.optimizers):
-            groups = list(islice(remaining, len(optimizer.param_groups)))
+            groups = list(islice(remaining_groups, len(optimizer.param_groups)))
             state = {key: states[key] for g in groups for key in g["params"] if key in states}
             extra = state_dict.get(f"extra_{position}", {})
             optimizer.load_state_dict({"state": state, "param_groups": groups, **extra})

@@ -93,7 +93,7 @@ class Delayed(Wrapper):
         self.defaults = optimizer.defaults
         super().__init__()
 
-    # Properties, because the wrapped optimizer replaces both when it loads a state dict.
+    # Forward `param_groups` and `state`, because loading a state dict replaces both objects.
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         return self.optimizer.param_groups
@@ -118,6 +118,7 @@ class Delayed(Wrapper):
     @property
     def latest_delay(self) -> int:
         """The delay in steps of the most recent gradient, including its wait for earlier ones."""
+        # The most recent gradient was queued at step `_steps - 1`.
         return max((waiting.due - self._steps + 1 for waiting in self._queue), default=0)
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -182,14 +183,14 @@ class Delayed(Wrapper):
         self._steps = saved["steps"]
         self._rng.setstate(saved["random"])
         self._queue = deque(
-            _Waiting(due=due, gradients=self._placed(gradients))
+            _Waiting(due=due, gradients=self._copy_like_parameters(gradients))
             for due, gradients in zip(saved["due"], saved["gradients"], strict=True)
         )
 
     def _parameters(self) -> list[Tensor]:
         return [p for group in self.param_groups for p in group["params"]]
 
-    def _placed(self, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+    def _copy_like_parameters(self, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         """Copy each gradient to the device and dtype of its parameter."""
         return [
             None if g is None else g.to(p.device, p.dtype, copy=True)
@@ -197,8 +198,8 @@ class Delayed(Wrapper):
         ]
 
     def __getstate__(self) -> dict[str, Any]:
-        # A run may replace `_step_wrapped` on this instance with a faster function that is bound to
-        # the wrapped optimizer. Omit it, so that a copy does not step the original.
+        # `tensors.flat_optimizer` may replace `_step_wrapped` with a faster function that is bound
+        # to the wrapped optimizer. Omit it, so that a copy does not step the original.
         return {
             key: value for key, value in super().__getstate__().items() if key != "_step_wrapped"
         }

@@ -35,6 +35,6 @@ def without_decay(
         (left_out if leave_out(name, parameter) else decayed).append(parameter)
     groups: list[dict[str, Any]] = [
         {"params": decayed},
-        {"params": left_out, "weight_decay": 0.0, "adapt": "none"},
+        {"params": left_out, "weight_decay": 0.0, "adapt": "none"},  # See `LARS` for `adapt`.
     ]
     return [group for group in groups if group["params"]]

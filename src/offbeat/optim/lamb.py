@@ -81,24 +81,24 @@ class LAMB(Layerwise):
             },
         )
 
-    def _adapted(
+    def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
-        means, roots, factors = self._moments(parameters, gradients, group)
+        means, denominators, factors = self._update_moments(parameters, gradients, group)
         directions = list(torch._foreach_mul(parameters, group["weight_decay"]))
-        torch._foreach_addcdiv_(directions, means, roots, factors)
-        phi = bounded(norms(parameters), group["norm_bounds"])  # (k,)
+        torch._foreach_addcdiv_(directions, means, denominators, factors)  # r + lambda x
+        phi = bounded(norms(parameters), group["norm_bounds"])  # One value per tensor.
         ratios = trust_ratios(phi, norms(directions))
         torch._foreach_addcmul_(parameters, directions, (-float(group["lr"]) * ratios).unbind())
 
-    def _plain(
+    def _update_plain(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
-        means, roots, factors = self._moments(parameters, gradients, group)
+        means, denominators, factors = self._update_moments(parameters, gradients, group)
         lr = float(group["lr"])
-        torch._foreach_addcdiv_(parameters, means, roots, [-lr * factor for factor in factors])
+        torch._foreach_addcdiv_(parameters, means, denominators, [-lr * f for f in factors])
 
-    def _moments(
+    def _update_moments(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> tuple[list[Tensor], list[Tensor], list[float]]:
         """Update the moments, and return each tensor's m, denominator and factor.
@@ -115,7 +115,7 @@ class LAMB(Layerwise):
         torch._foreach_mul_(squares, beta2)
         torch._foreach_addcmul_(squares, gradients, gradients, 1 - beta2)
         factors: list[float] = []
-        shifts: list[float] = []
+        epsilons: list[float] = []
         for parameter in parameters:
             state = self.state[parameter]
             state["step"] = state.get("step", 0) + 1
@@ -123,7 +123,7 @@ class LAMB(Layerwise):
             if group["bias_correction"]:
                 correction1, correction2 = 1 - beta1 ** state["step"], 1 - beta2 ** state["step"]
             factors.append(math.sqrt(correction2) / correction1)
-            shifts.append(math.sqrt(correction2) * group["eps"])
-        roots = torch._foreach_sqrt(squares)
-        torch._foreach_add_(roots, shifts)
-        return means, list(roots), factors
+            epsilons.append(math.sqrt(correction2) * group["eps"])
+        denominators = torch._foreach_sqrt(squares)
+        torch._foreach_add_(denominators, epsilons)
+        return means, list(denominators), factors

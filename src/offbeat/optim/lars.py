@@ -69,19 +69,19 @@ class LARS(Layerwise):
             },
         )
 
-    def _adapted(
+    def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
         decay, lr = group["weight_decay"], float(group["lr"])
-        sizes = norms(parameters)  # (k,)
-        ratios = trust_ratios(group["trust_coefficient"] * sizes, norms(gradients) + decay * sizes)
+        eta, weight_norms = group["trust_coefficient"], norms(parameters)
+        ratios = trust_ratios(eta * weight_norms, norms(gradients) + decay * weight_norms)
         velocities = self._buffers("momentum_buffer", parameters)
         directions = torch._foreach_add(gradients, parameters, alpha=decay) if decay else gradients
         torch._foreach_mul_(velocities, group["momentum"])
         torch._foreach_addcmul_(velocities, directions, (lr * ratios).unbind())
         torch._foreach_sub_(parameters, velocities)
 
-    def _plain(
+    def _update_plain(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
         velocities = self._buffers("momentum_buffer", parameters)

@@ -35,10 +35,10 @@ class Layerwise(Optimizer, ABC):
     """
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        self._require_usable({**self.defaults, **param_group})
+        self._validate_group({**self.defaults, **param_group})
         super().add_param_group(param_group)
         group = self.param_groups[-1]
-        group |= {key: _native(value) for key, value in group.items() if key in self.defaults}
+        group |= {key: _to_python(value) for key, value in group.items() if key in self.defaults}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         # PyTorch would round the float32 state of 16-bit parameters to their dtype. Copy that state
@@ -46,6 +46,7 @@ class Layerwise(Optimizer, ABC):
         float32_states: dict[Tensor, dict[str, Tensor]] = {}
 
         def copy_float32_state(_: Optimizer, saved: dict[str, Any]) -> None:
+            # A state dict refers to parameters by keys, in the order of the groups.
             keys = (key for group in saved["param_groups"] for key in group["params"])
             parameters = (p for group in self.param_groups for p in group["params"])
             for key, p in zip(keys, parameters, strict=False):
@@ -79,11 +80,11 @@ class Layerwise(Optimizer, ABC):
             if any(p.grad.is_sparse for p in trained):
                 raise RuntimeError(f"{type(self).__name__} needs dense gradients, not sparse ones")
             for adapts in (True, False):
-                selected = [p for p in trained if _adapts(p, group["adapt"]) == adapts]
+                selected = [p for p in trained if _uses_trust_ratio(p, group["adapt"]) == adapts]
                 for chunk in chunks(selected):
                     gradients = [p.grad for p in chunk if p.grad is not None]
-                    update = self._adapted if adapts else self._plain
-                    if chunk[0].itemsize > 2:
+                    update = self._update_with_trust_ratio if adapts else self._update_plain
+                    if chunk[0].itemsize > 2:  # More than 16 bits.
                         update(chunk, gradients, group)
                     else:
                         with self._in_float32(chunk) as copies:
@@ -107,13 +108,13 @@ class Layerwise(Optimizer, ABC):
                 state["residual"] = copy.sub_(parameter)  # The next step adds this back.
 
     @abstractmethod
-    def _adapted(
+    def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
         """Update parameters that use weight decay and trust ratios."""
 
     @abstractmethod
-    def _plain(
+    def _update_plain(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
         """Update parameters without weight decay or trust ratios."""
@@ -128,17 +129,17 @@ class Layerwise(Optimizer, ABC):
             buffers.append(state[name])
         return buffers
 
-    def _require_usable(self, group: Mapping[str, Any]) -> None:
+    def _validate_group(self, group: Mapping[str, Any]) -> None:
         """Raise ValueError if a hyperparameter of the group is invalid."""
         name = type(self).__name__
         for setting in ("lr", "weight_decay", "eps", "trust_coefficient"):
             if not group.get(setting, 0.0) >= 0:
                 raise ValueError(f"{name}: {setting} is {group[setting]}; it must not be negative")
-        for rate in (group.get("momentum", 0.0), *group.get("betas", ())):
-            if not 0 <= rate < 1:
-                word = "betas are" if "betas" in group else "momentum is"
-                value = group.get("betas", rate)
-                raise ValueError(f"{name}: {word} {value}; expected at least 0 and less than 1")
+        for factor in (group.get("momentum", 0.0), *group.get("betas", ())):
+            if not 0 <= factor < 1:
+                subject = "betas are" if "betas" in group else "momentum is"
+                value = group.get("betas", factor)
+                raise ValueError(f"{name}: {subject} {value}; expected at least 0 and less than 1")
         if group["adapt"] not in get_args(Adapt):
             allowed = ", ".join(get_args(Adapt))
             raise ValueError(f"{name}: adapt is {group['adapt']!r}; expected one of {allowed}")
@@ -181,16 +182,16 @@ def trust_ratios(numerators: Tensor, denominators: Tensor) -> Tensor:
 
 
 def bounded(values: Tensor, bounds: tuple[float, float] | None) -> Tensor:
-    """Apply phi: clamp the values to `bounds`, if given."""
+    """Clamp the values to `bounds`, if given. The LAMB paper calls this function phi."""
     return values if bounds is None else values.clamp(*bounds)
 
 
-def _native(value: Any) -> Any:
+def _to_python(value: Any) -> Any:
     """Convert NumPy values, which foreach kernels and `torch.load` reject, to Python's."""
     if isinstance(value, tuple | list | np.ndarray) and np.ndim(value):
-        return tuple(map(_native, value))
+        return tuple(map(_to_python, value))
     return value.item() if isinstance(value, np.generic | np.ndarray) else value
 
 
-def _adapts(parameter: Tensor, adapt: Adapt) -> bool:
+def _uses_trust_ratio(parameter: Tensor, adapt: Adapt) -> bool:
     return adapt == "all" or (adapt == "matrices" and parameter.ndim > 1)

@@ -41,7 +41,7 @@ def muon_adamw(
     """
     if not hasattr(torch.optim, "Muon"):
         raise ValueError(f"Muon requires PyTorch 2.9 or later, not {torch.__version__}; upgrade it")
-    hidden, others = _split(named_parameters, exclude)
+    hidden, others = _split_hidden_matrices(named_parameters, exclude)
     muon = torch.optim.Muon(
         hidden, lr, weight_decay, momentum, nesterov, adjust_lr_fn="match_rms_adamw"
     )
@@ -63,27 +63,27 @@ def float32_muon_adamw(
 
     PyTorch's Muon uses bfloat16, which is several times slower on CPUs that have to emulate it.
     """
-    hidden, others = _split(named_parameters, exclude)
+    hidden, others = _split_hidden_matrices(named_parameters, exclude)
     muon = _Float32Muon(hidden, {"lr": lr, "momentum": momentum, "nesterov": nesterov})
     return Combined([muon, AdamW(others, lr, betas, weight_decay=0.0)] if others else [muon])
 
 
-def _split(
+def _split_hidden_matrices(
     named_parameters: Iterable[tuple[str, nn.Parameter]], exclude: str | None
 ) -> tuple[list[nn.Parameter], list[nn.Parameter]]:
     """Return the hidden matrices and the other trainable parameters."""
-    named = {name: parameter for name, parameter in named_parameters if parameter.requires_grad}
-    matrices = [name for name, parameter in named.items() if parameter.ndim == 2]
-    if exclude is None:
+    trainable = {name: p for name, p in named_parameters if p.requires_grad}
+    matrices = [name for name, parameter in trainable.items() if parameter.ndim == 2]
+    if exclude is None:  # Leave out the output layer, and embeddings under their usual names.
         matrices, exclude = matrices[:-1], r"(?i)emb|wte|wpe|positions|lm_head"
     try:
         pattern = re.compile(exclude)
     except re.error as error:
         raise ValueError(f"exclude {exclude!r} is not a regular expression: {error}") from None
-    hidden = [named.pop(name) for name in matrices if not pattern.search(name)]
+    hidden = [trainable.pop(name) for name in matrices if not pattern.search(name)]
     if not hidden:
         raise ValueError("the model has no hidden matrix for Muon; change `exclude` or use AdamW")
-    return hidden, list(named.values())
+    return hidden, list(trainable.values())
 
 
 class _Float32Muon(Optimizer):
@@ -100,16 +100,17 @@ class _Float32Muon(Optimizer):
                     update = matrix.grad.lerp(average, group["momentum"])
                 # Scale the update to the size of AdamW's, like PyTorch's "match_rms_adamw".
                 rate = group["lr"] * 0.2 * math.sqrt(max(matrix.shape))
-                matrix.sub_(_orthogonalized(update.float()), alpha=rate)
+                matrix.sub_(_orthogonalize(update.float()), alpha=rate)
         return loss
 
 
-def _orthogonalized(x: Tensor) -> Tensor:
+def _orthogonalize(x: Tensor) -> Tensor:
     """Apply five Newton-Schulz iterations, with the coefficients of `torch.optim.Muon`."""
     if x.shape[0] > x.shape[1]:
-        return _orthogonalized(x.T).T
+        return _orthogonalize(x.T).T
     x = x / x.norm().clamp(min=1e-7)
     for _ in range(5):
         gram = x @ x.T
+        # x <- 3.4445 x + (-4.775 gram + 2.0315 gram^2) x
         x = x.addmm(gram.addmm(gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
     return x

@@ -67,18 +67,18 @@ class NormalizedMomentumLARS(Layerwise):
             },
         )
 
-    def _adapted(
+    def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
         decay, lr = group["weight_decay"], float(group["lr"])
         momenta = self._buffers("momentum_buffer", parameters)
         directions = torch._foreach_add(gradients, parameters, alpha=decay) if decay else gradients
         torch._foreach_lerp_(momenta, directions, 1 - group["momentum"])
-        phi = bounded(norms(parameters), group["norm_bounds"])  # (k,)
+        phi = bounded(norms(parameters), group["norm_bounds"])  # One value per tensor.
         ratios = trust_ratios(phi, norms(momenta))
         torch._foreach_addcmul_(parameters, momenta, (-lr * ratios).unbind())
 
-    def _plain(
+    def _update_plain(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
         momenta = self._buffers("momentum_buffer", parameters)

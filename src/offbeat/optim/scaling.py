@@ -10,7 +10,7 @@ def linear_scaling(lr: float, *, batch_size: int, base_batch_size: int) -> float
 
     Reference: Goyal et al., "Accurate, large minibatch SGD: training ImageNet in 1 hour", 2017.
     """
-    return lr * _growth(batch_size, base_batch_size)
+    return lr * _batch_size_ratio(batch_size, base_batch_size)
 
 
 def square_root_scaling(lr: float, *, batch_size: int, base_batch_size: int) -> float:
@@ -19,10 +19,10 @@ def square_root_scaling(lr: float, *, batch_size: int, base_batch_size: int) -> 
     Reference: You et al., "Large batch optimization for deep learning: training BERT in 76
     minutes", ICLR 2020.
     """
-    return lr * math.sqrt(_growth(batch_size, base_batch_size))
+    return lr * math.sqrt(_batch_size_ratio(batch_size, base_batch_size))
 
 
-def _growth(batch_size: int, base_batch_size: int) -> float:
+def _batch_size_ratio(batch_size: int, base_batch_size: int) -> float:
     if batch_size < 1 or base_batch_size < 1:
         raise ValueError(
             f"batch sizes {batch_size} and {base_batch_size} must both be at least 1 sample"

@@ -1,4 +1,8 @@
-"""Write the notes of a plan, which state what it assumes beyond the user's settings."""
+"""Write the notes of `offbeat plan`, which state what it assumes beyond the user's settings.
+
+Each `Row` is one method's line of the plan's table. Its `deployment` has a copy of the cluster that
+is adjusted for that method, for example with another dtype.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
     solo_throughput = 1 / (mean_seconds(cluster.compute) + cluster.optimizer_seconds)
     if cluster.workers > 1 and all(row.prediction.throughput < solo_throughput for row in rows):
         yield "With these settings, every method is slower than one worker training alone."
+    # State each method's note once, after the names of all the methods that it applies to.
     methods_by_note: dict[str, list[str]] = {}
     for row in rows:
         for note in _method_notes(row, cluster, has_faults):
