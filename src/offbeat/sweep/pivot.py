@@ -41,23 +41,23 @@ def pivot(
     Raises:
         ValueError: if `rows` or `columns` is not a swept setting.
     """
-    over = columns_of(results)
+    swept = columns_of(results)
     for option, name in (("rows", rows), ("columns", columns)):
-        if name is not None and name not in over:
+        if name is not None and name not in swept:
             raise ValueError(
-                f"--{option} {name} is not a swept setting; choose from {', '.join(over)}"
+                f"--{option} {name} is not a swept setting; choose from {', '.join(swept)}"
             )
     if rows is not None and rows == columns:
         raise ValueError(f"--rows and --columns are both {rows}")
-    candidates = sorted(over, key=lambda name: name == SEED)  # The seed is the last choice.
+    candidates = sorted(swept, key=lambda name: name == SEED)  # The seed is the last choice.
     row_setting = rows or next((name for name in candidates if name != columns), None)
     if row_setting is None:
         raise ValueError(f"--columns {columns} leaves no swept field for the rows")
-    rest = [name for name in candidates if name != row_setting]
+    remaining = [name for name in candidates if name != row_setting]
     # By default, average over the seeds rather than give each a column.
-    default = rest[0] if rest and (rest[0] != SEED or row_setting == SEED) else None
-    column_setting = columns or default
-    fixed_settings = [name for name in over if name not in (row_setting, column_setting, SEED)]
+    has_default = remaining and (remaining[0] != SEED or row_setting == SEED)
+    column_setting = columns or (remaining[0] if has_default else None)
+    fixed_settings = [name for name in swept if name not in (row_setting, column_setting, SEED)]
     tables: dict[tuple[str, ...], dict[tuple[str, str], list[Row]]] = {}
     for row in results:
         table = tables.setdefault(tuple(row.values[name] for name in fixed_settings), {})
@@ -68,8 +68,8 @@ def pivot(
             fixed=dict(zip(fixed_settings, key, strict=True)),
             rows=row_setting,
             columns=column_setting,
-            row_values=over[row_setting],
-            column_values=over[column_setting] if column_setting else [""],
+            row_values=swept[row_setting],
+            column_values=swept[column_setting] if column_setting else [""],
             groups={position: Group(rows=seeds) for position, seeds in table.items()},
         )
         for key, table in tables.items()
@@ -82,11 +82,14 @@ def measure_of(results: Sequence[Row]) -> str:
 
 
 def text_of(group: Group | None, measure: str) -> str:
-    """Format a group's mean and standard deviation, or its number of failed runs."""
+    """Format a group as "96.4 ±0.7", "96.4 ±0.7, missed the target" or "1 of 3 diverged".
+
+    `measure` is the metric that the table's title names: "accuracy" or "loss".
+    """
     if group is None:
         return ""
-    short = f", {group.shortfall}" if group.shortfall and not group.failed else ""
-    return _value_text(group, measure) + short
+    shortfall = f", {group.shortfall}" if group.shortfall and not group.failed else ""
+    return _value_text(group, measure) + shortfall
 
 
 def _value_text(group: Group, measure: str) -> str:
@@ -109,9 +112,11 @@ def _value_text(group: Group, measure: str) -> str:
 def markdown(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a pivot table as Markdown."""
     lines = [head, ["---"] * len(head), *rows]
-    return "".join(f"| {' | '.join(map(_as_text, line))} |\n" for line in lines)
+    return "".join(f"| {' | '.join(map(_escape_markdown, line))} |\n" for line in lines)
 
 
-def _as_text(cell: str) -> str:
+def _escape_markdown(cell: str) -> str:
     """Escape what Markdown would read as a column, emphasis, link, HTML or formula."""
+    # Besides | * ` $ ~ <, match "(" after "]", "_" unless it follows a letter or digit, and a
+    # backslash unless a space follows it.
     return re.sub(r"[|*`$~<]|(?<=\])\(|(?<![^\W_])_|\\(?! )", r"\\\g<0>", cell)

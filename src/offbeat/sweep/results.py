@@ -1,4 +1,4 @@
-"""Sweep results, per cell and grouped over seeds."""
+"""Sweep results: a `Row` for each cell (one run), a `Group` of rows over seeds, and sweep.csv."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from .cells import Cell
 
 SEED = "seed"
 MEASURED = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
+"""The metrics that are fields of `Row`."""
 OTHERS = tuple(name for name in COLUMNS if name not in MEASURED)
+"""The remaining columns of metrics.csv, which are the keys of `Row.others`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +28,7 @@ class Row:
     """The final evaluation of one cell. Values missing after a failure are NaN.
 
     Args:
+        cell: the name of the cell's run directory.
         values: the value of each swept setting as text, keyed by setting name.
         seconds: virtual duration of the run.
         bytes: bytes sent by all nodes.
@@ -70,6 +73,7 @@ class Group:
 
     @property
     def failed(self) -> int:
+        """The number of runs that ended with an error."""
         return sum(row.error is not None for row in self.rows)
 
     @property
@@ -89,12 +93,12 @@ class Group:
 
 def results_of(run: Run) -> dict[str, Any]:
     """Return the fields of `Row` that a run determines."""
-    last, stale = run.metrics[-1], run.staleness
+    last, staleness = run.metrics[-1], run.staleness
     return {
         **{name: last[name] for name in MEASURED if name in COLUMNS},
         "seconds": run.seconds,
-        "staleness_mean": float(stale.mean()) if len(stale) else 0.0,
-        "staleness_max": int(stale.max()) if len(stale) else 0,
+        "staleness_mean": float(staleness.mean()) if len(staleness) else 0.0,
+        "staleness_max": int(staleness.max()) if len(staleness) else 0,
         "error": run.error,
         "extra": last.extra,
         "others": {name: last[name] for name in OTHERS},
@@ -109,9 +113,9 @@ def completed(row: Row, folder: Path) -> Row:
         return row
     last = read_metrics(folder / "metrics.csv")[-1]
     row = replace(row, extra=row.extra or last.extra, others={name: last[name] for name in OTHERS})
-    with suppress(ValueError):  # A cell saved with `light` has no trace and cannot be loaded.
-        found = results_of(load_run(folder))
-        return replace(row, stop=found["stop"], shortfall=found["shortfall"])
+    with suppress(ValueError):  # A sweep with `light=True` saves no trace, so loading fails.
+        fields = results_of(load_run(folder))
+        return replace(row, stop=fields["stop"], shortfall=fields["shortfall"])
     return row
 
 
@@ -128,16 +132,17 @@ def write_csv(rows: Sequence[Row], path: Path | str) -> None:
 
 def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
     """Return the column names and rows of sweep.csv."""
-    measured = [*MEASURED, "error"]
+    fields = [*MEASURED, "error"]
     extra = list(dict.fromkeys(name for row in rows for name in row.extra))
-    names = ["cell", *rows[0].values, *measured]
-    last = [*OTHERS, "stop", "shortfall"]
-    names += [f"metric.{name}" if name in (*names, *last) else name for name in extra]
-    return [*names, *last], [
+    leading = ["cell", *rows[0].values, *fields]
+    trailing = [*OTHERS, "stop", "shortfall"]
+    # Prefix a problem's own metric if another column already has its name.
+    extra_names = [f"metric.{name}" if name in (*leading, *trailing) else name for name in extra]
+    return [*leading, *extra_names, *trailing], [
         [
             row.cell,
             *row.values.values(),
-            *(getattr(row, name) for name in measured),
+            *(getattr(row, name) for name in fields),
             *(row.extra.get(name, math.nan) for name in extra),
             *map(row.get, OTHERS),
             row.stop,

@@ -37,7 +37,7 @@ class Rows(list[Row]):
     rates = ""
 
     def describe(self, read: Callable[[Row], Description]) -> None:
-        """Set the attributes, given a function that returns the settings of a cell."""
+        """Set `split`, `setup` and `rates`. `read` returns the settings of a row's cell."""
         swept = list(self[0].values)
         # Read one cell per choice of optimizer, since each may have its own learning rate.
         by_optimizer = {
@@ -51,7 +51,7 @@ class Rows(list[Row]):
 
     @property
     def shortfall(self) -> str:
-        """A sentence that counts the runs that fell short, or ""."""
+        """A sentence that counts the runs that fell short, as by missing the target, or ""."""
         counts = Group(rows=self).shortfall
         return f"The results include runs that fell short: {counts}." if counts else ""
 
@@ -65,16 +65,17 @@ class Rows(list[Row]):
     def exhibits(self, metrics: Sequence[str] | None = None) -> Exhibits:
         """Return a chart and the pivot tables of each metric.
 
-        By default, the main metric gets both, and the loss and custom metrics get only charts.
+        By default, the main metric (the accuracy, or else the loss) gets both, and the loss and
+        custom metrics get only charts.
 
         Raises:
             ValueError: if a metric was not recorded.
         """
         main, extras = measure_of(self), [name for row in self for name in row.extra]
-        names = [
+        recorded = [
             name for name in (*MEASURED, *OTHERS) if not all(math.isnan(r.get(name)) for r in self)
         ]
-        known = dict.fromkeys([main, "loss", *extras, *names])
+        known = dict.fromkeys([main, "loss", *extras, *recorded])
         if unknown := set(metrics or ()) - known.keys():
             name = next(iter(unknown))
             raise ValueError(f"{name!r} was not recorded; choose from {', '.join(known)}")
@@ -92,7 +93,7 @@ class Rows(list[Row]):
     def axis(self) -> str | None:
         """The first swept setting other than the seed that has several values, all numbers."""
         for name, values in columns_of(self).items():
-            if name != SEED and len(values) > 1 and _numbers(values):
+            if name != SEED and len(values) > 1 and _parse_numbers(values):
                 return name
         return None
 
@@ -100,18 +101,18 @@ class Rows(list[Row]):
         return "".join(table.html() for table in self.exhibits().tables.values()) if self else None
 
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
-        """Return the pivot tables of a metric, by the names of their files."""
+        """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
         pivots, tables = self._pivots(metric), dict[str, Table]()
         measure = "accuracy" if metric in FRACTIONS else "loss"
-        for k, each in enumerate(pivots, 1):
-            columns = [_column_label(each, v) or metric_label(metric) for v in each.column_values]
+        for k, grid in enumerate(pivots, 1):
+            columns = [_column_label(grid, v) or metric_label(metric) for v in grid.column_values]
             rows = [
-                [row] + [text_of(each.groups.get((row, v)), measure) for v in each.column_values]
-                for row in each.row_values
+                [row] + [text_of(grid.groups.get((row, v)), measure) for v in grid.column_values]
+                for row in grid.row_values
             ]
             rows = [[cell.replace(" ±", " ± ") for cell in row] for row in rows]
-            title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed_text(each)]))
-            table = Table(title, [setting_label(each.rows), *columns], rows, self._caption(each))
+            title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed_text(grid)]))
+            table = Table(title, [setting_label(grid.rows), *columns], rows, self._caption(grid))
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
 
@@ -131,14 +132,15 @@ class Rows(list[Row]):
             m.mean for p in panels for s in p.series for m in s.marks if not math.isnan(m.mean)
         ]
         # Use logarithmic axes for positive values that span a wide range.
-        if scale == 1 and max(means, default=0) > 50 * min(means, default=0) > 0:
+        lowest, highest = min(means, default=0), max(means, default=0)
+        if scale == 1 and lowest > 0 and highest > 50 * lowest:
             panels = [replace(panel, log=True) for panel in panels]
-        numbers = _numbers(pivots[0].row_values)
+        x_values = _parse_numbers(pivots[0].row_values)
         return Chart(
-            kind="line" if numbers else "bar",
+            kind="line" if x_values else "bar",
             x=setting_label(pivots[0].rows),
             panels=panels,
-            log=len(numbers) > 2 and max(numbers) >= 8 * min(numbers) > 0,
+            log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
             discrete=True,
             title=f"Final {self._quantity(metric)}",
             caption=self._caption(pivots[0]),
@@ -171,8 +173,8 @@ def _column_label(table: Pivot, value: str) -> str:
     return value_label(table.columns, value) if table.columns else ""
 
 
-def _numbers(texts: Sequence[str]) -> list[float]:
-    """Return the values if all are finite numbers, and otherwise none."""
+def _parse_numbers(texts: Sequence[str]) -> list[float]:
+    """Parse the texts if all are finite numbers, and otherwise return []."""
     with suppress(ValueError):
         numbers = list(map(float, texts))
         return numbers if all(map(math.isfinite, numbers)) else []
@@ -180,7 +182,10 @@ def _numbers(texts: Sequence[str]) -> list[float]:
 
 
 def _series(table: Pivot, column: str, scale: float) -> Series:
-    """Return one column of a pivot table as a series, marking the runs that fell short."""
+    """Return one column of a pivot table as a series, marking the runs that fell short.
+
+    `scale` is 100 for a fraction, which `_pivots` put in `accuracy`, and 1 for a metric in `loss`.
+    """
 
     def value(row: Row) -> float:
         if row.error:
@@ -189,7 +194,7 @@ def _series(table: Pivot, column: str, scale: float) -> Series:
 
     marks: list[Mark] = []
     events: list[Mark] = []
-    positions = _numbers(table.row_values) or table.row_values
+    positions = _parse_numbers(table.row_values) or table.row_values
     for x, row in zip(positions, table.row_values, strict=True):
         if group := table.groups.get((row, column)):
             marks.append(Mark(x, list(map(value, group.rows))))

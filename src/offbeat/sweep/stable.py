@@ -18,8 +18,8 @@ def stable_rates(
     """Return the largest stable learning rate per combination of the other non-seed settings.
 
     A learning rate is stable if no run failed and every run's accuracy exceeds `chance` by more
-    than `margin`. The result is None if none is stable. If it is the largest value tried, larger
-    values may also be stable.
+    than `margin`. Each result is a pair such as `({"delay": "4"}, "0.1")`, with None if no learning
+    rate is stable. If the largest value tried is stable, larger values may be too.
 
     Args:
         rate: name of the learning rate setting, such as "optimizer.lr".
@@ -30,29 +30,29 @@ def stable_rates(
     """
     if any(is_stopped(row.error) for row in results):
         raise ValueError("stability needs complete runs; rerun the sweep without early stopping")
-    over = columns_of(results)
-    if rate not in over:
-        raise ValueError(f"--stable {rate} is not a swept setting; choose from {', '.join(over)}")
+    swept = columns_of(results)
+    if rate not in swept:
+        raise ValueError(f"--stable {rate} is not a swept setting; choose from {', '.join(swept)}")
     try:
-        ordered = sorted(over[rate], key=float)
+        ascending = sorted(swept[rate], key=float)
     except ValueError:
         raise ValueError(f"--stable {rate}: its values are not all numbers") from None
     groups: dict[tuple[str, ...], dict[str, list[Row]]] = {}
-    others = [name for name in over if name not in (rate, SEED)]
+    others = [name for name in swept if name not in (rate, SEED)]
     for row in results:
         key = tuple(row.values[name] for name in others)
         groups.setdefault(key, {}).setdefault(row.values[rate], []).append(row)
     return [
         (
             dict(zip(others, key, strict=True)),
-            next((r for r in reversed(ordered) if _is_stable(tried[r], chance + margin)), None),
+            next((r for r in reversed(ascending) if _is_stable(by_rate[r], chance + margin)), None),
         )
-        for key, tried in groups.items()
+        for key, by_rate in groups.items()
     ]
 
 
-def _is_stable(rows: Sequence[Row], least: float) -> bool:
-    return all(row.error is None and row.accuracy > least for row in rows)
+def _is_stable(rows: Sequence[Row], threshold: float) -> bool:
+    return all(row.error is None and row.accuracy > threshold for row in rows)
 
 
 def chance_of(experiment: Experiment) -> float:
