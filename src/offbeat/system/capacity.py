@@ -32,16 +32,17 @@ def _limits() -> list[float]:
         return [math.inf] * 3
     import resource
 
-    resident = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    resident_limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for path in _cgroup_files():
-        with suppress(OSError, ValueError):
-            resident.append(int(path.read_bytes()))
+        with suppress(OSError, ValueError):  # The file is absent, or says `max` for no limit.
+            resident_limits.append(int(path.read_bytes()))
     rlimits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
-    return [limit if limit > 0 else math.inf for limit in (min(resident), *rlimits)]
+    return [limit if limit > 0 else math.inf for limit in (min(resident_limits), *rlimits)]
 
 
 def _cgroup_files() -> Iterator[Path]:
     """Yield the limit files of this process's cgroup and its ancestors, in versions 2 and 1."""
+    # Each line of /proc/self/cgroup is `id:controller:path`. The controller is "" in version 2.
     groups = {"": "/", "memory": "/"}
     with suppress(OSError):
         lines = os.fsdecode((_PROCESS / "cgroup").read_bytes()).splitlines()

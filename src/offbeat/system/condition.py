@@ -6,7 +6,7 @@ import threading
 
 
 class FastCondition(threading.Condition):
-    """A `threading.Condition` whose `notify_all` saves five calls when no thread is waiting."""
+    """A `threading.Condition` that counts its waiters, and skips `notify_all` without any."""
 
     _waiting = 0
 

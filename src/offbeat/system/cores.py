@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 
 _CGROUP = Path("/sys/fs/cgroup")
-"""Holds the container's CPU quota in microseconds per period, or `max` or -1 if unlimited."""
 
 
 def available_cores() -> int:
@@ -19,26 +18,28 @@ def available_cores() -> int:
 
 
 def _quota() -> float:
-    # Try cgroup v2, then v1. Outside a container, neither may exist.
+    """Return the container's CPU quota in cores, or infinity if it has none."""
+    # Try cgroup v2, then v1. Both give the CPU time allowed per period, and the period, in
+    # microseconds. Without a limit, the first is `max` or -1, or the files are absent.
     for names in (["cpu.max"], ["cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"]):
         with suppress(OSError, ValueError):
             text = " ".join((_CGROUP / name).read_text(encoding="ascii") for name in names)
-            share, period = map(float, text.split())
-            return share / period if share > 0 else math.inf
+            allowed, period = map(float, text.split())
+            return allowed / period if allowed > 0 else math.inf
     return math.inf
 
 
 def count_threads() -> int:
     """Return this process's thread count, including native threads, or 0 if it is unknown."""
-    return _entries("/proc/self/task")
+    return _count_entries("/proc/self/task")
 
 
 def count_open_files() -> int:
     """Return this process's number of open descriptors, or 0 if it is unknown."""
-    return _entries("/proc/self/fd")
+    return _count_entries("/proc/self/fd")
 
 
-def _entries(folder: str) -> int:
+def _count_entries(folder: str) -> int:
     try:
         return len(os.listdir(folder))
     except OSError:

@@ -30,29 +30,29 @@ signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGHUP})
 
 ORPHANED_SECONDS = 0.2
 """How long to wait for the parent's exit to become visible after its descriptors have closed."""
-_SERVER, _PARENT = os.getpid(), os.getppid()
+_SERVER_PID, _PARENT_PID = os.getpid(), os.getppid()
 
 
 def _receive_request(
     original: Callable[..., list[int]], sock: socket.socket, size: int
 ) -> list[int]:
-    """Receive a request's descriptors. Treat an empty connection as a readiness probe."""
+    """Receive a request's descriptors. Survive the empty probe of `wait_for_fork_server`."""
     try:
         return original(sock, size)
-    except EOFError:
+    except EOFError:  # Raise the one error that the server's loop ignores.
         raise ConnectionAbortedError(errno.ECONNABORTED, "no request") from None
 
 
 def _freeze() -> None:
     """Exclude existing objects from garbage collection, so that children share their pages."""
-    if os.getpid() == _SERVER:
+    if os.getpid() == _SERVER_PID:
         gc.freeze()
 
 
 def _restore_defaults() -> None:
     """Undo the server's setup in a newly forked child."""
     gc.enable()
-    if _PATCHES:  # A child's own forks call this again.
+    if _PATCHES:  # It is already empty when this child forks again.
         _PATCHES.pop().remove()
     # Restore the default action, not any handlers inherited from the main process.
     for number in _SIGNALS_TO_RESTORE:
@@ -62,10 +62,10 @@ def _restore_defaults() -> None:
 def remove_listener() -> None:
     """Remove the server's socket and its directory if the parent was killed before it could."""
     address = forkserver._forkserver._forkserver_address  # pyright: ignore[reportAttributeAccessIssue]
-    if os.getpid() != _SERVER or address is None or not os.path.exists(address):
+    if os.getpid() != _SERVER_PID or address is None or not os.path.exists(address):
         return
     deadline = time.monotonic() + ORPHANED_SECONDS
-    while os.getppid() == _PARENT:
+    while os.getppid() == _PARENT_PID:
         if time.monotonic() > deadline:
             return  # The parent is alive and will remove them.
         time.sleep(0.001)

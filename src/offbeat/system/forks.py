@@ -1,4 +1,4 @@
-"""Start and stop the fork server, which imports torch once for all child processes."""
+"""Manage the fork server, which imports torch once, and the start and exit of its children."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from .platforms import is_linux
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext
 
-_COMPILER = "torch._dynamo"
+_COMPILER_MODULE = "torch._dynamo"
 """PyTorch imports this when a process creates its first optimizer."""
 PRELOADED = (
     "offbeat.system.fork_server",
     "offbeat.experiments.processes.worker.child_process",
     "offbeat.experiments.description",  # It imports all methods.
     "numpy.ctypeslib",  # safetensors imports this on its first write.
-    _COMPILER,
+    _COMPILER_MODULE,
 )
 """Modules imported once before forking. Otherwise each child would spend seconds on them."""
-_SAFE_PATH = "PYTHONSAFEPATH"
+_SAFE_PATH_VARIABLE = "PYTHONSAFEPATH"
 _FOR_SERVER = "offbeat"
 """The value of PYTHONSAFEPATH when it is set only for the fork server. Children unset it."""
 
@@ -66,17 +66,17 @@ def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
     # because starting it unblocks the signals.
     resource_tracker.ensure_running()
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    previous_safe_path = os.environ.get(_SAFE_PATH)
+    previous_safe_path = os.environ.get(_SAFE_PATH_VARIABLE)
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
         # Otherwise the user's modules in the current directory could shadow installed ones.
-        os.environ[_SAFE_PATH] = previous_safe_path or _FOR_SERVER
+        os.environ[_SAFE_PATH_VARIABLE] = previous_safe_path or _FOR_SERVER
         forkserver.ensure_running()
     finally:
         if previous_safe_path is None:
-            os.environ.pop(_SAFE_PATH, None)
+            os.environ.pop(_SAFE_PATH_VARIABLE, None)
         else:
-            os.environ[_SAFE_PATH] = previous_safe_path
+            os.environ[_SAFE_PATH_VARIABLE] = previous_safe_path
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     return context
 
@@ -92,9 +92,10 @@ def wait_for_fork_server() -> None:
 
 
 def kill_fork_server() -> None:
-    """Kill the fork server, which would otherwise detect our exit only after its imports.
+    """Kill the fork server before this process exits.
 
-    Until then it would keep this process's output open and block any reader.
+    A server that is still importing does not notice the exit. It would keep this process's standard
+    output open until its imports finish, and so block any program that reads that output.
     """
     pid = forkserver._forkserver._forkserver_pid  # pyright: ignore[reportAttributeAccessIssue]
     if pid is not None:
@@ -121,26 +122,26 @@ def exit_immediately(code: int) -> NoReturn:
 
 def clear_server_environment() -> None:
     """In a forked child, unset the environment variable that was meant only for the server."""
-    if os.environ.get(_SAFE_PATH) == _FOR_SERVER:
-        del os.environ[_SAFE_PATH]
+    if os.environ.get(_SAFE_PATH_VARIABLE) == _FOR_SERVER:
+        del os.environ[_SAFE_PATH_VARIABLE]
 
 
 _IMPORTED = count_threads(), count_open_files()
-"""Thread and file counts after imports. Those that packages create on import are fork-safe."""
+"""Thread and file counts after imports. The threads and files of imports are fork-safe."""
 
 
 def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
     """Start the fork server by forking this process now, if that is safe for work on `device`.
 
-    This saves the seconds that a new interpreter would spend on imports. But the fork lacks its
-    parent's threads and could wait for them forever, lacks the files opened by the user's modules,
-    and cannot use a GPU that the parent has initialized. So this does nothing for a GPU, or if the
-    thread or file count is unknown or has changed since the imports.
+    This saves the seconds that a new interpreter would spend on imports. But a fork lacks its
+    parent's threads and could wait for them forever. It also loses the files that the user's
+    modules opened, and cannot use a GPU that the parent has initialized. So this does nothing for a
+    GPU, or if the thread or file count is unknown or has changed since the imports.
     """
     counts = count_threads(), count_open_files()
     is_unchanged = all(counts) and counts == _IMPORTED  # A count of 0 means that it is unknown.
     if is_linux() and is_unchanged and torch.device(device).type == "cpu":
-        importlib.import_module(_COMPILER)  # Once, for this process and the server.
+        importlib.import_module(_COMPILER_MODULE)  # Once, for this process and the server.
         # Start the tracker normally, since it needs none of the imported modules.
         resource_tracker.ensure_running()
         reason = "Fork the fork server instead of importing PyTorch again"
@@ -165,11 +166,11 @@ def _fork(path: str, arguments: Sequence[str], passed: Sequence[int]) -> int:
         streams = enumerate((sys.__stdin__, sys.__stdout__, sys.__stderr__))
         # If a standard stream was closed at startup, its number belongs to another file.
         kept = {*passed, *(fd for fd, stream in streams if stream is not None)}
-        # Avoid a range: containers may allow a billion descriptors, and some Pythons try each.
+        # Avoid `os.closerange`, which may try each of the billion descriptors a container allows.
         for fd in {int(name) for name in os.listdir("/proc/self/fd")} - kept:
             with contextlib.suppress(OSError):  # The listing's own descriptor is already closed.
                 os.close(fd)
-        # If this process came from a fork server, the setup module must be imported again.
+        # If this process came from a fork server, `fork_server.py` must run again.
         sys.modules.pop(PRELOADED[0], None)
         # Reset the inherited server object: its lock is held and its state is the parent's.
         forkserver._forkserver.__init__()

@@ -22,14 +22,14 @@ class _Finalizer(weakref.ref[Any]):
 def on_collected(target: object, call: Callable[..., object], *arguments: object) -> None:
     """Run `call(*arguments)` in whichever thread collects `target`. It does not run at exit.
 
-    This takes a third of the time of `weakref.finalize`, which matters because it runs per message.
+    This takes a third of the time of `weakref.finalize`, and is called for every message.
     """
-    finalizer = _Finalizer(target, _call)
+    finalizer = _Finalizer(target, _run_finalizer)
     finalizer.call, finalizer.arguments = call, arguments
     _WAITING[id(finalizer)] = finalizer
 
 
-def _call(finalizer: _Finalizer) -> None:
+def _run_finalizer(finalizer: _Finalizer) -> None:
     del _WAITING[id(finalizer)]
     finalizer.call(*finalizer.arguments)
 
@@ -38,7 +38,8 @@ def _call(finalizer: _Finalizer) -> None:
 def collecting_every(allocations: int) -> Generator[None]:
     """Within the block, collect only after at least this many net object allocations."""
     young, *older = gc.get_threshold()
-    gc.set_threshold(young and max(young, allocations), *older)  # Zero disables collection.
+    # A threshold of 0 means that collection is disabled, so keep it.
+    gc.set_threshold(max(young, allocations) if young else 0, *older)
     try:
         yield
     finally:

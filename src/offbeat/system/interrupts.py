@@ -18,16 +18,16 @@ def signal_handler(number: signal.Signals, handler: Any) -> Generator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(number, handler)
+    previous = signal.signal(number, handler)
     try:
         yield
     finally:
-        signal.signal(number, before)
+        signal.signal(number, previous)
 
 
 @contextmanager
 def uninterrupted() -> Generator[None]:
-    """Ignore interrupts."""
+    """Ignore Ctrl-C within the block."""
     with signal_handler(signal.SIGINT, signal.SIG_IGN):
         yield
 
@@ -38,13 +38,13 @@ def first_interrupt(call: Callable[[], object]) -> Generator[None]:
 
     If SIGINT is ignored, as in a shell's background job, it stays ignored.
     """
-    before = signal.getsignal(signal.SIGINT)
+    previous = signal.getsignal(signal.SIGINT)
 
     def handle(number: int, frame: FrameType | None) -> None:
-        signal.signal(number, before)
+        signal.signal(number, previous)
         call()
 
-    with signal_handler(signal.SIGINT, before if before == signal.SIG_IGN else handle):
+    with signal_handler(signal.SIGINT, previous if previous == signal.SIG_IGN else handle):
         yield
 
 
@@ -93,11 +93,14 @@ def set_sigterm_callback(call: Callable[[], object]) -> None:
 
 
 class Deferral:
-    """Holds back a signal until `deliver` is called. Deferring starts after `after` seconds."""
+    """Holds back one action, such as resending a signal, until `deliver` is called.
+
+    `deferred_signals` creates it. During the first `after` seconds, actions run immediately.
+    """
 
     def __init__(self, after: float) -> None:
         self.is_pending = False
-        self._starts = time.monotonic() + after
+        self._defers_from = time.monotonic() + after
         self._arrived = 0.0
         self._action: Callable[[], object] = lambda: None
 
@@ -107,8 +110,8 @@ class Deferral:
         return time.monotonic() - self._arrived if self.is_pending else 0.0
 
     def defer(self, action: Callable[[], object]) -> None:
-        """Call `action` at the next `deliver`, or now if deferring has not started yet."""
-        if time.monotonic() < self._starts:
+        """Hold `action` for `deliver`, unless one is held already or deferring has not started."""
+        if time.monotonic() < self._defers_from:
             action()
         elif not self.is_pending:
             self._action, self._arrived, self.is_pending = action, time.monotonic(), True
@@ -120,6 +123,7 @@ class Deferral:
 
 
 _deferrals: list[Deferral] = []
+"""One for each active `deferred_signals` block, with the innermost last."""
 
 
 @contextmanager

@@ -85,7 +85,7 @@ def parallel_map(
     )
     with alive_reader, alive_writer, stop_reader, stop_writer:
         try:
-            yield functools.partial(_in_order, pool)
+            yield functools.partial(_map_in_order, pool)
         except BaseException:
             stop_writer.close()
             raise
@@ -95,35 +95,39 @@ def parallel_map(
 
 @contextmanager
 def _signals_blocked() -> Generator[None]:
-    """Block SIGINT and SIGTERM while children start, so that their arguments stay available."""
+    """Block SIGINT and SIGTERM while children start.
+
+    Otherwise this process could exit and release the resources that a child has yet to unpickle.
+    """
     if not hasattr(signal, "pthread_sigmask"):
         yield
         return
-    masked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, masked)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _in_order(
+def _map_in_order(
     pool: ProcessPoolExecutor, function: Callable[[Any], Any], items: Sequence[Any]
 ) -> Iterator[Any]:
+    """Submit all items at once, and yield their results in input order."""
     calls = [Call(function, item) for item in items]
     try:
         with _signals_blocked():
             futures = [pool.submit(call) for call in calls]
     except BrokenProcessPool:
-        raise _killed() from None
+        raise _worker_killed_error() from None
     for call, future in zip(calls, futures, strict=True):
         try:
             yield call.result(future.result())
         except BrokenProcessPool:
-            raise _killed() from None
+            raise _worker_killed_error() from None
 
 
-def _killed() -> WorkerKilled:
+def _worker_killed_error() -> WorkerKilled:
     return WorkerKilled("a worker process was killed; if it ran out of memory, use fewer jobs")
 
 
@@ -133,6 +137,7 @@ def _init_worker(
     environments: Sequence[Mapping[str, str]],
     started_count: Any,
 ) -> None:
+    """Set up a new worker. The shared `started_count` selects its entry of `environments`."""
     if environments:
         with started_count.get_lock():
             os.environ.update(environments[started_count.value % len(environments)])

@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple
 import cloudpickle
 import torch
 
-_CACHED: Any = type(functools.cache(len))
+_LRU_CACHE_TYPE: Any = type(functools.cache(len))
 """The type of `lru_cache` wrappers, which cloudpickle only sends by name."""
 
 
@@ -62,9 +62,10 @@ class Pickler(cloudpickle.Pickler):
             return getattr, (dataclasses, "MISSING")
         if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
             return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
-        if type(obj) is _CACHED and obj.__module__ == "__main__" and not self.imports_main:
-            return _cached, (obj.__wrapped__, obj.cache_parameters())
+        if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__" and not self.imports_main:
+            return _rebuild_lru_cache, (obj.__wrapped__, obj.cache_parameters())
         reduced = super().reducer_override(obj)
+        # cloudpickle returns NotImplemented for everything but the definitions it sends by value.
         if reduced is NotImplemented or obj.__module__ == "builtins":
             return reduced
         is_current = _lookup(obj) is obj
@@ -74,23 +75,23 @@ class Pickler(cloudpickle.Pickler):
         return reduced
 
 
-def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+def _rebuild_lru_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
 
 
 def _lookup(definition: type | FunctionType) -> object:
     """Return the object that a definition's qualified name refers to now, or None."""
-    found: object = sys.modules.get(definition.__module__)
+    target: object = sys.modules.get(definition.__module__)
     for name in definition.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return found
+        target = getattr(target, name, None)
+    return target
 
 
 def _children_import_main() -> bool:
     """Whether `multiprocessing` imports this program's main module in its children."""
     main = sys.modules["__main__"]
     if (spec := getattr(main, "__spec__", None)) is not None:
-        return spec.name.rpartition(".")[2] != "__main__"
+        return spec.name.rpartition(".")[2] != "__main__"  # It skips a package's __main__.py.
     return getattr(main, "__file__", None) is not None
 
 
@@ -121,15 +122,16 @@ def pickling_errors() -> Generator[None]:
 class Call:
     """`function(item)` for a process pool: `call.result(pool.submit(call).result())`.
 
-    Tensors are left to the pool's own pickler, which shares their memory. The result refers to the
-    caller's original definitions: sent back by value, their methods would be replaced by copies
-    that no longer see the notebook's global variables.
+    Tensors are left to the pool's own pickler, which shares their memory. The reply refers to the
+    caller's classes and functions by index. If they were sent back by value, cloudpickle would
+    replace their methods with copies that no longer see the notebook's global variables.
     """
 
     def __init__(self, function: Callable[[Any], Any], item: Any) -> None:
         self._call = functools.partial(function, item)
         self._definitions: list[_Definition] = []
-        # Fail here, not in the pool's thread. Keeping the bytes would copy the data for every call.
+        # Pickle once now, so that a failure is raised here and not in the pool's thread. Discard
+        # the bytes, since keeping them would hold a copy of the data for every call.
         with pickling_errors():
             self.__reduce__()
 
@@ -141,6 +143,7 @@ class Call:
         pickler = _RequestPickler(file)
         pickler.dump((self._call, pickler.definitions))
         self._definitions = pickler.definitions
+        # The worker unpickles this as `partial(_execute, request, tensors)`, and calls it.
         return functools.partial, (_execute, file.getvalue(), pickler.tensors)
 
     def result(self, reply: Any) -> Any:

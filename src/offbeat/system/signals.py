@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any
 
-_NUMBERS = sorted(map(int, signal.valid_signals()))
+_SIGNAL_NUMBERS = sorted(map(int, signal.valid_signals()))
 
 
 class DeferredSignals:
@@ -43,7 +43,7 @@ class DeferredSignals:
             self._handlers = _python_handlers()
             try:
                 for number in self._handlers:
-                    # The handler may have replaced itself since the lookup.
+                    # Keep what `_set_handler` returns: a handler may have just replaced itself.
                     self._handlers[number] = _set_handler(number, self._record)
             except BaseException:
                 self.__exit__()
@@ -56,7 +56,7 @@ class DeferredSignals:
                 _restore_handlers(self._handlers)
             finally:
                 if self._arrived:
-                    _raise(sorted(self._arrived))
+                    _raise_signals(sorted(self._arrived))
 
     def _record(self, number: int, frame: FrameType | None) -> None:
         if os.getpid() != self._process:  # This is a child that another thread forked in the block.
@@ -73,15 +73,17 @@ _cache: tuple[list[Any], dict[int, Any]] = ([], {})
 def _python_handlers() -> dict[int, Any]:
     """Return a new dict of the Python signal handlers, by signal number."""
     global _cache
-    found = [*map(_handler_of, _NUMBERS)]
-    if found != _cache[0]:  # Handlers rarely change.
-        pairs = zip(_NUMBERS, found, strict=True)
-        _cache = found, {number: handler for number, handler in pairs if callable(handler)}
-    return dict(_cache[1])
+    current = [*map(_handler_of, _SIGNAL_NUMBERS)]
+    cached, callables = _cache
+    if current != cached:  # Handlers rarely change.
+        pairs = zip(_SIGNAL_NUMBERS, current, strict=True)
+        callables = {number: handler for number, handler in pairs if callable(handler)}
+        _cache = current, callables
+    return dict(callables)
 
 
 def _restore_handlers(handlers: Mapping[int, Any]) -> None:
-    """Restore all handlers, even if one that is already restored runs and raises."""
+    """Restore all handlers. If a restored one runs and raises meanwhile, retry and then reraise."""
     failure: BaseException | None = None
     while True:
         try:
@@ -94,10 +96,10 @@ def _restore_handlers(handlers: Mapping[int, Any]) -> None:
         raise failure
 
 
-def _raise(numbers: list[int]) -> None:
+def _raise_signals(numbers: list[int]) -> None:
     """Raise each signal in order, even if a handler raises an exception."""
     if numbers:
         try:
             signal.raise_signal(numbers[0])
         finally:
-            _raise(numbers[1:])
+            _raise_signals(numbers[1:])
