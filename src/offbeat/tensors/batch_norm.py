@@ -26,6 +26,7 @@ AT_ONCE = 512
 Synchronizer = Callable[[Sequence[Tensor]], contextlib.AbstractContextManager[None]]
 """Returns a context that makes the given statistics equal across ranks on exit."""
 _SYNCHRONIZERS = weakref.WeakKeyDictionary[nn.Module, Synchronizer | None]()
+"""The synchronizer of each batch norm layer. `distribute` sets it with `set_synchronizer`."""
 
 
 def reestimate_statistics(
@@ -35,15 +36,15 @@ def reestimate_statistics(
 
     The statistics are averaged over `batches`. Frozen layers, other layers and all training modes
     are unchanged. A layer is frozen if it is in eval mode while the model trains, or if its
-    momentum is 0. In a model that is in eval mode, a layer is also frozen if its parameters, unlike
-    others, require no gradient.
+    momentum is 0. In a model that is in eval mode, a layer is also frozen if its weight requires no
+    gradient while other parameters do.
 
     Args:
         batches: training inputs (b, ...), or tuples that start with them, on any device.
         sync: whether ranks that call this after a `distribute` block, or inside `consensus()`,
             all receive rank 0's statistics. Pass False if only some ranks call it.
     """
-    with _training(model):
+    with _training_mode(model):
         if not (layers := updated_layers(model)):
             return
         device = next(itertools.chain(model.parameters(), model.buffers())).device
@@ -91,7 +92,7 @@ def _restore_if_zero(count: Tensor, previous: Tensor) -> None:
 
 
 @contextlib.contextmanager
-def _training(model: nn.Module) -> Generator[None]:
+def _training_mode(model: nn.Module) -> Generator[None]:
     """Put a model that is in eval mode in training mode, except for its frozen batch norm."""
     modes = {module: module.training for module in model.modules()}
     try:
@@ -111,7 +112,7 @@ def _training(model: nn.Module) -> Generator[None]:
 
 
 def drop_running_statistics(model: nn.Module) -> None:
-    """Remove the statistics that training only writes, since `vmap` cannot update them."""
+    """Remove the running statistics of layers in training mode, since `vmap` cannot update them."""
     for layer in model.modules():
         if isinstance(layer, BatchNorm) and layer.training:
             replace_all_batch_norm_modules_(layer)
@@ -130,8 +131,8 @@ def estimation_batches(inputs: Tensor) -> list[Tensor]:
     """
     count = min(SAMPLES, len(inputs))
     chosen = torch.arange(count, device=inputs.device) * len(inputs) // count
-    parts = math.ceil(count / AT_ONCE)
-    return [inputs[chosen[part::parts]] for part in range(parts)]
+    batches = math.ceil(count / AT_ONCE)
+    return [inputs[chosen[first::batches]] for first in range(batches)]
 
 
 def require_reestimable(module: nn.Module) -> None:

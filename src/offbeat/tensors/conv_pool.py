@@ -25,7 +25,7 @@ except ImportError:  # Installed without a C compiler.
 LANES = _conv_pool.LANES if _conv_pool else 0
 """The number of floats in the widest SIMD register, or 0 if the kernels are not installed."""
 MAX_THREADS = 2
-"""The kernels use one thread, so runs with more threads than this use PyTorch's."""
+"""The kernels use one thread, so runs with more threads than this leave the work to PyTorch."""
 MAX_ELEMENTS = 1 << 24
 """The limit on one image and on the weights. The kernels use 32-bit offsets."""
 MAX_WEIGHTS_PER_WINDOW = 1 << 12
@@ -64,7 +64,9 @@ def fuse_conv(model: ModuleT) -> ModuleT:
     layers, parameters and state_dict. Layers with hooks run separately, as before. A fused model
     can be traced or compiled, but not passed to `torch.jit.script`.
     """
-    for module in model.modules() if LANES else ():
+    if not LANES:
+        return model
+    for module in model.modules():
         if not isinstance(module, nn.Sequential):
             continue
         if type(module).forward is nn.Sequential.forward and "forward" not in vars(module):
@@ -122,7 +124,8 @@ def _forward(sequential: nn.Sequential, input: Any) -> Any:
             and (padding := fusable_padding(layers[i : i + 3]))
         ):
             y = _try_fused(input, layer.weight, layer.bias, padding)
-        input, i = (layer(input), i + 1) if y is None else (y, i + 3)
+        input = layer(input) if y is None else y
+        i += 1 if y is None else 3
     return input
 
 
@@ -156,24 +159,25 @@ def _try_fused(
         return None
     batch, channels, height, width = x.shape
     filters, _, kernel_h, kernel_w = weight.shape
-    rows, columns = height + 2 * padding[0], width + 2 * padding[1]
-    size = (batch, filters, (rows - kernel_h + 1) // 2, (columns - kernel_w + 1) // 2)
+    padded_h, padded_w = height + 2 * padding[0], width + 2 * padding[1]
+    pooled_h, pooled_w = (padded_h - kernel_h + 1) // 2, (padded_w - kernel_w + 1) // 2
+    y_shape = (batch, filters, pooled_h, pooled_w)
     if not (
         all(t.is_contiguous() and t.numel() for t in tensors)
         and weight.shape[1] * groups == channels
         and filters % groups == 0
         and (bias is None or bias.shape == (filters,))
         and min(padding) >= 0
-        and min(size) > 0
-        and weight.numel() <= MAX_WEIGHTS_PER_WINDOW * groups * batch * size[2] * size[3]
-        and max(rows * columns * max(channels, filters), weight.numel()) <= MAX_ELEMENTS
+        and min(y_shape) > 0
+        and weight.numel() <= MAX_WEIGHTS_PER_WINDOW * groups * batch * pooled_h * pooled_w
+        and max(padded_h * padded_w * max(channels, filters), weight.numel()) <= MAX_ELEMENTS
     ):
         return None
-    shape = (batch, channels, height, width, filters, kernel_h, kernel_w, *padding, groups)
+    dimensions = (batch, channels, height, width, filters, kernel_h, kernel_w, *padding, groups)
     try:
         if torch.is_grad_enabled() and any(t.requires_grad for t in tensors):
-            return _ConvPool.apply(x, weight, bias, shape, size)
-        return _compute(x, weight, bias, shape, size, None)
+            return _ConvPool.apply(x, weight, bias, dimensions, y_shape)
+        return _compute(x, weight, bias, dimensions, y_shape, None)
     except FloatingPointError:  # Huge or not finite: PyTorch decides how these propagate.
         return None
 
@@ -182,18 +186,18 @@ def _compute(
     x: Tensor,
     weight: Tensor,
     bias: Tensor | None,
-    shape: tuple[int, ...],
-    size: tuple[int, ...],
+    dimensions: tuple[int, ...],
+    y_shape: tuple[int, ...],
     positions: Tensor | None,
 ) -> Tensor:
     """Call the forward kernel. Raise FloatingPointError if an input is huge or not finite.
 
-    `shape` holds the dimensions listed in `_conv_pool.pyi`, and `size` is the output's shape.
+    `dimensions` is the `shape` argument that `_conv_pool.pyi` describes.
     `positions`, if given, receives the position of each window's maximum for the backward pass.
     """
     assert _conv_pool is not None
-    y = x.new_empty(size)
-    if not _conv_pool.forward(LANES, shape, *_addresses(x, weight, bias, y, positions)):
+    y = x.new_empty(y_shape)
+    if not _conv_pool.forward(LANES, dimensions, *_addresses(x, weight, bias, y, positions)):
         raise FloatingPointError
     return y
 
@@ -209,13 +213,13 @@ class _ConvPool(torch.autograd.Function):
         x: Tensor,
         weight: Tensor,
         bias: Tensor | None,
-        shape: tuple[int, ...],
-        size: tuple[int, ...],
+        dimensions: tuple[int, ...],
+        y_shape: tuple[int, ...],
     ) -> Tensor:
-        positions = x.new_empty(size, dtype=torch.uint8)
-        y = _compute(x, weight, bias, shape, size, positions)
+        positions = x.new_empty(y_shape, dtype=torch.uint8)
+        y = _compute(x, weight, bias, dimensions, y_shape, positions)
         ctx.save_for_backward(x, weight, bias, positions)
-        ctx.shape = shape
+        ctx.dimensions = dimensions
         return y
 
     @staticmethod
@@ -231,13 +235,14 @@ class _ConvPool(torch.autograd.Function):
             dx = torch.empty_like(x) if needed[0] else None
             dw, db = torch.empty_like(weight), weight.new_empty(weight.shape[0])
             addresses = _addresses(x, weight, db, dy, positions, dx, dw)
-            if _conv_pool.backward(LANES, ctx.shape, *addresses):
+            if _conv_pool.backward(LANES, ctx.dimensions, *addresses):
                 return dx, dw, db if needed[2] else None, None, None
         # For second derivatives or unsupported values, recompute with PyTorch and use its autograd.
         with torch.enable_grad(), torch.autocast("cpu", enabled=False):
-            # Use aliases, so that if `x` depends on these weights, that path is not counted too.
+            # Differentiate by views, or a weight that also produced `x` would be counted twice.
             inputs: list[Any] = [t if t is None else t.view_as(t) for t in (x, weight, bias)]
-            y = _unfused(inputs[0], inputs[1], inputs[2], ctx.shape[-3:-1], ctx.shape[-1])
+            padding, groups = ctx.dimensions[-3:-1], ctx.dimensions[-1]
+            y = _unfused(inputs[0], inputs[1], inputs[2], padding, groups)
         wanted = [t for t, is_needed in zip(inputs, needed, strict=False) if is_needed]
         computed = iter(torch.autograd.grad(y, wanted, gradients, create_graph=creates_graph))
         return tuple(next(computed) if is_needed else None for is_needed in needed)

@@ -28,7 +28,7 @@ from torch.optim.sgd import sgd
 from ..util.torch_private import has_step_hooks
 from .vectors import descend
 
-_FUNCTIONAL: dict[type[Optimizer], tuple[Callable[..., None], tuple[str, ...]]] = {
+_FUNCTIONAL_FORMS: dict[type[Optimizer], tuple[Callable[..., None], tuple[str, ...]]] = {
     SGD: (sgd, ("momentum_buffer",)),
     optim.Adadelta: (adadelta, ("square_avg", "acc_delta", "step")),
     optim.Adagrad: (adagrad, ("sum", "step")),
@@ -41,7 +41,10 @@ _FUNCTIONAL: dict[type[Optimizer], tuple[Callable[..., None], tuple[str, ...]]] 
     optim.RMSprop: (rmsprop, ("square_avg", "grad_avg", "momentum_buffer", "step")),
 }
 """Each optimizer's functional form, and the state that it takes after parameters and gradients."""
-_SETTINGS = {f: {*inspect.signature(f).parameters} - {"params"} for f, _ in _FUNCTIONAL.values()}
+_ACCEPTED_SETTINGS = {
+    function: {*inspect.signature(function).parameters} - {"params"}
+    for function, _ in _FUNCTIONAL_FORMS.values()
+}
 """The keys of a parameter group that each function may take as arguments."""
 
 
@@ -81,10 +84,10 @@ def functional_step(optimizer: Optimizer) -> bool:
     It declines the first step, because only `step` creates the optimizer's state.
     """
     kind = type(optimizer)
-    if kind not in _FUNCTIONAL or hasattr(optimizer, "found_inf"):  # Set by `GradScaler`.
+    if kind not in _FUNCTIONAL_FORMS or hasattr(optimizer, "found_inf"):  # Set by `GradScaler`.
         return False
-    function, keys = _FUNCTIONAL[kind]
-    accepted = _SETTINGS[function]
+    function, state_keys = _FUNCTIONAL_FORMS[kind]
+    accepted = _ACCEPTED_SETTINGS[function]
     # Check every group before updating any, so that returning False leaves all unchanged.
     updates: list[Callable[[], None]] = []
     for group in optimizer.param_groups:
@@ -94,14 +97,14 @@ def functional_step(optimizer: Optimizer) -> bool:
             return False
         is_stateless = kind is SGD and not group["momentum"]
         states = [] if is_stateless else [optimizer.state[p] for p in parameters]
-        if any(state.get(keys[0]) is None for state in states):
+        if any(state.get(state_keys[0]) is None for state in states):
             return False  # This is the parameter's first step.
-        buffers = [[state[key] for state in states if key in state] for key in keys]
+        buffers = [[state[key] for state in states if key in state] for key in state_keys]
         settings = {name: value for name, value in group.items() if name in accepted}
         if "beta1" in accepted:
             settings["beta1"], settings["beta2"] = group["betas"]
         if group["foreach"] is None and all(p.is_cpu for p in parameters):
-            settings["foreach"] = False  # PyTorch's own choice, which it is slow to make.
+            settings["foreach"] = False  # PyTorch would choose this too, but slowly.
         updates.append(partial(function, parameters, grads, *buffers, **settings))
     with torch.no_grad():
         for update in updates:

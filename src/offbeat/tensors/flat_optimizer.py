@@ -44,13 +44,18 @@ UNUSABLE = {
     "LBFGS": "it evaluates the loss several times per step",
     "SparseAdam": "it requires sparse gradients, but optimizers receive dense ones",
 }
+"""The reason why each of these optimizer classes is rejected."""
 
 
 class ParameterOptimizer:
     """A `torch.optim` optimizer over the views of one flat vector, which it updates in place.
 
     For a small model and an elementwise optimizer, adjacent parameters are fused ("joined") into
-    one tensor to reduce call overhead. `states` still reports each parameter separately.
+    one tensor to reduce call overhead. A *stepped* tensor is one that `inner` sees: a parameter,
+    or several fused ones. `states` still reports each parameter separately.
+
+    `step` either copies the gradient into a buffer that every `.grad` is a view of, or points each
+    `.grad` at the caller's gradient for the duration of the step.
     """
 
     unusable: ClassVar[Mapping[str, str]] = UNUSABLE
@@ -61,18 +66,20 @@ class ParameterOptimizer:
         self._layout = layout
         self._vector = parameters
         self._tensors = [nn.Parameter(view) for view in layout.views(parameters)]
+        """One view of the vector for each parameter of the model, never fused."""
         with marked(OWN_OPTIMIZERS):
             self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
+        """Each group's members of `_tensors`. `_arrange` may fuse those in `inner.param_groups`."""
         self._preserves_gradients = _preserves_gradients(self.inner)
         self.part: slice | None = None
         """The slice of the vector that is updated, or None for all of it."""
-        self._may_join = (
-            not self.is_separate and parameters.nbytes <= COPIED and _may_join(self.inner)
+        self._may_fuse = (
+            not self.is_separate and parameters.nbytes <= COPIED and _is_fusable(self.inner)
         )
         """Whether fusing adjacent tensors is valid and worthwhile."""
-        self._arrange(joined=self._may_join and not self.inner.state)
-        if self._may_join and not self.joined:
+        self._arrange(joined=self._may_fuse and not self.inner.state)
+        if self._may_fuse and not self.joined:
             # The optimizer already has state, as Adagrad does. Reloading it fuses that state too.
             self.load_states(self.states())
         self._step = _fast_step(self.inner)
@@ -135,7 +142,7 @@ class ParameterOptimizer:
     def states(self) -> tuple[dict[str, Any] | None, ...]:
         """Return each parameter's optimizer state, or None, in the order of the groups.
 
-        A parameter that `part` cuts has only the state of that slice. Large tensors are not copied.
+        After `keep`, the state covers only elements within `part`. Large tensors are not copied.
         """
         stepped_of = {tensor: stepped for stepped in self._stepped for tensor in stepped.spans}
         return tuple(
@@ -168,18 +175,18 @@ class ParameterOptimizer:
         return changed
 
     def load_states(self, states: Sequence[dict[str, Any] | None]) -> None:
-        """Replace the optimizer's state with a result of `states` that covers whole tensors.
+        """Replace the optimizer's state with a result of `states` from before any `keep`.
 
         Adjacent tensors are fused only if their states are compatible.
         """
         state_of = dict(zip((t for tensors in self._groups for t in tensors), states, strict=True))
-        self._arrange(joined=self._may_join)
+        self._arrange(joined=self._may_fuse)
         stepped_states: list[dict[str, Any] | None] = []
         if self.joined:
             stepped_states = [
                 join_states([state_of[t] for t in s.tensors], s.tensors) for s in self._stepped
             ]
-            if None in stepped_states:
+            if None in stepped_states:  # Some states cannot be merged.
                 self._arrange(joined=False)
         if not self.joined:
             stepped_states = [state_of.get(stepped.parameter) for stepped in self._stepped]
@@ -215,10 +222,8 @@ class ParameterOptimizer:
         """Rebuild the groups, fusing adjacent tensors within each group if `joined` is true."""
         pairs = zip(self._tensors, self._layout.spans, strict=True)
         unfused = {tensor: Stepped(tensor, span, {tensor: span}) for tensor, span in pairs}
-        # Unfused, this follows the layout's order and includes tensors that are in no group.
-        self._stepped = list(unfused.values())
-        if joined:
-            self._stepped = []
+        # Without fusing, keep the layout's order, and include the tensors that are in no group.
+        self._stepped = [] if joined else list(unfused.values())
         for group, tensors in zip(self.inner.param_groups, self._groups, strict=True):
             in_group = [unfused[tensor] for tensor in tensors]
             if joined:
@@ -226,16 +231,16 @@ class ParameterOptimizer:
                 self._stepped += in_group
             group["params"] = [stepped.parameter for stepped in in_group]
         self.joined = joined
-        limit = COPIED_AS_ONE if joined else COPIED
+        max_copied_bytes = COPIED_AS_ONE if joined else COPIED
         # Copy the gradient if the optimizer may modify it, or if that is cheaper than new views.
-        copies = not self._preserves_gradients or self._vector.nbytes <= limit
+        copies = not self._preserves_gradients or self._vector.nbytes <= max_copied_bytes
         self._copies_gradient = copies and not self.is_separate
         self._reset_gradient_buffer(len(self._vector))
 
     def separate(self) -> None:
         """Stop fusing tensors and buffering gradients, for a subclass that sets each `.grad`."""
         if not self.is_separate:
-            self.is_separate, self._may_join = True, False
+            self.is_separate, self._may_fuse = True, False
             if self.joined:
                 self.load_states(self.states())
             else:
@@ -253,10 +258,11 @@ class ParameterOptimizer:
             parameter, span = stepped.parameter, stepped.span
             state = self.inner.state.pop(parameter, None)
             stepped.cut(part, self._vector)
-            if not stepped.spans:
+            if not stepped.spans:  # It lies outside `part`.
                 continue
             replacements[parameter] = stepped.parameter
             if state is not None:
+                # If the tensor shrank, cut its elementwise state to the same elements.
                 start = stepped.span.start - span.start
                 within = slice(start, start + stepped.parameter.numel())
                 self.inner.state[stepped.parameter] = {
@@ -277,22 +283,22 @@ class ParameterOptimizer:
         sizes = [stepped.parameter.numel() for stepped in self._stepped]
         self._is_single_tensor = self.joined and sizes == [size]
         """Whether a single fused tensor takes the whole gradient."""
-        self._size = size
+        self._gradient_size = size
         self._gradient: Tensor | None = None
-        self._views: list[tuple[Tensor, Tensor, int]] = []
+        self._buffer_views: list[tuple[Tensor, Tensor, int]] = []
         """Each stepped tensor, its part of `_gradient`, and the address of that part."""
 
     def _gradient_buffer(self) -> Tensor:
         """Return the memory that gradients are copied to. It is allocated on first use."""
         if self._gradient is None:
-            self._gradient = self._vector.new_zeros(self._size)
-        elif all(p.grad is view and view.data_ptr() == at for p, view, at in self._views):
+            self._gradient = self._vector.new_zeros(self._gradient_size)
+        elif all(p.grad is view and view.data_ptr() == ptr for p, view, ptr in self._buffer_views):
             return self._gradient
-        # An optimizer or its hooks may have replaced or cleared `.grad`.
+        # Point each `.grad` at the buffer: it is new, or the optimizer or a hook changed `.grad`.
         views = self._split_gradient(self._gradient.view(-1))
         self._assign_gradients(views)
         pairs = zip(self._stepped, views, strict=True)
-        self._views = [(stepped.parameter, view, view.data_ptr()) for stepped, view in pairs]
+        self._buffer_views = [(stepped.parameter, view, view.data_ptr()) for stepped, view in pairs]
         return self._gradient
 
     def _split_gradient(self, gradient: Tensor) -> list[Tensor]:
@@ -364,7 +370,7 @@ class ParameterOptimizer:
 class OuterOptimizer:
     """A method's outer optimizer, with its own copy of the parameters.
 
-    That copy and the optimizer's state stay on the device of `start`, which may be the host.
+    That copy and the optimizer's state stay on the device of `start`, which may be the CPU.
     """
 
     def __init__(self, start: Tensor, factory: OptimizerFactory) -> None:
@@ -396,7 +402,7 @@ def _without_params(group: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in group.items() if key != "params"}
 
 
-def _may_join(optimizer: Optimizer) -> bool:
+def _is_fusable(optimizer: Optimizer) -> bool:
     """Return whether fusing adjacent tensors leaves the result of a step bitwise identical.
 
     With `fused=True`, the last few elements of each tensor round differently. That is accepted.
@@ -421,7 +427,8 @@ def steps_alike_in_parts(optimizer: Optimizer, threads: int) -> bool:
     if type(optimizer) not in ELEMENTWISE or not is_untouched(optimizer):
         return False
     fused = any(group.get("fused") for group in optimizer.param_groups)
-    if fused:  # A tensor's tail rounds differently, and in half precision always does.
+    if fused:
+        # Fused kernels round a tensor's tail differently, and always do so in half precision.
         return threads == 1 and _has_wide_dtypes(optimizer)
     return threads == 1 or _has_wide_dtypes(optimizer)
 

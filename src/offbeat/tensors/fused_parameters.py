@@ -30,8 +30,8 @@ class Stepped:
 
     def cut(self, part: slice, vector: Tensor) -> None:
         """Shrink to the overlap with `part` of the vector. `spans` is empty if there is none."""
-        cut = {tensor: _overlap(span, part) for tensor, span in self.spans.items()}
-        self.spans = {tensor: span for tensor, span in cut.items() if span.start < span.stop}
+        overlaps = {tensor: _overlap(span, part) for tensor, span in self.spans.items()}
+        self.spans = {tensor: span for tensor, span in overlaps.items() if span.start < span.stop}
         span = _overlap(self.span, part)
         if self.spans and span != self.span:
             self.parameter, self.span = nn.Parameter(vector[span]), span
@@ -41,15 +41,15 @@ def _overlap(one: slice, other: slice) -> slice:
     return slice(max(one.start, other.start), min(one.stop, other.stop))
 
 
-def join_neighbours(apart: Sequence[Stepped], vector: Tensor) -> list[Stepped]:
+def join_neighbours(unfused: Sequence[Stepped], vector: Tensor) -> list[Stepped]:
     """Return a new list in which each run of adjacent entries is fused into one."""
     fused: list[Stepped] = []
-    for stepped in apart:
+    for stepped in unfused:
         if fused and fused[-1].span.stop == stepped.span.start:
             fused[-1].span = slice(fused[-1].span.start, stepped.span.stop)
             fused[-1].spans = fused[-1].spans | stepped.spans
         else:
-            fused.append(replace(stepped))
+            fused.append(replace(stepped))  # A copy, since it is modified.
     for stepped in fused:
         stepped.parameter = nn.Parameter(vector[stepped.span])
     return fused

@@ -41,11 +41,11 @@ def missing_tensors(tensors: Sequence[Tensor]) -> list[int]:
         return [index for index in candidates if is_marked(tensors[index]).all()]
     if tensors[0].itemsize not in _BIT_READERS:
         return []
-    read, mark = _BIT_READERS[tensors[0].itemsize]
+    bits_at, mark = _BIT_READERS[tensors[0].itemsize]
     return [
         index
         for index, tensor in enumerate(tensors)
-        if tensor.numel() and read(tensor.data_ptr()).value == mark and is_marked(tensor).all()
+        if tensor.numel() and bits_at(tensor.data_ptr()).value == mark and is_marked(tensor).all()
     ]
 
 
@@ -58,11 +58,11 @@ def missing_parameters(gradient: Dense, layout: Layout) -> list[int]:
         return missing_tensors(layout.views(gradient))
     # As in `missing_tensors`, read each parameter's first element before scanning the rest.
     address = gradient.data_ptr()
-    read, mark = _BIT_READERS[size]
+    bits_at, mark = _BIT_READERS[size]
     return [
         index
         for index, span in enumerate(layout.spans)
-        if span.start < span.stop and read(address + span.start * size).value == mark
+        if span.start < span.stop and bits_at(address + span.start * size).value == mark
         if is_marked(gradient[span]).all()
     ]
 

@@ -52,7 +52,7 @@ class MixedPrecisionOptimizer(ParameterOptimizer):
         super().__init__(parameters, layout, cast_and_build)
 
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
-        if not self.is_separate:
+        if not self.is_separate:  # All dtypes match, and no subclass has called `separate`.
             super().step(gradient, scale)
             return
         gradients = (

@@ -70,11 +70,11 @@ class OptimizerState:
             optimizer.restore(self)
             return
         inner = optimizer.inner
-        parameters = optimizer.states()
-        if (len(inner.param_groups), len(parameters)) != (len(self.groups), len(self.buffers)):
+        current = optimizer.states()
+        if (len(inner.param_groups), len(current)) != (len(self.groups), len(self.buffers)):
             raise CaptureError(
                 f"the saved optimizer state has {len(self.groups)} groups and {len(self.buffers)} "
-                f"parameters; expected {len(inner.param_groups)} and {len(parameters)}"
+                f"parameters; expected {len(inner.param_groups)} and {len(current)}"
             )
         if self.own is not None:
             inner.load_state_dict(self.own)
@@ -101,7 +101,8 @@ class OuterState:
 
     def restore(self, outer: OuterOptimizer) -> None:
         outer.parameters.copy_(self.vector)
-        (buffers,), device = self.optimizer.buffers, outer.parameters.device
+        (buffers,) = self.optimizer.buffers  # An outer optimizer has a single parameter.
+        device = outer.parameters.device
         # Move the state to this optimizer's device, because the saved run may have differed in
         # whether it offloaded the outer state to the CPU. Scalars, such as step counts, stay.
         moved = buffers and {

@@ -127,8 +127,8 @@ class Layout:
         cuts = [0]
         for part in range(1, parts):
             goal = self.size * part // parts
-            start = next(span.start for span in self.spans if goal < span.stop)
-            cuts.append(goal - (goal - start) % ALIGNED)
+            tensor_start = next(span.start for span in self.spans if goal < span.stop)
+            cuts.append(goal - (goal - tensor_start) % ALIGNED)
         return tuple(slice(start, stop) for start, stop in pairwise([*cuts, self.size]))
 
     def split_spans(self, parts: int) -> tuple[slice, ...]:
@@ -142,13 +142,14 @@ def _coordinates(tensor: Tensor) -> tuple[Tensor, Tensor]:
     if not tensor.is_sparse:
         return torch.arange(tensor.numel(), device=tensor.device), tensor.reshape(-1)
     tensor = tensor.coalesce()
-    rows = tensor.indices()  # (sparse dimensions, k)
+    indices = tensor.indices()  # (sparse dimensions, k)
     shape = tensor.shape
-    flat = rows.new_zeros(rows.shape[1])
-    for extent, row in zip(shape, rows, strict=False):
-        flat = flat * extent + row
+    flat = indices.new_zeros(indices.shape[1])
+    for extent, index in zip(shape, indices, strict=False):
+        flat = flat * extent + index
+    # Each of the k entries is a dense block of `width` values, such as one row of an embedding.
     width = torch.Size(shape[tensor.sparse_dim() :]).numel()
-    flat = flat[:, None] * width + torch.arange(width, device=rows.device)
+    flat = flat[:, None] * width + torch.arange(width, device=indices.device)
     return flat.reshape(-1), tensor.values().reshape(-1)
 
 

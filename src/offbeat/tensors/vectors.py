@@ -34,7 +34,7 @@ SMALL = 1 << 16
 """The size in bytes up to which call overhead dominates the cost of a copy."""
 LARGE = 16 << 20
 """The size in bytes from which a copy of a model is worth avoiding, or freeing between uses."""
-_COLUMNS = 1 << 14
+_STACKED_COLUMNS = 1 << 14
 """The number of elements of each vector that `stacked_mean` stacks at a time."""
 
 
@@ -62,6 +62,7 @@ class Cloner:
 
     AHEAD = 32
     MAX_SIZES = 16
+    """The number of distinct vector lengths for which spare tensors are kept."""
 
     def __init__(self) -> None:
         self._spare: dict[int, list[Tensor]] = {}
@@ -101,6 +102,7 @@ def descend(
     """Take a step of `torch.optim.SGD` on all tensors, or change nothing and return False.
 
     Args:
+        xs: the parameters, which are updated in place.
         velocities: the momentum buffers; None without momentum.
         group: the parameter group. Its `lr` must be a number, and `maximize` must be False.
     """
@@ -137,8 +139,9 @@ def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
     torch.add(first, second, out=out)
     for other in others:
         out += other
-    # If n is a power of two, multiplying is bitwise identical to dividing, and faster.
-    return out.div_(n) if n & (n - 1) else out.mul_(1 / n)
+    # For a power of two, multiplying is bitwise identical to dividing, and faster.
+    is_power_of_two = n & (n - 1) == 0
+    return out.mul_(1 / n) if is_power_of_two else out.div_(n)
 
 
 def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
@@ -149,7 +152,7 @@ def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
     mean = torch.empty_like(first)
     # PyTorch sums a tensor's last few columns in a different order. To round as it does on the
     # whole stack, merge the remainder into the last block instead of making a short one.
-    starts = range(0, max(1, len(first) - _COLUMNS), _COLUMNS)
+    starts = range(0, max(1, len(first) - _STACKED_COLUMNS), _STACKED_COLUMNS)
     for start, stop in pairwise([*starts, len(first)]):
         mean[start:stop] = torch.stack([vector[start:stop] for vector in vectors]).mean(dim=0)
     return mean
@@ -177,7 +180,7 @@ def are_finite(values: Tensor) -> bool:
     """Return whether no element is infinite or NaN."""
     if are_surely_finite((values,)):
         return True
-    # A finite sum proves it in one pass. An infinite sum may only be an overflow.
+    # A finite sum proves in one pass that all are finite. Any other may be an overflow.
     return math.isfinite(values.sum().item()) or bool(values.isfinite().all())
 
 
@@ -229,7 +232,7 @@ def _sgd_matches_pytorch(width: int, *, fused: bool) -> bool:
 
 
 def _matching_sgd_widths() -> dict[bool, int]:
-    """Return the matching SIMD width for PyTorch's SGD, keyed by `fused`. Omit it if none does."""
+    """Map SGD's `fused` option to the SIMD width at which the C step matches PyTorch, if any."""
     matching = {
         fused: [width for width in widths if _sgd_matches_pytorch(width, fused=fused)]
         for fused, widths in ((True, (16, 8, 4, 1)), (False, (1,)))
