@@ -21,8 +21,9 @@ from .experiments import Quadratic, small_experiment
 class AuditedSimulation(Simulation):
     """A simulation that checks a conservation invariant after every event.
 
-    The terms, each of shape (k,), are `live()`, `in_flight_total()`, `lost()`, `entered` (the
-    values that nodes started or joined with) and `applied` (the changes from optimizer steps).
+    The invariant is `live() + in_flight_total() + lost() == entered + applied`. On the left are the
+    amounts (k,) on nodes, in messages, and lost with either. On the right are the amounts that
+    nodes started or joined with, and the changes from optimizer steps.
 
     Args:
         tolerance: Relative tolerance for rounding error.
@@ -44,13 +45,14 @@ class AuditedSimulation(Simulation):
         self.entered: Tensor | float = 0.0
         self.applied: Tensor | float = 0.0
         self.departed_with: Tensor | float = 0.0
-        self.on_departure = self._depart_with
+        """The amount that nodes held when they crashed or left."""
+        self.on_departure = self._count_departure
         self.checks = 0
 
     def step(self) -> bool:
-        more = super().step()
+        has_events = super().step()
         self.balance()
-        return more
+        return has_events
 
     def balance(self) -> None:
         """Assert that live + in flight + lost equals entered + applied, up to rounding."""
@@ -88,22 +90,22 @@ class AuditedSimulation(Simulation):
         self.entered = self.entered + self.ledger.held(node)
         apply = node.apply
 
-        def applying(*arguments: Any, **settings: Any) -> None:
+        def apply_and_count(*arguments: Any, **settings: Any) -> None:
             before = self.ledger.held(node).clone()
             apply(*arguments, **settings)
             self.applied = self.applied + (self.ledger.held(node) - before)
 
-        node.apply = applying
+        node.apply = apply_and_count
         return node
 
-    def _depart_with(self, node: Node) -> None:
+    def _count_departure(self, node: Node) -> None:
         self.departed_with = self.departed_with + self.ledger.held(node).clone()
 
 
 def check_ledger(
     method: Method, ledger: Ledger, *, workers: int = 4, schedules: int = 10, first: int = 0
 ) -> None:
-    """Check an invariant under random schedules, with faults if the method tolerates them."""
+    """Check an invariant on random clusters, seeded from `first`, with faults if tolerated."""
     for seed in range(first, first + schedules):
         cluster = random_cluster(seed, workers, faults=method.survives_loss)
         simulation = audited(method, ledger, cluster, seed=seed)
@@ -128,20 +130,20 @@ def random_cluster(seed: int, workers: int, *, faults: bool = True) -> Cluster:
     """Return a cluster with random speeds, links and faults (in the first 0.1 s, never rank 0)."""
     rng = random.Random(seed)
     compute: ComputeTime = rng.choice([Constant(), Lognormal(sigma=0.5), Exponential()])
-    plan: list[Fault] = []
+    fault_plan: list[Fault] = []
     for rank in range(1, workers):
         kind = rng.choice(["crash", "leave", "join", "slow", None, None])
         at = rng.uniform(0, 0.1)
         if not faults or kind is None:
             continue
         if kind == "slow":
-            plan.append(Fault(kind="slow", rank=rank, at=at, factor=rng.uniform(1, 10)))
+            fault_plan.append(Fault(kind="slow", rank=rank, at=at, factor=rng.uniform(1, 10)))
         elif kind == "join":
-            plan.append(Fault(kind="join", rank=rank, at=at))
+            fault_plan.append(Fault(kind="join", rank=rank, at=at))
             if rng.random() < 0.5:
-                plan.append(Fault(kind="crash", rank=rank, at=at + rng.uniform(0.01, 0.05)))
+                fault_plan.append(Fault(kind="crash", rank=rank, at=at + rng.uniform(0.01, 0.05)))
         else:
-            plan.append(Fault(kind=kind, rank=rank, at=at))  # pyright: ignore[reportArgumentType]
+            fault_plan.append(Fault(kind=kind, rank=rank, at=at))  # pyright: ignore[reportArgumentType]
     return Cluster(
         workers=workers,
         compute=compute,
@@ -149,5 +151,5 @@ def random_cluster(seed: int, workers: int, *, faults: bool = True) -> Cluster:
         latency=rng.choice([0.0, 10 ** rng.uniform(-5, -1.5)]),
         bandwidth=rng.choice([float("inf"), 10 ** rng.uniform(3.5, 7)]),
         collectives=rng.choice(["priced", "messages"]),
-        faults=tuple(plan),
+        faults=tuple(fault_plan),
     )

@@ -35,11 +35,11 @@ class _Counting(Simulation):
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         counts = self.awaits.setdefault(node.rank, Counter())
 
-        def see(suspension: Any) -> None:
+        def count(suspension: Any) -> None:
             if (kind := kind_of(suspension)) is not None:
                 counts[kind] += 1
 
-        return Watched(coroutine, see)
+        return Watched(coroutine, count)
 
 
 def count_awaits(experiment: Experiment) -> dict[int, Counter[Await]]:

@@ -1,4 +1,4 @@
-"""Conformance checks that every method must pass."""
+"""Conformance checks that simulate a method on small problems. `check_method` runs most of them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ STEPS = 25
 
 
 def check_method(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
-    """Run all conformance checks with the given number of workers.
+    """Run the standard conformance checks with the given number of workers.
+
+    Call `check_resume`, `check_zero_learning_rate`, `check_device` and `check_elastic` separately.
 
     Raises:
         AssertionError: For the first check that fails.
@@ -117,9 +119,10 @@ class _AwayFromZero(Quadratic):
 
 
 def check_serial_equivalence(method: Method) -> None:
-    """Check that one worker without latency matches serial SGD under the `serial` settings, if any.
+    """Check that one worker without latency matches serial SGD bitwise.
 
-    The results must be bitwise identical, with momentum and a learning rate schedule enabled.
+    The method runs with the settings in its class attribute `serial`, and is skipped if that is
+    None. Both runs use momentum and a learning rate schedule.
     """
     serial = type(method).serial
     if serial is None:
@@ -127,7 +130,7 @@ def check_serial_equivalence(method: Method) -> None:
     if min_workers_of(method) is not None:
         serial = serial | {"min_workers": 1}
     alone = dataclasses.replace(method, **serial)
-    actual, expected = _trained_alone(alone), _serial_sgd()
+    actual, expected = _train_on_one_worker(alone), _serial_sgd()
     distance = (actual - expected).abs().max().item()
     assert torch.equal(actual, expected), (
         f"{alone!r} on one worker is not serial SGD: after 30 steps the parameters differ by up "
@@ -136,20 +139,20 @@ def check_serial_equivalence(method: Method) -> None:
     )
 
 
-def _trained_alone(method: Method) -> Tensor:
+def _train_on_one_worker(method: Method) -> Tensor:
     total = 30 * Quadratic().batch_size
     cluster = Cluster(workers=1, latency=0.0, bandwidth=float("inf"))
     schedule = Cosine(total=total, warmup=total // 5)
     settings: dict[str, Any] = {"momentum": 0.9, "cluster": cluster, "schedule": schedule}
-    return simulated(_unevaluated(method, workers=1, steps=30, **settings)).vector
+    return simulated(_quick_experiment(method, workers=1, steps=30, **settings)).vector
 
 
 @functools.cache
 def _serial_sgd() -> Tensor:
-    return _trained_alone(SGD())
+    return _train_on_one_worker(SGD())
 
 
-def _unevaluated(method: Method, **settings: Any) -> Experiment:
+def _quick_experiment(method: Method, **settings: Any) -> Experiment:
     """Return a `small_experiment` that is evaluated only at its start and its end."""
     experiment = small_experiment(method, **settings)
     return dataclasses.replace(experiment, evaluate_every=experiment.budget.samples)
@@ -180,20 +183,22 @@ def check_repeats(method: Method, *, workers: int = 4) -> None:
 def check_device(method: Method, device: str, *, steps: int = 64) -> None:
     """Check that simulations on `device` repeat bitwise, and match the CPU's up to rounding.
 
-    Signs, top-k selection and orthogonalization amplify rounding, so a similar loss is enough.
+    Signs, top-k selection and orthogonalization amplify rounding, so for methods that use them, a
+    similar loss is enough.
     """
     workers = 1 if type(method) is SGD else 4
-    on_cpu = _unevaluated(method, workers=workers, steps=steps, lr=0.02, problem=Digits())
+    on_cpu = _quick_experiment(method, workers=workers, steps=steps, lr=0.02, problem=Digits())
     on_device = dataclasses.replace(on_cpu, device=device, evaluator="auto")
     runs = [simulated(experiment) for experiment in (on_cpu, on_device, on_device)]
     expected, first, second = (run.vector.cpu() for run in runs)
     error = ((first - expected).norm() / expected.norm()).item()
-    loss, own_loss = (run.metrics[-1].loss for run in runs[:2])
+    cpu_loss, device_loss = (run.metrics[-1].loss for run in runs[:2])
     amplifies = method.needs_whole_vector or isinstance(method, ChocoSGD | SparseAsyncSGD)
     alternative = ", or the losses within 25%" if amplifies else ""
-    assert error < 1e-3 or (amplifies and abs(own_loss - loss) < 0.25 * loss), (
+    assert error < 1e-3 or (amplifies and abs(device_loss - cpu_loss) < 0.25 * cpu_loss), (
         f"the parameters on {device} differ from the CPU's by {error:.2%}, and the loss is "
-        f"{own_loss:.4g} instead of {loss:.4g}; the parameters must agree within 0.1%{alternative}"
+        f"{device_loss:.4g} instead of {cpu_loss:.4g}; the parameters must agree within "
+        f"0.1%{alternative}"
     )
     assert torch.equal(first, second), f"two simulations on {device} gave different parameters"
 
@@ -201,12 +206,13 @@ def check_device(method: Method, device: str, *, steps: int = 64) -> None:
 def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
     """Check that the method reduces a noise-free quadratic loss by a factor of 1000.
 
-    The last attempt decays the learning rate, which methods that step by a sign require.
+    It tries longer runs until one succeeds. The last also decays the learning rate, which methods
+    that step by a sign require.
     """
     before = after = 0.0
     problem = Quadratic(condition=2.0)
-    for steps, decays in ((50, False), (100, False), (200, False), (200, True)):  # Most stop early.
-        experiment = _unevaluated(method, workers=workers, steps=steps, lr=lr, problem=problem)
+    for steps, decays in ((50, False), (100, False), (200, False), (200, True)):
+        experiment = _quick_experiment(method, workers=workers, steps=steps, lr=lr, problem=problem)
         if decays:
             total = steps * workers * problem.batch_size
             experiment = dataclasses.replace(experiment, schedule=Cosine(total=total))
@@ -229,14 +235,15 @@ def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1)
 def check_staleness(method: Method, *, workers: int = 4) -> None:
     """Check that every gradient has a valid version and respects the declared staleness bound."""
     slow = Cluster(workers=workers, compute=Exponential(), slow={workers - 1: 8.0})
-    steps = simulated(_unevaluated(method, workers=workers, steps=STEPS, cluster=slow)).trace.steps
+    experiment = _quick_experiment(method, workers=workers, steps=STEPS, cluster=slow)
+    steps = simulated(experiment).trace.steps
     bound = method.staleness_bound(workers)
     name = type(method).__name__
     assert len(steps), f"{name} applied no gradient; call node.apply(gradient)"
     for row in steps:
         staleness, version = int(row["staleness"]), int(row["version"])
         if not method.synchronous and not method.shares_parameters and row["node"] < workers:
-            # An asynchronous worker's staleness includes its mixes, but versions count only steps.
+            # Staleness also counts each averaging of this worker's model, but versions do not.
             staleness -= int(row["mixes"])
         assert 0 <= staleness <= version, (
             f"{name} on node {row['node']} applied a gradient with invalid version "
@@ -253,9 +260,10 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
     """Check that all message types are declared and that unread messages do not accumulate.
 
     At the end of a run, a role may leave one unread message per type and sender. If it leaves more,
-    as with overlap, the count must not grow severalfold in a run eight times as long.
+    as when communication overlaps later rounds, the count may grow at most fourfold in a run eight
+    times as long.
     """
-    simulation = Simulation(_unevaluated(method, workers=workers, steps=STEPS))
+    simulation = Simulation(_quick_experiment(method, workers=workers, steps=STEPS))
     name = type(method).__name__
     run = simulation.run()
     assert run.error is None, run.error
@@ -268,16 +276,14 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
     assert not (run.trace.messages["outcome"] == LOST).any(), (
         f"messages of {name} were lost although no node departed"
     )
-    unread = _unread(simulation)
+    unread = _count_unread(simulation)
     if max(unread.values(), default=0) <= 1:
         return
-    longer = Simulation(_unevaluated(method, workers=workers, steps=8 * STEPS))
+    longer = Simulation(_quick_experiment(method, workers=workers, steps=8 * STEPS))
     longer.run()
-    later = _unread(longer)
+    unread_later = _count_unread(longer)
     for (source, to, kind), count in unread.items():
-        short, long = (
-            sum(n for k, n in counts.items() if k[2] == kind) for counts in (unread, later)
-        )
+        short, long = _total_of_type(unread, kind), _total_of_type(unread_later, kind)
         assert count <= 1 or long <= 4 * short, (
             f"{name} left {count} {kind} messages from node {source} unread on node {to}; the "
             f"total grows from {short:,} to {long:,} in a run 8 times as long, but may grow "
@@ -285,9 +291,13 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
         )
 
 
-def _unread(simulation: Simulation) -> Counter[tuple[int, int, str]]:
+def _count_unread(simulation: Simulation) -> Counter[tuple[int, int, str]]:
     """Count the unread messages by sender, receiver and type."""
-    return Counter((source, to, type(left).__name__) for source, to, left in simulation.in_flight)
+    return Counter((source, to, type(sent).__name__) for source, to, sent in simulation.in_flight)
+
+
+def _total_of_type(unread: Counter[tuple[int, int, str]], type_name: str) -> int:
+    return sum(count for (_, _, name), count in unread.items() if name == type_name)
 
 
 def check_agreement(method: Method, *, workers: int = 4) -> None:
@@ -297,7 +307,7 @@ def check_agreement(method: Method, *, workers: int = 4) -> None:
     last = next((round for round in range(10, 40) if method.agreed(round)), None)
     if last is None:
         return
-    simulation = Simulation(_unevaluated(method, workers=workers, steps=last + 1))
+    simulation = Simulation(_quick_experiment(method, workers=workers, steps=last + 1))
     run = simulation.run()
     assert run.error is None, run.error
     first, *others = [node for node in simulation.nodes if not node.is_server]

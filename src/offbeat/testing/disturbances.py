@@ -1,7 +1,7 @@
 """Fault-injection runs that kill or pause processes at random times.
 
-`run_stormy` and `run_paused` run an experiment while a thread sends signals to its processes. Each
-returns an `ObservedRun`, whose `wrong()` lists the failed checks.
+`run_stormy` (several kills) and `run_paused` run an experiment while a thread sends signals to its
+processes. Each returns an `ObservedRun`, whose `wrong()` lists the failed checks.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .observed import DEADLINE, ObservedRun, run_with_deadline, wrong_with_sampl
 KILL_GAPS = (0.0, 0.01, 0.05, 0.2, 0.5)
 """Seconds between two kills. A new process needs a few tenths of a second to join."""
 KILLS = 2
-"""With three initial workers, this leaves one from which the others can copy the model."""
+"""Kills per run. Of three initial workers, one survives for the others to copy the model from."""
 JOIN_SECONDS = 0.2
 """Seconds after which the last worker joins."""
 END_OFFSETS = (-0.05, 0.1)
@@ -79,6 +79,7 @@ class Disturbance(threading.Thread, ABC):
         """The number of faults injected."""
         self._rng = random.Random(seed)
         self._spared = frozenset(descendants())
+        """The processes that existed before the run, which are never targeted."""
         self._stopped = threading.Event()
 
     @abstractmethod
@@ -117,7 +118,7 @@ class Killer(Disturbance):
     def __init__(self, seed: str, kills: int, after: tuple[float, float] = (0.0, 0.0)) -> None:
         super().__init__(seed)
         self._kills = kills
-        self._after = self._rng.uniform(*after)
+        self._first_delay = self._rng.uniform(*after)
         self._begun = threading.Event()
 
     def begin(self) -> None:
@@ -125,7 +126,7 @@ class Killer(Disturbance):
 
     def run(self) -> None:
         self._begun.wait()
-        self._stopped.wait(self._after)
+        self._stopped.wait(self._first_delay)
         while self.count < self._kills and not self._stopped.wait(self._rng.choice(KILL_GAPS)):
             if (victim := self._victim()) is not None:
                 with contextlib.suppress(ProcessLookupError):  # The process has just exited.
@@ -134,7 +135,7 @@ class Killer(Disturbance):
 
     def end(self) -> None:
         super().end()
-        self._begun.set()
+        self._begun.set()  # Wake `run` if `begin` was never called.
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -157,7 +158,7 @@ class StormyRun(ObservedRun):
         return self.wrong_with_result(self.whole)
 
     def wrong_with_budget(self) -> list[str]:
-        # A worker that joins late does not make up the part of its quota that it missed.
+        # Count the late worker as lost too, since it does not make up the gradients that it missed.
         lost = self.kills + 1 if self.run.experiment.method.survives_loss else 0
         return wrong_with_samples(self.run, lost=lost)
 

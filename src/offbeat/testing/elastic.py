@@ -31,6 +31,7 @@ from .audit import random_cluster
 from .experiments import small_experiment
 
 STEPS = 10
+"""Gradients per worker."""
 MAX_EVENTS = 100_000
 
 
@@ -56,8 +57,8 @@ class ElasticAudit(Simulation):
     It observes only the workers, so it does not depend on the coordinator's bookkeeping.
 
     Args:
-        cut: Lasts until one of its workers leaves the job.
-        slice_bytes: Transfer the state in slices of this size, as real processes do.
+        cut: Connections to break. They heal when a worker at either end leaves the job.
+        slice_bytes: Send a joining worker its state in slices of this size, as real processes do.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class ElasticAudit(Simulation):
         self.quorum = self.fault_schedule.coordinator.quorum
         self._poisons, self._cut, self._slice_bytes = list(poisons), cut, slice_bytes
         self._severed: list[tuple[Node, Node]] = []
-        """Both directions of each connection that is cut."""
+        """Both directions of each cut connection. The first pair starts at the `Cut`'s rank."""
         self.commits: dict[Tag, Group] = {}
         """The members of each committed reduction, in order."""
         self.retries = 0
@@ -80,7 +81,7 @@ class ElasticAudit(Simulation):
         self._inputs: dict[Tag, dict[int, Tensor]] = {}
         """Each worker's contribution to each attempt at a reduction."""
         self._applied: set[tuple[int, Tag]] = set()
-        self._first: dict[Hashable, Tensor] = {}
+        self._first_reported: dict[Hashable, Tensor] = {}
         """The first value reported for each key, which all other workers must match."""
 
     def step(self) -> bool:
@@ -92,18 +93,21 @@ class ElasticAudit(Simulation):
             self._sever(self._cut)
         if not self._severed:
             return super().step()
-        state_holders = {*quorum.members} - quorum.loading.keys()
+        state_holders = {*quorum.members} - quorum.loading.keys()  # The others are still joining.
         expelled_before = len(quorum.expelled)
         has_events = super().step()
         victim, ends = self._severed[0][0].rank, {node for node, _ in self._severed}
         ends_are_alive = all(self.scheduler.nodes.get(node.rank) is node for node in ends)
         if ends_are_alive and all(node.rank in quorum.ranks for node in ends):
             return has_events
+        # An end of the cut has left the job, so check which one, and then heal the cut.
         gone = {node.rank for node in ends} - quorum.ranks
         expelled = quorum.expelled[expelled_before:]
         # A worker that lost several connections must be the one that is expelled, unless it alone
         # holds the training state.
-        if ends_are_alive and len(ends) > 2 and state_holders != {victim} and gone <= set(expelled):
+        lost_several = len(ends) > 2
+        was_expulsion = ends_are_alive and gone <= set(expelled)
+        if was_expulsion and lost_several and state_holders != {victim}:
             assert gone == {victim}, f"a badly connected worker evicted the healthy {gone}"
         for node, peer in self._severed:
             if peer.rank in self.scheduler.nodes:
@@ -123,10 +127,10 @@ class ElasticAudit(Simulation):
         self.scheduler.drain()
 
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
-        """Wrap a worker's `reduce` in `_checked` when its first task starts."""
+        """Wrap a worker's `reduce` in `_reduce_and_check` when its first task starts."""
         worker: Any = node.elastic
         if not self.scheduler.tasks[node.rank]:
-            worker.reduce = partial(self._checked, node, worker.reduce)
+            worker.reduce = partial(self._reduce_and_check, node, worker.reduce)
             worker.slice_bytes = self._slice_bytes
         return coroutine
 
@@ -148,7 +152,7 @@ class ElasticAudit(Simulation):
                 node.parameters[node.round % len(node.parameters)] = poison.value
         return super().next_round(task)
 
-    async def _checked(
+    async def _reduce_and_check(
         self,
         node: Node,
         reduce: Callable[[Collective, Tag], Awaitable[Tensor]],
@@ -158,14 +162,14 @@ class ElasticAudit(Simulation):
         """Run a reduction, failing attempts that cross a cut, and check the committed mean."""
         attempts: list[tuple[Group, Tag, int]] = []
 
-        def recorded(members: Group, attempt: Tag) -> Awaitable[Tensor]:
+        def record_attempt(members: Group, attempt: Tag) -> Awaitable[Tensor]:
             attempts.append((members, attempt, self.clock.now))
             for endpoint, peer in self._severed:
                 if endpoint is node and peer.rank in members:
                     raise PeerLost(peer.rank)
             return collective(members, attempt)
 
-        mean = await reduce(recorded, tag)
+        mean = await reduce(record_attempt, tag)
         members, attempt, started = attempts[-1]
         self.retries += len(attempts) - 1
         assert mean.isfinite().all(), "a non-finite mean was committed"
@@ -177,7 +181,7 @@ class ElasticAudit(Simulation):
             assert sorted(inputs) == list(members), "a contribution is missing"
             expected = torch.stack(list(inputs.values())).mean(dim=0)
             assert torch.allclose(mean, expected), "the mean does not count each member once"
-        # If it started and ended within a partition, this worker's side must have at least half.
+        # A reduction that ran entirely during a partition needs half of the workers on its side.
         for outage in self.experiment.cluster.outages:
             if nanoseconds(outage.at) < started <= self.clock.now < nanoseconds(outage.until):
                 side = set(outage.isolated)
@@ -186,7 +190,7 @@ class ElasticAudit(Simulation):
         return mean
 
     def _require_agreement(self, key: Hashable, value: Tensor) -> None:
-        first = self._first.setdefault(key, value.clone())
+        first = self._first_reported.setdefault(key, value.clone())
         assert torch.equal(first, value), f"workers disagree on {key}"
 
 
@@ -195,16 +199,16 @@ def unreliable_cluster(seed: int) -> tuple[Cluster, int | None]:
     rng = random.Random(f"{seed}/elastic")
     workers = rng.randint(2, 5)
     cluster = random_cluster(seed, workers, faults=False)
-    first = rng.randrange(workers)
-    reliable = first if rng.random() < 0.75 else None
+    founder = rng.randrange(workers)  # This worker is always present at the start.
+    reliable = founder if rng.random() < 0.75 else None
     others = [rank for rank in range(workers) if rank != reliable]
-    duration = _duration(cluster)
+    duration = _estimate_seconds(cluster)
     faults: list[Fault] = []
     for rank in others:
-        at, present = 0.0, rank == first or rng.random() < 0.8
+        at, present = 0.0, rank == founder or rng.random() < 0.8
         for _ in range(rng.randint(0, 6)):
             at += duration * rng.choice([0.003, 0.1, 0.3, 0.6]) * rng.uniform(0.01, 1)
-            kind = "join" if not present else "crash" if rng.random() < 0.75 else "leave"
+            kind = ("crash" if rng.random() < 0.75 else "leave") if present else "join"
             faults.append(Fault(kind=kind, rank=rank, at=at))
             present = not present
     outages: list[Outage] = []
@@ -217,14 +221,14 @@ def unreliable_cluster(seed: int) -> tuple[Cluster, int | None]:
     return cluster, reliable
 
 
-def _duration(cluster: Cluster) -> float:
+def _estimate_seconds(cluster: Cluster) -> float:
     """Estimate the length of a fault-free run in seconds, so that faults fall within it."""
     return STEPS * (0.015 + cluster.workers * (cluster.latency + 100 / cluster.bandwidth))
 
 
-def _further_faults(seed: int, cluster: Cluster, reliable: int | None) -> tuple[list[Poison], Cut]:
+def _poisons_and_cut(seed: int, cluster: Cluster, reliable: int | None) -> tuple[list[Poison], Cut]:
     rng, ranks = random.Random(f"{seed}/further"), range(cluster.workers)
-    others, duration = [rank for rank in ranks if rank != reliable], _duration(cluster)
+    others, duration = [rank for rank in ranks if rank != reliable], _estimate_seconds(cluster)
     poisons = [
         Poison(rng.choice(others), rng.uniform(0, duration), rng.choice([math.nan, math.inf]))
         for _ in range(rng.choice([0, 1, 3]))
@@ -254,17 +258,18 @@ def check_elastic(method: ElasticMethod, seed: int) -> ElasticAudit:
     )
     audit = ElasticAudit(
         experiment,
-        *_further_faults(seed, cluster, reliable),
+        *_poisons_and_cut(seed, cluster, reliable),
         slice_bytes=random.Random(f"{seed}/slices").choice([None, 24, 100]),
     )
     error = audit.run().error
     if error is None:
-        expected = all(node.round == STEPS for node in audit.nodes)
+        is_acceptable = all(node.round == STEPS for node in audit.nodes)
     elif error.startswith("min_workers is"):
-        expected = len(audit.scheduler.nodes) < minimum
+        is_acceptable = len(audit.scheduler.nodes) < minimum
     else:
-        # Either end of a single broken connection may be removed.
+        # The training state may be lost only if no worker is reliable, or if the reliable one was
+        # expelled, as either end of a single broken connection may be.
         is_unprotected = reliable is None or reliable in audit.quorum.expelled
-        expected = error.startswith(("all workers that held", "diverged")) and is_unprotected
-    assert expected, f"schedule {seed}: {error or 'a worker did not finish'}"
+        is_acceptable = error.startswith(("all workers that held", "diverged")) and is_unprotected
+    assert is_acceptable, f"schedule {seed}: {error or 'a worker did not finish'}"
     return audit

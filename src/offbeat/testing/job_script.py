@@ -26,7 +26,7 @@ FAILING = 30
 
 
 def train(device: torch.device, method: Method | None, *, fails: bool) -> None:
-    """Train with `distribute`, or with DDP if there is no method."""
+    """Train with `distribute`, or with DDP if there is no method. If `fails`, rank 1 raises."""
     rank = dist.get_rank()
     torch.manual_seed(0)
     model = nn.Sequential(nn.PReLU(), nn.Linear(32, 64), nn.BatchNorm1d(64), nn.Linear(64, 32))
@@ -34,8 +34,8 @@ def train(device: torch.device, method: Method | None, *, fails: bool) -> None:
     inputs, losses = torch.randn(64, 32).to(device), list[float]()
     model = model.to(device) if method else nn.parallel.DistributedDataParallel(model.to(device))
     sgd = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5)
-    block = distribute(model, sgd, method=method) if method else contextlib.nullcontext(sgd)
-    with block as optimizer:
+    context = distribute(model, sgd, method=method) if method else contextlib.nullcontext(sgd)
+    with context as optimizer:
         for epoch in range(EPOCHS):
             total = torch.zeros((), device=device)
             for step in range(STEPS):
@@ -43,7 +43,7 @@ def train(device: torch.device, method: Method | None, *, fails: bool) -> None:
                     faulthandler.dump_traceback_later(FAILING * (1 if rank == 1 else 2), exit=True)
                     if rank == 1:
                         raise RuntimeError(ERROR)
-                time.sleep(0.01 * rank)  # The first ranks then wait in the collectives below.
+                time.sleep(0.01 * rank)  # Make the lower ranks wait in the collectives below.
                 loss = (model(inputs) - inputs).square().mean()
                 loss.backward()
                 optimizer.step()
@@ -52,13 +52,14 @@ def train(device: torch.device, method: Method | None, *, fails: bool) -> None:
             dist.all_reduce(total)
             losses.append(total.item())
             if rank == 0 and epoch == 0:
-                optimizer.state_dict()
+                optimizer.state_dict()  # This must not hang while the others are in the barrier.
             dist.barrier()
     if not losses[-1] < losses[0]:
         raise RuntimeError(f"the loss did not fall: {losses}")
 
 
 def main(device_type: str, method_name: str, limit: str) -> None:
+    """Run one rank for at most `limit` seconds. Under `offbeat launch`, `method_name` is ""."""
     faulthandler.dump_traceback_later(float(limit), exit=True)
     device, method = torch.device(device_type), JOB_METHODS.get(method_name)
     if device_type != "cpu":

@@ -23,7 +23,8 @@ JOB_METHODS: dict[str, Method] = {
 }
 """One method for each family and each way to communicate."""
 TRAINED, ERROR = "offbeat doctor: trained", "offbeat doctor: a deliberate error"
-_STACKS = "Timeout ("
+"""What each rank prints after training, and the message of the exception that rank 1 raises."""
+_STACK_DUMP_HEADER = "Timeout ("
 """`faulthandler` prints this before the stacks of all threads."""
 
 
@@ -69,10 +70,10 @@ def check_job(method: str, device_type: str, ranks: int, *, launches: bool, limi
             process.wait()
         file.seek(0)
         output = file.read()
-    hangs, has_trained = hangs or _STACKS in output, output.count(TRAINED) == ranks
-    if not has_trained:
+    hangs = hangs or _STACK_DUMP_HEADER in output
+    if output.count(TRAINED) != ranks:
         raise AssertionError(f"training {'hangs' if hangs else 'fails'}\n{output}")
-    if launches and "training with" not in output:
+    if launches and "training with" not in output:  # `launch` prints this when it replaces DDP.
         raise AssertionError(f"the method was not used\n{output}")
     if hangs or f"RuntimeError: {ERROR}" not in output:
         problem = "does not end the job" if hangs else "is not reported"

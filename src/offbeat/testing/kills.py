@@ -2,7 +2,7 @@
 
 `draw_kills` chooses kill points, such as node 2's 40th `recv`. Each `run_...` function passes one
 to the processes in an environment variable, and returns an `ObservedRun` whose `wrong()` lists the
-failed checks.
+failed checks. A kill point is a `Saboteur`, which is another name for `FaultInjector`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class KilledRun(ObservedRun):
     def wrong(self) -> list[str]:
         experiment = self.run.experiment
         is_server = self.where.rank >= experiment.cluster.workers
-        # If a worker dies near the end, the others may finish without it.
+        # Do not require an error: if a worker dies near the end, the others may finish without it.
         failed_as_expected = self.run.error is not None and not experiment.method.survives_loss
         if self.struck and (is_server or failed_as_expected):
             return self._wrong_with_failure()

@@ -65,7 +65,7 @@ class ObservedRun(ABC):
         """Return the failed checks of a run that was expected to finish.
 
         Args:
-            whole: The expected model (d,), or None to skip the comparison.
+            whole: The model (d,) of the fault-free run, or None to skip the comparison.
         """
         run = self.run
         if run.error is not None:
@@ -97,12 +97,9 @@ class ObservedRun(ABC):
         experiment = self.run.experiment
         if experiment.method.shares_parameters:
             return wrong_with_samples(self.run, lost=self.lost is not None)
-        computed = [
-            sum(entry.cause.kind is Kind.GRADIENT for entry in read_journal(path))
-            for path in (
-                self.journals / f"node-{rank}.journal" for rank in range(experiment.cluster.workers)
-            )
-        ]
+        ranks = range(experiment.cluster.workers)
+        journals = (read_journal(self.journals / f"node-{rank}.journal") for rank in ranks)
+        computed = [sum(e.cause.kind is Kind.GRADIENT for e in journal) for journal in journals]
         # A synchronous method has a quota: a fixed number of gradients for each worker.
         if (quota := experiment.quota) is not None:
             return [
@@ -120,17 +117,17 @@ class ObservedRun(ABC):
 def wrong_with_samples(run: Run, *, lost: int) -> list[str]:
     """Check the sample count against the budget, allowing for `lost` failed workers."""
     experiment = run.experiment
-    batch, counted = experiment.problem.batch_size, [row.samples for row in run.metrics]
+    batch, samples = experiment.problem.batch_size, [row.samples for row in run.metrics]
     failures: list[str] = []
-    if counted != sorted(counted):
+    if samples != sorted(samples):
         failures.append("the sample count decreased")
     if experiment.budget.samples is None:
         return failures
     # A lost worker's unreported gradients are not counted, nor is its quota, if it has one.
     uncounted = lost * (experiment.quota or UNREPORTED_GRADIENTS)
     fewest = (experiment.gradients - uncounted) * batch
-    if not fewest <= counted[-1] <= experiment.gradients * batch:
-        failures.append(f"{counted[-1]} of {experiment.gradients * batch:g} samples were computed")
+    if not fewest <= samples[-1] <= experiment.gradients * batch:
+        failures.append(f"{samples[-1]} of {experiment.gradients * batch:g} samples were computed")
     return failures
 
 
@@ -154,7 +151,7 @@ def run_with_deadline(
     Raises:
         TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
-    began: list[float] = [time.monotonic()]
+    began: list[float] = [time.monotonic()]  # The time of this call, and then that of training.
 
     def on_metrics(_: object) -> None:
         if len(began) == 1:  # The first row of metrics is recorded when training starts.

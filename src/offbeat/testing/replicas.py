@@ -45,7 +45,7 @@ def check_replicas(
     kind = optimizer or torch.optim.SGD
     if not (method_supports_replicas(method) and optimizer_supports_replicas(kind)):
         return
-    settings = [{"lr": 0.05}, {"lr": 1e200}, {"lr": 0.01}]
+    settings = [{"lr": 0.05}, {"lr": 1e200}, {"lr": 0.01}]  # The second diverges.
     name = type(method).__name__
     if optimizer is None:
         settings[-1] |= {"momentum": 0.5, "weight_decay": 0.1}

@@ -57,7 +57,7 @@ def is_same_run(run: Run, other: Run) -> bool:
         fingerprint(run) == fingerprint(other)
         and (run.metrics, run.seconds, run.stop) == (other.metrics, other.seconds, other.stop)
         and run.error == other.error
-        and all(held.equal(other.buffers[name]) for name, held in run.buffers.items())
+        and all(buffer.equal(other.buffers[name]) for name, buffer in run.buffers.items())
     )
 
 
@@ -67,6 +67,8 @@ def stopped_and_resumed(
     """Run a simulation, and replace it with a new one from disk after each checkpoint.
 
     Args:
+        make: Creates a new simulation.
+        run: Runs a simulation with the given main loop, as `Simulation.run` does.
         every: Virtual seconds between checkpoints.
 
     Returns:
@@ -76,7 +78,8 @@ def stopped_and_resumed(
     with tempfile.TemporaryDirectory() as folder:
         checkpointing = _Stopping(Path(folder), every)
         while True:
-            checkpointing.repeated, checkpointing._say_once = repeated, _fail
+            checkpointing.repeated = repeated
+            checkpointing._say_once = _fail  # Turn warnings into failures.
             try:
                 return run(make(), checkpointing.drive), repeated
             except _Stopped:

@@ -68,4 +68,4 @@ def models_sent(method: Method, workers: int, *, side: int = 32) -> float:
     # Metrics are recorded every `ROUNDS` rounds. Take the two rows that follow the warm-up.
     before, after = run.metrics[WARMUP // ROUNDS :][:2]
     gradients = (after.samples - before.samples) / problem.batch_size
-    return (after.bytes - before.bytes) / (gradients * 4 * dimension)
+    return (after.bytes - before.bytes) / (gradients * 4 * dimension)  # 4 bytes per float32.
