@@ -16,13 +16,14 @@ Decimal = Literal[".", ","]
 
 MISSING = frozenset({"", "?", "-", "na", "n/a", "#n/a", "<na>", "nan", "null", "none"})
 """Spellings of a missing number, in lower case."""
-# This and `_TO_PYTHON` are keyed by the decimal separator. The latter deletes group separators.
 _NUMBER = {
     ".": re.compile(r"[-+]?(([1-9]\d{0,2}([, ']\d{3})+|\d+)(\.\d*)?|\.\d+)([eE][-+]?\d+)?"),
     ",": re.compile(r"[-+]?(([1-9]\d{0,2}([. ']\d{3})+|\d+)(,\d*)?|,\d+)([eE][-+]?\d+)?"),
 }
+"""For each decimal separator, the pattern of a number whose digits may be grouped in threes."""
 _TYPOGRAPHY = str.maketrans("\u2212\u00a0\u202f\u2019", "-  '")
 _TO_PYTHON = {".": str.maketrans("", "", ", '"), ",": str.maketrans(",", ".", ". '")}
+"""For each decimal separator, a table that deletes group separators and leaves a decimal point."""
 _EITHER = re.compile("|".join(pattern.pattern for pattern in _NUMBER.values()))
 
 
@@ -47,7 +48,7 @@ def decimal_of(texts: Iterable[str]) -> Decimal | None:
 
 
 def to_numbers(texts: Sequence[str], decimal: Decimal) -> NDArray[np.float64]:
-    """Convert `plain` texts to numbers, with NaN for those that are not."""
+    """Convert `plain` texts to numbers, with NaN for any that is not a number."""
     match = _NUMBER[decimal].fullmatch
     joined = "\n".join(text if match(text) else "nan" for text in texts)
     return np.array(joined.translate(_TO_PYTHON[decimal]).split(), dtype=np.float64)

@@ -47,7 +47,9 @@ def detect_layout(
     # The parsers need a one-character delimiter, so replace `::` with a tab.
     if delimiter == "::" or (not delimiter and re.search(r"(?m)^\w+::\w+::", text[:4096])):
         text, delimiter = text.replace("::", "\t"), "\t"
-    delimiter = "\t" if delimiter == r"\t" else delimiter or _detect_delimiter(text, extended)
+    if delimiter == r"\t":  # As typed on a command line.
+        delimiter = "\t"
+    delimiter = delimiter or _detect_delimiter(text, extended)
     if len(delimiter) != 1 or delimiter in '"\r\n':
         raise DataError(f"the delimiter must be one character such as ';', not {delimiter!r}")
     rows = list(islice(split_rows(text, delimiter, source), _SAMPLE_ROWS))
@@ -159,23 +161,25 @@ def _count_titles(rows: Sequence[Row], width: int) -> int:
     count = 0
     for k, (line, cells, _) in enumerate(rows[: min(len(rows) - 1, 20)]):
         if is_number(cells[0]) or (len(cells) >= width and any(map(is_number, cells))):
-            break
+            break  # This is a data row.
         below = rows[k + 1]
         header_follows = _is_header(below.cells) and len(below.cells) >= width
         blank_line_follows = below.line > line + 1 and any(map(is_number, rows[-1].cells))
         if header_follows:
             is_short = len(cells) < width
         else:
-            is_short = len(cells) == 1 < width or len(cells) < width - 1
+            # One cell fewer could be a header that omits the index, so require two, or a lone cell.
+            is_short = len(cells) < width - 1 or (len(cells) == 1 and width > 1)
+        only_titles_above = count == k
         # A title is either separated from the header by a blank line, or is too short for a row of
         # the table and has only titles above it.
-        if (header_follows and blank_line_follows) or (is_short and count == k):
+        if (header_follows and blank_line_follows) or (is_short and only_titles_above):
             count = k + 1
     return count
 
 
 def _is_header(cells: Sequence[str]) -> bool:
-    """Return whether a row has no numbers, or has the default column names of pandas."""
+    """Return whether a row has no numbers, or is the default header of pandas, as in `,0,1,2`."""
     numbered = list(cells) == ["", *map(str, range(len(cells) - 1))]
     return numbered or not any(map(is_number, cells))
 

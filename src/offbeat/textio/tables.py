@@ -30,15 +30,16 @@ from .text import DataError, read_text
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-# Group 1 is not a comment: quoted text, a column named "#", "C#", or an error such as #N/A.
+# Matches a comment, including one that a spreadsheet quoted. Group 1 instead matches text that must
+# stay: a quoted cell, a column named "#", "C#", or an error such as #N/A.
 _COMMENT = re.compile(r'(?m)^"# .*|("[^"\n]*"|^#[,;]|[A-Za-z]#|#N/A|#[A-Z/0]+[!?])|#.*')
 _MISSING_SPELLINGS = sorted({"NaN", *(f(t) for t in MISSING for f in (str, str.upper, str.title))})
-_PANDAS_WORDS = ("true", "false", "inf", "infinity")
+_CONVERTED_WORDS = ("true", "false", "inf", "infinity")
 _INFINITIES = {"inf": np.inf, "-inf": -np.inf}
 
 
 class Cells(NamedTuple):
-    """A column of text: its distinct values in order of appearance, and each row's index."""
+    """A column of text: row i has `values[codes[i]]`. Values are in order of first appearance."""
 
     values: list[str]
     codes: NDArray[np.intp]
@@ -81,7 +82,7 @@ class Table(ABC):
         has_header: whether the names come from the file.
         delimiter: the column separator; a space stands for any number of spaces.
         decimal: the decimal separator, or None to detect it.
-        codes: the columns of integers that the source declares to be categories.
+        codes: the names of integer columns that the source declares to be categories.
         on_mixed_decimals: if set, a column may use both decimal separators where no number is
             ambiguous, and this receives a notice.
     """
@@ -91,6 +92,7 @@ class Table(ABC):
     on_mixed_decimals: Callable[[str], None] | None = None
     delimiter = ","
     _extended = True
+    """The `extended` option of `read_table`."""
     _usual_decimal: Decimal | None = None
     """The decimal separator for columns whose own numbers do not reveal it."""
 
@@ -99,10 +101,12 @@ class Table(ABC):
         self.decimal: Decimal | None = decimal
         self._length = 0
         self._numbers: dict[int, NDArray[np.float64]] = {}
+        """The plain columns, by position."""
         self._cells: dict[int, Cells] = {}
-        self._by_key = defaultdict[str, list[int]](list)
+        """The text of all other columns, and of the plain ones that `load_text` has loaded."""
+        self._positions_by_name = defaultdict[str, list[int]](list)
         for k, name in enumerate(self.names):
-            self._by_key[_key(name)].append(k)
+            self._positions_by_name[_normalize_name(name)].append(k)
 
     def __len__(self) -> int:
         return self._length
@@ -110,7 +114,7 @@ class Table(ABC):
     def find(self, *names: str) -> int | None:
         """Return the position of the first of `names` that exists, ignoring case and spacing."""
         for name in names:
-            similar = self._by_key.get(_key(name), [])
+            similar = self._positions_by_name.get(_normalize_name(name), [])
             matches = [k for k in similar if self.names[k] == name] or similar
             if len(matches) > 1:
                 raise DataError(f"{self.source} has {len(matches)} columns named {name!r}")
@@ -120,15 +124,15 @@ class Table(ABC):
 
     def position(self, column: str | int) -> int:
         """Return the position of a column, or raise DataError with the available names."""
-        found = self.find(column) if isinstance(column, str) else column
-        if found is None or not -len(self.names) <= found < len(self.names):
+        k = self.find(column) if isinstance(column, str) else column
+        if k is None or not -len(self.names) <= k < len(self.names):
             names = ", ".join(self.names[:20]) + (", ..." if len(self.names) > 20 else "")
             raise DataError(
                 f"{self.source} has no column {column!r}; its columns are {names}"
                 if names
                 else f"{self.source} is empty"
             )
-        return found % len(self.names)
+        return k % len(self.names)
 
     def load_text(self, columns: Iterable[str | int]) -> None:
         """Prepare `cells` for several columns of numbers in one pass over the file."""
@@ -147,7 +151,7 @@ class Table(ABC):
         return np.array(values, dtype=object)[codes].tolist()
 
     def is_plain(self, column: str | int) -> bool:
-        """Return whether pandas found finite numbers in a column, and otherwise missing values."""
+        """Return whether pandas parsed a column as finite numbers, some of which may be missing."""
         return self.position(column) in self._numbers
 
     def is_numeric(self, column: str | int) -> bool:
@@ -178,23 +182,11 @@ class Table(ABC):
     def convert(
         self, column: str | int, cells: Cells, *, missing: bool = False, infinite: bool = False
     ) -> NDArray[np.float64]:
-        """Like `numbers`, for the cells of a column after they were edited."""
+        """Like `numbers`, but convert `cells`, which may be an edited copy of the column."""
         texts, where = list(map(plain, cells.values)), self.describe(column)
         decimal = self.decimal or decimal_of(texts) or self._usual_decimal
         values = to_numbers(texts, decimal or ".")
-        # Find the numbers that failed only because they use the other decimal separator.
-        other_separator = [
-            k for k in np.flatnonzero(np.isnan(values)).tolist() if is_number(texts[k])
-        ]
-        with_separator = (text for text in texts if "." in text or "," in text)
-        if (
-            other_separator
-            and self.on_mixed_decimals
-            and all(decimal_of([text]) for text in with_separator)
-        ):
-            values[other_separator] = to_numbers(
-                [texts[k] for k in other_separator], "." if decimal == "," else ","
-            )
+        if self.on_mixed_decimals and _fill_with_other_separator(values, texts, decimal):
             self.on_mixed_decimals(f"{self.source}: {where} has both decimal points and commas")
         for k in np.flatnonzero(~np.isfinite(values)).tolist():
             if infinite and texts[k].lower() in _INFINITIES:
@@ -211,7 +203,10 @@ class Table(ABC):
         return values[cells.codes]
 
     def _first_ambiguous(self, texts: Sequence[str]) -> int | None:
-        """Return the index of a number in which a comma or point may be either separator."""
+        """Return the index of a number such as 1,234, which may be a fraction or an integer.
+
+        This is called only if no number in the column reveals the decimal separator.
+        """
         commas, points = ([k for k, text in enumerate(texts) if mark in text] for mark in ",.")
         if not self._extended:
             return commas[0] if commas else None
@@ -300,6 +295,7 @@ class _TextTable(Table):
         self._extended, self._sample = extended, layout.sample
         self._usual_decimal = decimal_of(cell for row in layout.sample for cell in row.cells)
         self._body = (body.expandtabs() if self.delimiter == " " else body).encode()
+        # Trailing delimiters can make a row wider than the header.
         self._width = max([len(self.names), *(row.width for row in layout.sample)])
         # Let pandas skip spaces only if the file seems to have them, because that is slower. If
         # padding is missed, a column with a padded NA only takes the slower path through text.
@@ -323,7 +319,7 @@ class _TextTable(Table):
         }
         numeric = set(range(count)) - words.keys()
         # Letting pandas infer text is fastest, so force it only for words that it would convert.
-        forced_text = {k for k, word in words.items() if word.lstrip("+-") in _PANDAS_WORDS}
+        forced_text = {k for k, word in words.items() if word.lstrip("+-") in _CONVERTED_WORDS}
         try:
             columns = self._parse(None, numeric, forced_text)
         except ParserError:  # A row is wider than those in the sample.
@@ -348,7 +344,10 @@ class _TextTable(Table):
     def _parse(
         self, columns: list[int] | None, numeric: Iterable[int], text: Iterable[int]
     ) -> list[Any]:
-        """Return one Series per column. `numeric` may have missing values; `text` stays text."""
+        """Return one Series for each of `columns`, or for all columns if it is None.
+
+        In the `numeric` columns, spellings such as "n/a" become NaN. The `text` columns stay text.
+        """
         import pandas
 
         if not self._sample:
@@ -359,8 +358,8 @@ class _TextTable(Table):
         separator = self.delimiter if self.delimiter.isascii() else "\x1f"
         if separator != self.delimiter:
             content = content.replace(self.delimiter.encode(), separator.encode())
-        is_exact = tuple(map(int, pandas.__version__.split(".")[:2])) >= (3, 1)
-        exact: dict[str, Any] = {} if is_exact else {"float_precision": "round_trip"}
+        rounds_correctly = tuple(map(int, pandas.__version__.split(".")[:2])) >= (3, 1)
+        precision: dict[str, Any] = {} if rounds_correctly else {"float_precision": "round_trip"}
         frame = pandas.read_csv(
             io.BytesIO(content),
             sep=r"\s+" if separator == " " else separator,
@@ -372,7 +371,7 @@ class _TextTable(Table):
             skipinitialspace=self._is_padded,
             decimal=self.decimal or self._usual_decimal or ".",
             low_memory=False,
-            **exact,
+            **precision,
         )
         return [column.iloc[1:].iloc[self._kept_rows] for _, column in frame.items()]
 
@@ -394,6 +393,7 @@ class _TextTable(Table):
         return widest
 
     def _empty_rows(self) -> NDArray[np.bool_]:
+        """Return a mask of the rows that have only "" in text columns and NaN in the others."""
         empty = np.ones(len(self), bool)
         for k in range(len(self.names)):
             cells = self._cells.get(k)
@@ -404,7 +404,7 @@ class _TextTable(Table):
 
     def _drop_empty_rows(self) -> None:
         if self._empty_rows().any():
-            self.load_text(self._numbers)  # A row of NA is not empty.
+            self.load_text(self._numbers)  # Only the text tells an empty cell from an NA.
             self._kept_rows = kept = ~self._empty_rows()
             self._length = int(kept.sum())
             self._numbers = {k: values[kept] for k, values in self._numbers.items()}
@@ -440,7 +440,8 @@ def read_table(
         decimal: by default, detected from the numbers.
         comments: whether `#` starts a comment.
         extended: also recognize numbers as column names, repeated names, spaces mixed with tabs,
-            and what 1,234 and 1.234 may mean with this delimiter. Errors name `CSV` options.
+            and what 1,234 and 1.234 may mean with this delimiter. Error messages then suggest
+            options of the `CSV` problem.
 
     Raises:
         DataError: if the file cannot be read or a row is malformed.
@@ -472,10 +473,25 @@ def parse_table(
     return _TextTable(source, layout, body, decimal, extended)
 
 
+def _fill_with_other_separator(
+    values: NDArray[np.float64], texts: Sequence[str], decimal: Decimal | None
+) -> bool:
+    """Convert the `texts` that are NaN in `values` only because they use the other separator.
+
+    Return whether any were converted. None are if some text, such as 1,234, fits both separators.
+    """
+    failed = [k for k in np.flatnonzero(np.isnan(values)).tolist() if is_number(texts[k])]
+    with_separator = (text for text in texts if "." in text or "," in text)
+    if not failed or not all(decimal_of([text]) for text in with_separator):
+        return False
+    values[failed] = to_numbers([texts[k] for k in failed], "." if decimal == "," else ",")
+    return True
+
+
 def is_missing(text: str) -> bool:
     """Return whether text stands for a missing number."""
     return text.lower() in MISSING
 
 
-def _key(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return re.sub(r"[\s_-]+", "", name).casefold()

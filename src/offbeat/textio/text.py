@@ -36,7 +36,7 @@ def read_text(path: Path | str, what: str = "file", *, verbatim: bool = False) -
     Args:
         path: the file; `~` is expanded.
         what: how error messages refer to the file, such as "edge list".
-        verbatim: keep line endings, and every character of valid UTF-8.
+        verbatim: keep the line endings, and in valid UTF-8 also a byte order mark and NULs.
 
     Raises:
         DataError: if the file cannot be read or is not text.

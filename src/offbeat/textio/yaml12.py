@@ -14,8 +14,9 @@ import yaml
 _NUMBER = re.compile(
     r"[-+]?[0-9][0-9_]*(\.[0-9_]*)?[eE][-+]?[0-9]+$|\.[0-9][0-9_]*([eE][-+][0-9]+)?$"
 )
+"""Matches floats such as `1e-3`, `1.5e3` and `.5`."""
 _FALSE_NUMBER = re.compile(r"\._[0-9_]*$")
-"""Matches strings that jsonargparse mistakes for numbers and then fails to parse."""
+"""Matches strings such as `._1`, which jsonargparse takes for numbers and then fails to parse."""
 
 
 MAX_DEPTH = 64
@@ -60,14 +61,14 @@ class _Loader(yaml.SafeLoader):
         if self._aliased > MAX_ALIASED:
             raise _error(f"aliases expand to more than {MAX_ALIASED:,} values", mark)
         if isinstance(node, yaml.CollectionNode):
-            for item in node.value:
+            for item in node.value:  # A mapping's items are (key, value) pairs.
                 for child in item if isinstance(item, tuple) else [item]:
                     self._count_expansion(child, depth + 1, mark)
 
     def _require_unique_keys(self, node: yaml.MappingNode) -> None:
         line_of_key: dict[str, int] = {}
         for key, _ in node.value:
-            if isinstance(key, yaml.ScalarNode) and key.value != "<<":
+            if isinstance(key, yaml.ScalarNode) and key.value != "<<":  # Merge keys may repeat.
                 mark: Any = key.start_mark
                 if key.value in line_of_key:
                     first = line_of_key[key.value]

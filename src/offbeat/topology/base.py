@@ -55,17 +55,17 @@ class Topology(ABC):
         if not rounds:
             return
 
-        def out(rank: int) -> Iterable[int]:
+        def receivers(rank: int) -> Iterable[int]:
             return (peer for k in rounds for peer in self.out_neighbors(rank, size, k))
 
-        def into(rank: int) -> Iterable[int]:
+        def senders(rank: int) -> Iterable[int]:
             return (peer for k in rounds for peer in self.in_neighbors(rank, size, k))
 
         # Check strong connectivity: every worker must be reachable from worker 0, and vice versa.
-        if (lost := _first_unreached(size, out)) is not None:
-            source, target = 0, lost
-        elif (lost := _first_unreached(size, into)) is not None:
-            source, target = lost, 0
+        if (unreached := _first_unreached(size, receivers)) is not None:
+            source, target = 0, unreached
+        elif (unreached := _first_unreached(size, senders)) is not None:
+            source, target = unreached, 0
         else:
             return
         raise ValueError(

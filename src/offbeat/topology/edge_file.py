@@ -18,7 +18,8 @@ def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
     node_count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
     if node_count:
         text = text[: node_count.start(1)] + text[node_count.end() :]
-    # Files typed by hand mix separators, so unify them. The header ",0,1" marks a CSV from pandas.
+    # Files typed by hand mix separators, so turn them into spaces. Leave a CSV file from pandas
+    # alone, because its header ",0,1" begins with an empty name.
     if re.fullmatch(r"[\d,\s]*", text) and not text.startswith(",0,1\n"):
         text = re.sub(r"[,\t]", " ", text)
     table = parse_table(text, str(path))

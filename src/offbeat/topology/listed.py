@@ -29,15 +29,17 @@ class Listed(Topology):
         """Return (sender, receiver) pairs, which may include duplicates and self-loops."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        return self._adjacency[0].get(rank, ())
+        receivers, _ = self._adjacency
+        return receivers.get(rank, ())
 
     def in_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        return self._adjacency[1].get(rank, ())
+        _, senders = self._adjacency
+        return senders.get(rank, ())
 
     @cached_property
     def _adjacency(self) -> tuple[dict[int, tuple[int, ...]], dict[int, tuple[int, ...]]]:
         edges = list(self._directed_edges())
-        return _adjacent(edges), _adjacent((j, i) for i, j in edges)
+        return _targets_by_source(edges), _targets_by_source((j, i) for i, j in edges)
 
     # Cache the hash, because `neighbors` hashes the topology at every step. Subclasses assign
     # `__hash__` again, since `@dataclass` would otherwise generate one.
@@ -139,7 +141,7 @@ class WeightedGraph(Listed):
     def __post_init__(self) -> None:
         rows = tuple(tuple(float(weight) for weight in row) for row in self.weights)
         if rows and all(len(row) == len(rows) for row in rows):
-            rows = tuple(map(tuple, _without_rounding(np.array(rows)).tolist()))
+            rows = tuple(map(tuple, _correct_rounding(np.array(rows)).tolist()))
         object.__setattr__(self, "weights", rows)
 
     __hash__ = Listed.__hash__
@@ -172,7 +174,7 @@ class WeightedGraph(Listed):
         require_column_stochastic(np.array(self.weights))
 
 
-def _without_rounding(W: NDArray[np.float64]) -> NDArray[np.float64]:
+def _correct_rounding(W: NDArray[np.float64]) -> NDArray[np.float64]:
     """Rescale W (n, n) so that column and row sums within 1e-6 of 1 become 1."""
     column_gaps, row_gaps = 1 - W.sum(axis=0), 1 - W.sum(axis=1)
     column_error, row_error = np.abs(column_gaps).max(), np.abs(row_gaps).max()
@@ -183,6 +185,7 @@ def _without_rounding(W: NDArray[np.float64]) -> NDArray[np.float64]:
         a, b = np.split(np.linalg.lstsq(system, np.r_[row_gaps, column_gaps], rcond=1e-6)[0], 2)
         scaled = W * (1 + a[:, None] + b)
         return (scaled + scaled.T) / 2 if np.array_equal(W, W.T) else scaled
+    # Otherwise W is not doubly stochastic or needs no correction, so at most the columns are fixed.
     return W / (1 - column_gaps) if 1e-9 < column_error <= 1e-6 else W
 
 
@@ -215,7 +218,7 @@ def require_column_stochastic(W: NDArray[np.float64], tolerance: float = 1e-9) -
         )
 
 
-def _adjacent(edges: Iterable[tuple[int, int]]) -> dict[int, tuple[int, ...]]:
+def _targets_by_source(edges: Iterable[tuple[int, int]]) -> dict[int, tuple[int, ...]]:
     """Map each i to the sorted targets j of its edges (i, j), ignoring self-loops."""
     targets: dict[int, set[int]] = {}
     for i, j in edges:
