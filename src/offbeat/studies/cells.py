@@ -29,7 +29,7 @@ _USER_FILE = re.compile(r"^[^()]+\.py(?=:\w)")
 
 @dataclass(frozen=True, kw_only=True)
 class Cell:
-    """One run of a study."""
+    """One run of a study: a `point` of the grid of a `part`, with one seed."""
 
     part: str
     point: Point
@@ -37,6 +37,7 @@ class Cell:
     runner: str
     settings: Settings
     variables: dict[str, Any]
+    """The values that `{{ name }}` placeholders and measures can refer to."""
 
     @functools.cached_property
     def inputs(self) -> Inputs:
@@ -50,7 +51,7 @@ class Cell:
 
     @functools.cached_property
     def settings_key(self) -> str:
-        """The key without the inputs, which version 0.2.0 used for all cells."""
+        """The digest without `inputs`. It was the whole key in offbeat 0.2.0."""
         settings = _map_files(self.settings, lambda path: path.is_file() and _sha256(path))
         release = [versions()[name] for name in ("offbeat", "torch")]
         return digest([self.runner, self.seed, sorted(settings.items()), release])
@@ -65,7 +66,7 @@ def _sha256(path: Path) -> str:
 
 
 def _map_files(value: Any, replace: Callable[[Path], object]) -> Any:
-    """Replace the path in every `file.py:name` within a value, where `replace` has a result."""
+    """Replace the path of each `file.py:name` in a value by `replace(path)`, if that is truthy."""
     if isinstance(value, dict):
         return {key: _map_files(item, replace) for key, item in value.items()}
     if isinstance(value, list):
@@ -82,12 +83,12 @@ def beside(study: Study, value: Any) -> Any:
 
 
 def canonical(name: str) -> str:
-    """Return one spelling for settings that have two."""
+    """Return a setting's usual name: "cluster.workers" is an alias of "workers"."""
     return "workers" if name == "cluster.workers" else name
 
 
 class Planner:
-    """Builds cells from a study and the values tuned so far."""
+    """Builds cells from a study and the values tuned so far. `name` is always that of a part."""
 
     def __init__(self, study: Study) -> None:
         self.study = study
@@ -105,34 +106,30 @@ class Planner:
     def layers(self, name: str, point: Point) -> list[Settings]:
         """Return the settings of the part and of each axis, in increasing priority."""
         part = self.study.parts[name]
+        # An axis either maps labels to settings, or lists the values of one setting or variable.
         return [part.settings] + [
             values[point[axis]]
             if isinstance(values, dict)
-            else self._settings_in(name, {axis: point[axis]})
+            else self._only_settings(name, {axis: point[axis]})
             for axis, values in part.axes.items()
         ]
 
     def cell(self, name: str, point: Point, seed: int, trial: Settings | None = None) -> Cell:
-        """Return a reported run, or a validation run with the values of `trial`."""
+        """Return a point's reported run, or with `trial` a tuning run that tries those values."""
         study, part = self.study, self.study.parts[name]
         runner = runner_named(part.runner)
         point_layers = self.layers(name, point)
         source = self.reuse_source(name, point)
         reused = self.tuned(*source) if source else {}
         tuned = self.tuned(name, point) if trial is None else trial
-        layers = [study.settings, self._settings_in(name, reused), *point_layers]
-        layers.append(self._settings_in(name, tuned))
+        layers = [study.settings, self._only_settings(name, reused), *point_layers]
+        layers.append(self._only_settings(name, tuned))
         if trial is not None:
             layers += [part.tune.settings, runner.validation]
-        overrides = self._settings_in(name, study.overrides)
-        variables: dict[str, Any] = {"seed": seed}
-        for layer in (study.settings, *point_layers):
-            variables |= mapping_in(layer, "let")
-        variables |= study.variables
-        variables |= {short(key): value for key, value in (reused | point | tuned).items()}
-        variables = {key: unquoted(value) for key, value in variables.items()}
+        overrides = self._only_settings(name, study.overrides)
+        variables = self._variables(seed, point_layers, reused | point | tuned)
+        # Merge the layers, and record in `varied` the settings that depend on the point or tuning.
         settings: Settings = {}
-        # Track the settings that depend on the grid point or on tuning.
         varied = {*point, *tuned, *(key for layer in point_layers[1:] for key in layer)}
         for layer in (*layers, overrides):
             for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
@@ -150,8 +147,8 @@ class Planner:
             raise StudyError("a study sets the seed of each run; use `seeds` to set their number")
         settings = {key: value for key, value in settings.items() if value is not None}
         if overridden_prefixes := tuple(f"{key}." for key in overrides):
-            # An overridden class may lack settings that the study gives its own, so drop those.
-            # Keep any that vary, because the labels of the results would otherwise be false.
+            # After `--problem Other`, the study's `problem.width` is dropped if `Other` has no such
+            # argument. A varied setting is never dropped, because results are labeled with it.
             fixed = settings.keys() - overrides.keys() - varied
             optional = {key for key in fixed if key.startswith(overridden_prefixes)}
             optional |= overrides.keys() & {"problem.data_dir"}  # Synthetic problems have none.
@@ -165,8 +162,17 @@ class Planner:
             variables=variables,
         )
 
-    def _settings_in(self, name: str, values: Settings) -> Settings:
-        """Drop the entries that are only variables."""
+    def _variables(self, seed: int, point_layers: list[Settings], values: Settings) -> Settings:
+        """Return a cell's variables: the seed, the `let` constants, and `values` by short name."""
+        variables: dict[str, Any] = {"seed": seed}
+        for layer in (self.study.settings, *point_layers):
+            variables |= mapping_in(layer, "let")
+        variables |= self.study.variables
+        variables |= {short(key): value for key, value in values.items()}
+        return {key: unquoted(value) for key, value in variables.items()}
+
+    def _only_settings(self, name: str, values: Settings) -> Settings:
+        """Return the entries that the part's runner accepts as settings, without the variables."""
         runner = runner_named(self.study.parts[name].runner)
         return {key: value for key, value in values.items() if runner.accepts(key)}
 
@@ -183,7 +189,7 @@ class Planner:
 
 
 def unquoted(value: Any) -> Any:
-    """Read a quoted number as a number; otherwise "4" * 2 would be "44"."""
+    """Convert text such as "4" to a number. Otherwise, "4" * 2 in an expression would be "44"."""
     for kind in (int, float) if isinstance(value, str) else ():
         with suppress(ValueError):
             return kind(value)

@@ -42,7 +42,7 @@ class Check:
     Args:
         evidence: the values that were compared.
         interval: the effect with its confidence interval, or why there is none.
-        slack: the distance by which the effect meets the criterion.
+        slack: how far the estimate lies inside the claim's range; negative if it is outside.
         seeds_needed: if inconclusive, about how many seeds would decide; may be infinite.
         advice: what to change if it is inconclusive because runs have no value.
     """
@@ -115,7 +115,7 @@ class Finding:
 
 
 def comparisons(study: Study, claim: Claim) -> list[Group]:
-    """Return the comparisons that a claim selects."""
+    """Return the groups of points that a claim compares, one for each comparison."""
     part, selected = study.part_of(claim.of), select(study, claim.of)
     if isinstance(claim.than, dict):
         than = {"part": part} | claim.than
@@ -125,6 +125,7 @@ def comparisons(study: Study, claim: Claim) -> list[Group]:
         raise StudyError("`of` and `than` select the same runs")
     if claim.along is None:
         return [[(part, point)] for point in selected]
+    # A trend groups the points that differ only in one axis. A measure as `along` orders the arms.
     axis = axis_of(study.parts[part], claim.along) or "arm"
     groups: dict[str, Group] = {}
     for point in selected:
@@ -136,17 +137,17 @@ def comparisons(study: Study, claim: Claim) -> list[Group]:
 
 def decide(data: Measurements, claim: Claim) -> Finding:
     """Apply a claim's criterion to the data."""
-    compare = _compare if claim.along is None else _trend
+    differences_of = _paired_differences if claim.along is None else _trend_changes
     measure = data.study.measure(data.study.part_of(claim.of), claim.measure)
     checks: list[Check] = []
     caveats: list[str] = []
     for group in comparisons(data.study, claim):
         seeds = min(len(data.runs(*point)) for point in group)
         with np.errstate(invalid="ignore"):
-            differences, evidence = compare(data, claim, group)
+            differences, evidence = differences_of(data, claim, group)
             evidence = f"{measure.label} {evidence}"
             effect = estimate(differences)
-            check = _check(claim, effect, seeds, evidence, measure.unit)
+            check = _check_effect(claim, effect, seeds, evidence, measure.unit)
         if check.verdict is Verdict.INCONCLUSIVE and not math.isfinite(effect.upper - effect.lower):
             check = replace(check, advice=_advice(data, group, claim.measure))
         checks.append(check)
@@ -155,9 +156,15 @@ def decide(data: Measurements, claim: Claim) -> Finding:
         caveats += [
             f"some runs {text}" for text in sorted(shortfalls - {MISSED_TARGET}, key=str) if text
         ]
+    criterion = _describe_criterion(claim, measure.unit)
+    negligible = _format_difference(claim.negligible, measure.unit) if claim.negligible else ""
+    return Finding(claim.claim, criterion, checks, tuple(dict.fromkeys(caveats)), negligible)
+
+
+def _describe_criterion(claim: Claim, unit: str) -> str:
     limits = [
-        f"{side} {number(limit, measure.unit)}"
-        for side, limit in zip(("above", "below"), _limits(claim), strict=True)
+        f"{side} {number(limit, unit)}"
+        for side, limit in zip(("above", "below"), _allowed_range(claim), strict=True)
         if math.isfinite(limit)
     ]
     if claim.along is None:
@@ -165,13 +172,7 @@ def decide(data: Measurements, claim: Claim) -> Finding:
         quantity = f"The first value minus {times}the second"
     else:
         quantity = "The fitted change from the first value to the last"
-    return Finding(
-        claim.claim,
-        f"{quantity} is {' and '.join(limits)}.",
-        checks,
-        tuple(dict.fromkeys(caveats)),
-        _difference(claim.negligible, measure.unit) if claim.negligible else "",
-    )
+    return f"{quantity} is {' and '.join(limits)}."
 
 
 def _advice(data: Measurements, group: Group, measure: str) -> str:
@@ -193,11 +194,12 @@ def remedy(study: Study, run: Observation, measure: str = "") -> str:
     settings = study.settings | study.parts[cell.part].settings
     settable = cell.variables.keys() - {"seed", *map(short, cell.point)}
 
-    def variables(*texts: object) -> list[str]:
+    def variables_in(*texts: object) -> list[str]:
         return [word for word in re.findall(r"\w+", str(texts)) if word in settable]
 
-    budget = variables(*(value for key, value in settings.items() if key.startswith("budget.")))
-    target = variables(study.measure(cell.part, measure).value)
+    # Suggest a variable that the budget uses, and a variable with "target" in its name.
+    budget = variables_in(*(value for key, value in settings.items() if key.startswith("budget.")))
+    target = variables_in(study.measure(cell.part, measure).value)
     target = [name for name in (*target, *sorted(settable)) if "target" in name]
     longer, easier = (f" (--set {names[0]}=...)" if names else "" for names in (budget, target))
     return f"train longer{longer} or choose an easier target{easier}"
@@ -205,35 +207,35 @@ def remedy(study: Study, run: Observation, measure: str = "") -> str:
 
 def judge(claim: Claim, effect: Effect) -> Verdict:
     """Return the verdict that an effect's interval supports."""
-    (low, high), lower, upper = _limits(claim), effect.lower, effect.upper
-    above_low = lower > low or low == -math.inf
-    below_high = upper < high or high == math.inf
+    low, high = _allowed_range(claim)
+    above_low = effect.lower > low or low == -math.inf
+    below_high = effect.upper < high or high == math.inf
     if above_low and below_high:
         return Verdict.HELD
-    if claim.negligible and -claim.negligible < lower and upper < claim.negligible:
+    if claim.negligible and -claim.negligible < effect.lower and effect.upper < claim.negligible:
         return Verdict.NO_EFFECT
-    if (upper <= low and low != -math.inf) or (lower >= high and high != math.inf):
+    if (effect.upper <= low and low != -math.inf) or (effect.lower >= high and high != math.inf):
         return Verdict.DID_NOT_HOLD
     return Verdict.INCONCLUSIVE
 
 
-def _limits(claim: Claim) -> tuple[float, float]:
+def _allowed_range(claim: Claim) -> tuple[float, float]:
     """Return the range of effects that meet the criterion."""
     if claim.relation in ("lower", "decreasing"):
         return -math.inf, 0 - claim.margin  # Unlike negation, this never gives -0.0.
     return (-claim.margin, claim.margin) if claim.relation == "close" else (claim.margin, math.inf)
 
 
-def _difference(value: float, unit: str) -> str:
+def _format_difference(value: float, unit: str) -> str:
     if unit != "%":
         return number(value, unit)
     points = number(100 * value)
     return f"{points} point" if points in ("1", "-1") else f"{points} points"
 
 
-def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -> Check:
+def _check_effect(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -> Check:
     """Return the verdict on one comparison, with its interval as text."""
-    verdict, (low, high) = judge(claim, effect), _limits(claim)
+    verdict, (low, high) = judge(claim, effect), _allowed_range(claim)
     slack = float(np.nan_to_num(np.fmin(effect.estimate - low, high - effect.estimate)))
     if seeds < MIN_SEEDS:
         return Check(verdict, evidence, f"a verdict needs {MIN_SEEDS} seeds", slack)
@@ -242,35 +244,37 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
         if len(effect.differences):
             why = "values are missing on every seed, as when runs miss their target"
         return Check(verdict, evidence, why, slack)
-    name = "change" if claim.along else "difference"
-    name += "" if claim.factor == 1 else f" (first minus {claim.factor:g} times second)"
-    name = name if effect.statistic == "mean" else f"{effect.statistic} {name}"
     if (effect.lower, effect.upper) == (-math.inf, math.inf):
         return Check(verdict, evidence, "too many runs lack a value for an interval", slack)
-    if math.isinf(effect.lower) and math.isinf(effect.upper):
-        text = "every seed agrees"
-    else:
-        values = (effect.estimate, effect.lower, effect.upper)
-        center, lower, upper = (_difference(value, unit) for value in values)
-        known = f" {center}" if math.isfinite(effect.estimate) else ""
-        span = f"{lower} to {upper}"
-        if math.isinf(effect.lower) or math.isinf(effect.upper):
-            span = f"{upper} or less" if math.isinf(effect.lower) else f"{lower} or more"
-        text = f"{name}{known} (90% interval {span})"
+    text = _describe_effect(claim, effect, unit)
     if verdict is not Verdict.INCONCLUSIVE:
         return Check(verdict, evidence, text, slack)
     # Estimate how many seeds would decide, scaled up for the seeds that gave no difference.
     needed = max(effect.seeds_to_separate(limit) for limit in (low, high) if math.isfinite(limit))
     if claim.negligible and abs(effect.estimate) < claim.negligible:
-        needed = min(
-            needed, effect.seeds_to_separate(math.copysign(claim.negligible, effect.estimate))
-        )
-    return Check(
-        verdict, evidence, text, slack, max(needed * seeds / len(effect.differences), seeds + 1)
-    )
+        nearest_limit = math.copysign(claim.negligible, effect.estimate)
+        needed = min(needed, effect.seeds_to_separate(nearest_limit))
+    needed = max(needed * seeds / len(effect.differences), seeds + 1)
+    return Check(verdict, evidence, text, slack, needed)
 
 
-def _compare(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]:
+def _describe_effect(claim: Claim, effect: Effect, unit: str) -> str:
+    """Return text such as "difference 1.2 s (90% interval 0.8 s to 1.6 s)"."""
+    if math.isinf(effect.lower) and math.isinf(effect.upper):
+        return "every seed agrees"  # The caller has ruled out bounds of opposite signs.
+    name = "change" if claim.along else "difference"
+    name += "" if claim.factor == 1 else f" (first minus {claim.factor:g} times second)"
+    name = name if effect.statistic == "mean" else f"{effect.statistic} {name}"
+    values = (effect.estimate, effect.lower, effect.upper)
+    center, lower, upper = (_format_difference(value, unit) for value in values)
+    name += f" {center}" if math.isfinite(effect.estimate) else ""
+    span = f"{lower} to {upper}"
+    if math.isinf(effect.lower) or math.isinf(effect.upper):
+        span = f"{upper} or less" if math.isinf(effect.lower) else f"{lower} or more"
+    return f"{name} (90% interval {span})"
+
+
+def _paired_differences(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]:
     """Return each seed's difference from the second point or a constant, and a description."""
     values = [data.values(*part_point, claim.measure) for part_point in group]
     if isinstance(claim.than, int | float):
@@ -281,32 +285,32 @@ def _compare(data: Measurements, claim: Claim, group: Group) -> tuple[Values, st
         limit = number(claim.than, data.study.measure(part, claim.measure).unit)
         return values[0] - claim.factor * claim.than, f"was {text}{name} against {limit}"
     count = min(map(len, values))
-    first, second = _contrast(data, claim.measure, *group)
+    first, second = _format_pair(data, claim.measure, *group)
     a, b = values[0][:count], claim.factor * values[1][:count]
     # A seed on which both runs missed the target or diverged favors neither.
     return (a - b)[~(np.isinf(a) & (a == b))], f"was {first} against {second}"
 
 
-def _trend(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]:
-    """Fit a line against the rank of `along`, separately for each seed."""
-    along = claim.along or ""
-    if (axis := axis_of(data.study.parts[group[0][0]], along)) is None:
+def _trend_changes(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]:
+    """Return each seed's change along a line fitted to the ranks of `along`, and a description."""
+    along, (part, _) = claim.along or "", group[0]
+    if (axis := axis_of(data.study.parts[part], along)) is None:
         x = [finite_mean(data.values(*part_point, along)) for part_point in group]
     else:
         x = [point[axis] for _, point in group]
         x = list(range(len(x))) if any(isinstance(value, str) for value in x) else x
-    ranks = stats.rankdata(x) - (len(x) + 1) / 2
+    ranks = stats.rankdata(x) - (len(x) + 1) / 2  # Centered on zero.
     values = np.array([data.values(*part_point, claim.measure) for part_point in group])
     # Multiply each seed's least-squares slope by the range of ranks. The middle rank is skipped,
     # because 0 times an infinite value is NaN.
     change = (ranks[:, None] * values)[ranks != 0].sum(axis=0) / (ranks @ ranks) * np.ptp(ranks)
     order = np.argsort(x, kind="stable")
-    first, last = _contrast(data, claim.measure, group[order[0]], group[order[-1]])
+    first, last = _format_pair(data, claim.measure, group[order[0]], group[order[-1]])
     return change, f"went from {first} to {last}"
 
 
 def _relevant_axes(data: Measurements, measure: str, part: str, point: Point) -> list[str]:
-    """Return a point's axes, without those that a measure such as `max(across(...))` spans."""
+    """Return a point's axes, except those along which the measure never changes."""
     values, axes = data.values(part, point, measure), list[str]()
     for axis in point:
         others = select(data.study, {"part": part}, {a: v for a, v in point.items() if a != axis})
@@ -315,17 +319,17 @@ def _relevant_axes(data: Measurements, measure: str, part: str, point: Point) ->
     return axes
 
 
-def _contrast(data: Measurements, measure: str, *pair: tuple[str, Point]) -> list[str]:
+def _format_pair(data: Measurements, measure: str, *pair: tuple[str, Point]) -> list[str]:
     """Format two means. The second is labeled only with the axes on which it differs."""
     study = data.study
-    if pair[0][0] == pair[1][0]:
-        first, second = (point for _, point in pair)
+    (first_part, first), (second_part, second) = pair
+    if first_part == second_part:
         differing = varying([first, second])
-        shown = {
+        relevant = {
             *differing,
             *(a for part_point in pair for a in _relevant_axes(data, measure, *part_point)),
         }
-        axes = [axis for axis in first if axis in shown]
+        axes = [axis for axis in first if axis in relevant]
         names = [describe(study, first, axes), describe(study, second, differing)]
     else:
         names = [", ".join(filter(None, [part, describe(study, point)])) for part, point in pair]

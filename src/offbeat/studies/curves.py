@@ -13,11 +13,11 @@ from ..experiments.reaching import HOLD, time_to_target
 from .runners.base import Record
 from .schema import unknown
 
-_COSTS = ("seconds", "samples", "steps", "epoch", "bytes")
+_COST_METRICS = ("seconds", "samples", "steps", "epoch", "bytes")
 
 FIT_SCORE = "fit_score"
 FIT_SCORES = {FIT_SCORE: "loss", f"train_{FIT_SCORE}": "train_loss"}
-"""The fraction of the initial loss that training has removed, with the loss that it refers to."""
+"""The loss behind each fit score, which is the fraction of that loss that training has removed."""
 
 
 def after_failure(record: Record, metric: str) -> float:
@@ -41,21 +41,22 @@ def column(record: Record, metric: str) -> NDArray[np.float64]:
 
 
 def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) -> float:
-    """Return `metric` where `when` first reaches a value, interpolating between evaluations.
+    """Return `metric` at the moment when the metric `when` first `reaches` a value.
 
-    It must stay there for `hold` evaluations, or until the run ends or meets its budget's target.
+    For example, `at('seconds', 'accuracy', 0.9)` is the interpolated time to 90% accuracy. `when`
+    must stay there for `hold` evaluations, or until the run ends or meets its budget's target.
     If it never does, a cost such as seconds is infinite and any other metric is NaN.
     """
-    never = math.inf if metric in _COSTS else math.nan
+    never = math.inf if metric in _COST_METRICS else math.nan
     if record.status == "failed" or not math.isfinite(reaches):
         return math.nan
     if record.status == "diverged":
-        return after_failure(record, metric) if when in _COSTS else never
+        return after_failure(record, metric) if when in _COST_METRICS else never
     x, y = column(record, when), column(record, metric)
     # Count the evaluations up to the one that met the budget's target and so stopped the run.
     end = np.count_nonzero(~np.isnan(x[: record.until_target]))
     x, y = x[~np.isnan(x)], y[~np.isnan(x)]
-    sign = 1 if when in _COSTS or higher_is_better(when) else -1
+    sign = 1 if when in _COST_METRICS or higher_is_better(when) else -1
     value = time_to_target(
         list(y), list(sign * x), sign * reaches, hold=hold, interpolate=True, stopped=int(end)
     )
@@ -65,7 +66,7 @@ def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) ->
 
 
 def time_to(record: Record, metric: str, target: float, hold: int = HOLD) -> float:
-    """Return the seconds until a metric reaches a target and keeps it, or infinity."""
+    """Return the seconds until a metric reaches a target, with the rules of `at`."""
     return at(record, "seconds", metric, target, hold)
 
 
@@ -82,12 +83,11 @@ def cost_to_finish(runs: Sequence[tuple[float, float]], loss: float) -> float:
         return 0.0
     if loss < losses.min():
         return costs[-1]
-    k = int(np.argmax(losses <= loss))
+    k = int(np.argmax(losses <= loss))  # The cheapest run that reaches the loss.
     if k == 0 or losses[k - 1] == math.inf:
         return costs[k]
-    return costs[k] * (costs[k - 1] / costs[k]) ** (
-        (loss - losses[k]) / (losses[k - 1] - losses[k])
-    )
+    fraction = (loss - losses[k]) / (losses[k - 1] - losses[k])
+    return costs[k] * (costs[k - 1] / costs[k]) ** fraction
 
 
 def best(record: Record, metric: str) -> float:

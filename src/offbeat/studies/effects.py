@@ -15,12 +15,14 @@ from numpy.typing import NDArray
 from scipy import stats
 
 CONFIDENCE = 0.95
-"""One-sided, so intervals cover 90%."""
+"""The confidence of each bound. The interval between both bounds therefore covers 90%."""
 POWER = 0.8
+"""The probability of detecting an effect, for which `seeds_to_separate` plans."""
 MIN_SEEDS = 3
 MAX_TRIMMED = 0.25
 """The largest fraction of seeds trimmed from each end. Beyond it, the effect is a median."""
 _SIGN_TEST_SEEDS = math.ceil(-math.log2(1 - CONFIDENCE))
+"""The fewest seeds with which a sign test is significant, if they all agree."""
 
 Values = NDArray[np.float64]
 
@@ -50,9 +52,10 @@ class Effect:
         if count < MIN_SEEDS:
             return MIN_SEEDS
         if self.statistic == "median":
+            # For a sign test, the distance is the mean sign. Each NaN counts against the majority.
             signs = np.nan_to_num(np.sign(self.differences - limit))
-            unknown = np.isnan(self.differences).sum()
-            distance, deviation = max(0, abs(signs.sum()) - unknown) / count, 1.0
+            missing = np.isnan(self.differences).sum()
+            distance, deviation = max(0, abs(signs.sum()) - missing) / count, 1.0
             if distance == 1:  # All seeds agree.
                 return _SIGN_TEST_SEEDS
         else:
@@ -67,10 +70,11 @@ class Effect:
 
 
 def estimate(differences: Values) -> Effect:
-    """Estimate the effect from one difference per seed. Each bound assumes the worst for a NaN."""
-    unknown = np.isnan(differences)
-    low_center, lower, _, statistic = _interval(np.where(unknown, -math.inf, differences))
-    high_center, _, upper, high_statistic = _interval(np.where(unknown, math.inf, differences))
+    """Estimate the effect from one difference per seed."""
+    # A NaN could be anything, so it counts as -inf for the lower bound and +inf for the upper.
+    missing = np.isnan(differences)
+    low_center, lower, _, statistic = _interval(np.where(missing, -math.inf, differences))
+    high_center, _, upper, high_statistic = _interval(np.where(missing, math.inf, differences))
     center = low_center if low_center == high_center else (low_center + high_center) / 2
     if len(differences) < MIN_SEEDS:
         lower, upper = -math.inf, math.inf
@@ -100,9 +104,9 @@ def _interval(values: Values) -> tuple[float, float, float, str]:
         return median, bounds[rank], bounds[-1 - rank], "median"
     # Yuen's interval of the trimmed mean, which is Student's t interval if nothing is trimmed.
     kept = values[trimmed : count - trimmed]
-    mean, size, half = float(kept.mean()), len(kept), math.inf
+    mean, size, half_width = float(kept.mean()), len(kept), math.inf
     if size > 1:
         with np.errstate(over="ignore", invalid="ignore"):
-            squares = count * values.clip(kept[0], kept[-1]).var()
-        half = _t_quantile(size) * math.sqrt(squares / (size * (size - 1)))
-    return mean, mean - half, mean + half, "trimmed mean" if trimmed else "mean"
+            winsorized_squares = count * values.clip(kept[0], kept[-1]).var()
+        half_width = _t_quantile(size) * math.sqrt(winsorized_squares / (size * (size - 1)))
+    return mean, mean - half_width, mean + half_width, "trimmed mean" if trimmed else "mean"

@@ -47,8 +47,8 @@ def entered_parts(study: Study) -> list[str]:
         return [study.part_of({"part": name}) for name in study.entry.parts]
     main = study.part_of(study.claims[0].of if study.claims else {})
     arms = study.parts[main].arms.keys()
-    same = [name for name, part in study.parts.items() if arms and part.arms.keys() == arms]
-    return sorted(same, key=lambda name: name != main)
+    matching = [name for name, part in study.parts.items() if arms and part.arms.keys() == arms]
+    return sorted(matching, key=lambda name: name != main)
 
 
 def check_enterable(study: Study) -> None:
@@ -64,16 +64,18 @@ def check_enterable(study: Study) -> None:
 def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
     """Return the study with the entry as the only arm of each part that it joins.
 
-    Those parts are `selected`. Their prerequisites stay in the study to supply tuned values, but
-    must not be run again.
+    `Study.selected` lists those parts. Their prerequisites stay in the study to supply tuned
+    values, but must not be run again. `settings` and `tune` are as for `run_entry`.
     """
     check_enterable(study)
     for key in (*settings, *tune):
         if key.partition(".")[0] not in OWN_SETTINGS:
             raise StudyError(f"an entry may choose only its method and optimizer, not {key}")
     names, base = entered_parts(study), (study.entry or Entry()).settings
+    # The study file can test `{{ serial }}`, for example to give plain SGD a single worker.
     variables = mapping_in(base, "let") | {"serial": settings.get("method") == "SGD"}
-    spaces = mapping_in(base, "tune") | dict.fromkeys(settings)  # What the entry sets is not tuned.
+    # A search space of None turns off tuning for each setting that the entry fixes.
+    spaces = mapping_in(base, "tune") | dict.fromkeys(settings)
     parts = with_parts(study, names).parts
     for name in names:
         directives = {"let": variables, "tune": spaces | (tune if name == names[0] else {})}
@@ -97,7 +99,8 @@ def run_entry(
         saved: The result of `load_results`. Its runs are not repeated.
         settings: The method, and optionally the optimizer, such as `{"method": "mine.py:Mine"}`.
         directory: Holds the entry's runs, and the result files of all arms in `ranking`.
-        tune: Values to search for more of these settings, within any limit on trials.
+        tune: More method or optimizer settings to tune, each with the values to try. The study's
+            limit on trials still applies.
         progress: As for `run_study`.
         execution: `jobs`, `backend`, `replicas` and `early_stopping`, as for `run_study`.
 
@@ -105,7 +108,7 @@ def run_entry(
         StudyError: If the entry is invalid or sets anything else.
     """
     study, entry_only = saved.study, with_entry(saved.study, settings, tune or {})
-    counts = check_study(entry_only, load_data=True)
+    run_counts = check_study(entry_only, load_data=True)
     parts = dict(study.parts)
     for name in entry_only.selected:
         arms = parts[name].arms | entry_only.parts[name].arms
@@ -120,10 +123,9 @@ def run_entry(
         for point in search.targets:
             planner.set_tuned(search.part, point, search.selected)
     searches = list(saved.searches)
+    total_runs = sum(sum(run_counts[name]) for name in entry_only.selected)
     with (
-        count_runs(
-            progress, study.name, sum(sum(counts[name]) for name in entry_only.selected)
-        ) as advance,
+        count_runs(progress, study.name, total_runs) as advance,
         open_store(Path(directory), Execution(**execution), advance) as store,
     ):
         for name in entry_only.selected:
@@ -148,17 +150,17 @@ def run_entry(
 
 
 def ranking(result: StudyResult) -> list[Table]:
-    """Rank the arms of `run_entry` by one measure, at each value of the other axes."""
+    """Return tables that rank the arms of `run_entry`, one for each value of the other axes."""
     study, data, name = result.study, result.data, entered_parts(result.study)[0]
     tuning = study.parts[name].tune
     if study.entry and study.entry.by:
         tuning = Tuning(by=study.entry.by)
-    by, sign = study.measure(name, tuning.by), tuning.sign
+    ranked_by, sign = study.measure(name, tuning.by), tuning.sign
     ordered = [tuning.by, *study.parts[name].measures, *reported_measures(study, name)]
     measures = list(dict.fromkeys(ordered))
     searches = {repr(p): s for s in result.searches if s.part == name for p in s.targets}
     head = ["Rank", "Arm", *(study.measure(name, measure).label for measure in measures)]
-    head += [f"{by.label} minus the entry's (90% interval)", "Tuning trials"]
+    head += [f"{ranked_by.label} minus the entry's (90% interval)", "Tuning trials"]
     tables: list[Table] = []
     for entry in select(study, {"part": name, "arm": ENTRY}):
         axes = [axis for axis in entry if axis != "arm"]
@@ -170,13 +172,13 @@ def ranking(result: StudyResult) -> list[Table]:
             search, pair = searches.get(repr(point)), (values[point["arm"]], values[ENTRY])
             trials = f"{len(search.trials)}; {search.warning}".removesuffix("; ") if search else "0"
             cells = [summarize(data, name, point, measure) for measure in measures]
-            difference = "" if point == entry else _difference(*pair, by.unit)
+            difference = "" if point == entry else _format_difference(*pair, ranked_by.unit)
             rows.append([str(rank), point["arm"], *cells, difference, trials])
         tables.append(Table(describe(study, entry, axes) or name, head, rows, setup_of(data, name)))
     return tables
 
 
-def _difference(values: Values, entry: Values, unit: str) -> str:
+def _format_difference(values: Values, entry: Values, unit: str) -> str:
     with np.errstate(invalid="ignore"):
         effect = estimate(values - entry)
     if not np.isfinite(effect.estimate):

@@ -28,9 +28,9 @@ from .validation import check_study, located
 
 
 def as_saved(study: Study, directory: Path) -> Study:
-    """Return the study at the scale saved in `directory`. Version 0.2.0's laptop is now quick."""
-    is_default = study.scale == "laptop" and study.path.parent == CATALOG
-    if not is_default or directory_settings(directory).get("data_version") != 1:
+    """Return the study, at the quick scale if `directory` is from 0.2.0, which called it laptop."""
+    is_built_in_laptop = study.scale == "laptop" and study.path.parent == CATALOG
+    if not is_built_in_laptop or directory_settings(directory).get("data_version") != 1:
         return study
     say(f"{directory} is from version 0.2.0, so it resumes as --scale quick")
     return reloaded(study, "quick", {})
@@ -69,24 +69,24 @@ def run_study(
         raise StudyError(str(error)) from error
     study = study if isinstance(study, Study) else load_study(study)
     study = for_own_problem(with_fallback(as_saved(study, Path(directory))))
-    counts = check_study(study, load_data=True, kept=directory_settings(Path(directory)))
-    total = sum(map(sum, counts.values()))
+    run_counts = check_study(study, load_data=True, kept=directory_settings(Path(directory)))
+    total_runs = sum(map(sum, run_counts.values()))
     planner, data = Planner(study), Measurements(study)
-    tuned: list[Search] = []
+    all_searches: list[Search] = []
     with (
-        count_runs(progress, study.name, total) as advance,
+        count_runs(progress, study.name, total_runs) as advance,
         open_store(Path(directory), execution, advance) as store,
     ):
         for name in study.parts:
             with located(study, f"parts.{name}"):
-                tuned += run_part(planner, store, data, name)
+                all_searches += run_part(planner, store, data, name)
         for run in data.all_runs():  # Evaluate the measures here, so that errors name their part.
             with located(study, f"measures of part {run.cell.part}"):
                 for measure in reported_measures(study, run.cell.part):
                     data.value(run, measure)
         claims = study.claims if study.scale != "smoke" else []
         if claims:
-            _add_caveats(planner, store, data, tuned)
+            _add_caveats(planner, store, data, all_searches)
         findings: list[Finding] = []
         for index, claim in enumerate(claims):
             with located(study, f"claims[{index}]"):
@@ -96,7 +96,7 @@ def run_study(
             directory=store.directory,
             data=data,
             findings=findings,
-            searches=tuned,
+            searches=all_searches,
             computed=store.executor.computed,
             cpu_seconds=sum(record.cpu_seconds for record in store.records.values()),
         )
@@ -108,13 +108,14 @@ def run_study(
 def run_part(planner: Planner, store: Store, data: Measurements, name: str) -> list[Search]:
     """Tune and run a part, add its reported runs to `data`, and return its searches."""
 
-    def observe(cells: list[Cell], *, tuning: bool = False) -> list[Observation]:
+    def run_cells(cells: list[Cell], *, tuning: bool = False) -> list[Observation]:
         records = zip(cells, store.run(cells, tuning=tuning), strict=True)
         return [Observation(cell, record, store.folder(cell)) for cell, record in records]
 
     def score(trials: list[tuple[Search, Settings]]) -> list[Score]:
+        """Run each trial with every seed of its search, and return one score per trial."""
         cells = [planner.cell(name, s.point, seed, t) for s, t in trials for seed in s.seeds]
-        finished = iter(observe(cells, tuning=True))
+        finished = iter(run_cells(cells, tuning=True))
         scores: list[Score] = []
         for search, values in trials:
             runs = [next(finished) for _ in search.seeds]
@@ -127,16 +128,17 @@ def run_part(planner: Planner, store: Store, data: Measurements, name: str) -> l
     part_searches = searches(planner, name)
     run_searches(part_searches, score)
     for search in part_searches:
+        best_values, _ = search.best
         for point in search.targets:
-            planner.set_tuned(name, point, search.best[0])
+            planner.set_tuned(name, point, best_values)
     grid, seeds = points(planner.study.parts[name]), planner.study.seeds_of(name)
-    for run in observe([planner.cell(name, point, seed) for seed in seeds for point in grid]):
+    for run in run_cells([planner.cell(name, point, seed) for seed in seeds for point in grid]):
         data.add(run)
     return [search for search in part_searches if search.trials]
 
 
 def _add_caveats(planner: Planner, store: Store, data: Measurements, tuned: list[Search]) -> None:
-    """Add caveats to points with a tuning warning, or with seeds added after a verdict."""
+    """Give each run its `caveats`: tuning warnings, and seeds added after an earlier verdict."""
     study = planner.study
     warnings = {
         repr((search.part, point)): f"tuning {describe(study, search.point) or search.part}: "

@@ -19,7 +19,7 @@ _JINJA = SandboxedEnvironment(undefined=StrictUndefined)
 
 
 def _extreme(choose: Callable[[Iterable[float]], float], *values: Any) -> float:
-    """Return the min or max, or NaN if any value is NaN. The built-ins depend on the order."""
+    """Return the min or max, or NaN if any value is NaN. The built-ins ignore some NaNs."""
     items = values[0] if len(values) == 1 else values
     return math.nan if any(map(math.isnan, items)) else choose(items)
 
@@ -44,6 +44,7 @@ _MATH: dict[str, Any] = {
 
 @functools.cache
 def _compile(expression: str) -> tuple[Callable[..., Any], set[str]]:
+    """Return a function that evaluates an expression, and the names it needs besides `_MATH`."""
     try:
         names = meta.find_undeclared_variables(_JINJA.parse(f"{{{{ {expression} }}}}"))
         return _JINJA.compile_expression(expression, undefined_to_none=False), names - set(_MATH)
@@ -85,5 +86,5 @@ def substitute(value: Any, variables: Mapping[str, Any], used: set[str]) -> Any:
     if not isinstance(value, str):
         return value
     if (match := _PLACEHOLDER.match(value)) and match.end() == len(value):
-        return evaluate(match[1], lookup)
+        return evaluate(match[1], lookup)  # A lone placeholder keeps the type of its result.
     return _PLACEHOLDER.sub(lambda match: str(evaluate(match[1], lookup)), value)

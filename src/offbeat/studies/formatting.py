@@ -19,8 +19,9 @@ from .schema import Point, Settings
 
 
 def number(value: float, unit: str = "", digits: int = 3) -> str:
-    """Format a number with its unit. The unit "%" multiplies it by 100."""
+    """Format a number to `digits` significant digits, with its unit. "%" multiplies it by 100."""
     value = 100 * value if unit == "%" else value
+    # Write 12345 as "12,345" instead of "1.23e+04".
     text = f"{value:,.0f}" if 10**digits - 0.5 <= abs(value) < 1e9 else f"{value:.{digits}g}"
     if abs(value) < 10 ** (digits - 1) and not math.isclose(float(text), value):
         text = f"{value:#.{digits}g}".rstrip(".")  # Keep the trailing zeros of a rounded value.
@@ -56,7 +57,7 @@ def problem_text(settings: Settings) -> str:
 
 
 def setup_of(data: Measurements, part: str) -> str:
-    """Describe a part's problem, cluster and partition, omitting any with over four values."""
+    """Return a caption that gives a part's problem, cluster, partition, shortfalls and seeds."""
     cells = [run.cell for run in data.all_runs() if run.cell.part == part]
     is_training = cells[0].runner in ("simulation", "processes")
     defaults = {"problem": "Digits", "partition": "IID"} if is_training else {}
@@ -66,13 +67,12 @@ def setup_of(data: Measurements, part: str) -> str:
         with_key = [settings for settings in all_settings if key in settings]
         texts = (problem_text(each) if key == "problem" else label(each[key]) for each in with_key)
         names = list(dict.fromkeys(texts))
-        if 0 < len(names) <= 4:
-            kind = (
-                "Simulated workers" if (key, cells[0].runner) == ("workers", "simulation") else key
-            )
-            sentences.append(f"{kind.capitalize()}: {' or '.join(names)}.")
-    if short := shortfalls(data, part):
-        sentences.append(f"{short}.")
+        if 0 < len(names) <= 4:  # Omit a setting that has too many values to list.
+            is_simulated_workers = key == "workers" and cells[0].runner == "simulation"
+            heading = "Simulated workers" if is_simulated_workers else key
+            sentences.append(f"{heading.capitalize()}: {' or '.join(names)}.")
+    if shortfall_text := shortfalls(data, part):
+        sentences.append(f"{shortfall_text}.")
     seeds = len(data.study.seeds_of(part))
     if seeds > 1:
         sentences.append(f"Mean ± standard deviation over {seeds} seeds.")
@@ -90,7 +90,7 @@ def shortfalls(data: Measurements, part: str) -> str:
 def summarize(
     data: Measurements, part: str, point: Point, measure: str, *, spread: bool = True
 ) -> str:
-    """Format the mean over seeds, and count the runs that have no value or that fell short."""
+    """Format a mean over seeds with its `spread`, as in "1.20 s ± 0.31 [1 of 3 diverged]"."""
     unit = data.study.measure(part, measure).unit
     values = data.values(part, point, measure)
     remarks: list[str | None] = []

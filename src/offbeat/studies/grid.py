@@ -21,7 +21,7 @@ class NoMatch(StudyError):
 
 
 def short(name: str) -> str:
-    """Return the last component of a dotted name, which names it in expressions."""
+    """Return the last component of a dotted name, such as "lr" for "optimizer.lr"."""
     return name.rpartition(".")[2]
 
 
@@ -45,8 +45,8 @@ def resolve(part: Part, selector: Selector) -> dict[str, list[object]]:
             axis = require_axis(part, name)
             values = list(part.axes[axis])
             numeric = all(isinstance(value, int | float) for value in values)
-            ends = {"min": min(values), "max": max(values)} if numeric else {}
-            allowed[axis] = [ends.get(str(value), value) for value in as_list(wanted)]
+            extremes = {"min": min(values), "max": max(values)} if numeric else {}
+            allowed[axis] = [extremes.get(str(value), value) for value in as_list(wanted)]
     return allowed
 
 
@@ -60,12 +60,12 @@ def points(part: Part) -> list[Point]:
     if (count := math.prod(map(len, axes.values()))) > MAX_POINTS:
         raise StudyError(f"the grid has {count:,} points; the limit is {MAX_POINTS:,}")
     excluded = [resolve(part, selector) for selector in part.exclude]
-    every = (dict(zip(axes, values, strict=True)) for values in itertools.product(*axes.values()))
-    return [point for point in every if not any(_matches(point, e) for e in excluded)]
+    grid = (dict(zip(axes, values, strict=True)) for values in itertools.product(*axes.values()))
+    return [point for point in grid if not any(_matches(point, e) for e in excluded)]
 
 
 def select(study: Study, selector: Selector, near: Point | None = None) -> list[Point]:
-    """Return the points that match a selector. Axes that it omits default to those of `near`."""
+    """Return the points that match a selector, and match `near` on the axes that it omits."""
     part = study.parts[study.part_of(selector)]
     allowed = {axis: [value] for axis, value in (near or {}).items() if axis in part.axes}
     allowed |= resolve(part, selector)
@@ -73,23 +73,23 @@ def select(study: Study, selector: Selector, near: Point | None = None) -> list[
         for value in values:
             if value not in list(part.axes[axis]):
                 raise NoMatch(str(unknown(axis, value, part.axes[axis])))
-    if found := [point for point in points(part) if _matches(point, allowed)]:
-        return found
+    if matching := [point for point in points(part) if _matches(point, allowed)]:
+        return matching
     raise NoMatch(f"every point that matches {label(allowed)} is excluded")
 
 
 def select_one(study: Study, selector: Selector, near: Point | None = None) -> Point:
     """Like `select`, but requires exactly one match."""
-    found = select(study, selector, near)
-    if len(found) > 1:
-        missing = " and ".join(varying(found))
-        raise StudyError(f"{label(selector)} matches {len(found)} points; specify one {missing}")
-    return found[0]
+    matching = select(study, selector, near)
+    if len(matching) > 1:
+        missing = " and ".join(varying(matching))
+        raise StudyError(f"{label(selector)} matches {len(matching)} points; specify one {missing}")
+    return matching[0]
 
 
-def varying(found: list[Point]) -> list[str]:
+def varying(group: list[Point]) -> list[str]:
     """Return the axes on which the points differ."""
-    return [axis for axis in found[0] if len({point[axis] for point in found}) > 1]
+    return [axis for axis in group[0] if len({point[axis] for point in group}) > 1]
 
 
 def describe(study: Study, point: Point, axes: Iterable[str] | None = None) -> str:

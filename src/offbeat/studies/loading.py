@@ -25,7 +25,7 @@ from .runners.training import given_objects
 from .schema import CATALOG, MAX_SEEDS, SCALES, Settings, Study, StudyError, StudyFile, unknown
 
 _OMITTED = object()
-_BASIC_SCALES = ("smoke", "laptop", "paper")
+_SCALES_WITHOUT_QUICK = ("smoke", "laptop", "paper")
 
 
 def study_names() -> list[str]:
@@ -73,12 +73,12 @@ def load_study(
 def reloaded(study: Study, scale: str, overrides: Settings) -> Study:
     """Read a study again at another scale or with more overrides, and keep the other choices."""
     default = load_study(study.path, study.scale, parts=study.selected or None)
-    own_seeds = any(study.seeds_of(name) != default.seeds_of(name) for name in study.parts)
+    has_custom_seeds = any(study.seeds_of(name) != default.seeds_of(name) for name in study.parts)
     return load_study(
         study.path,
         scale,
         overrides=overrides | study.overrides,
-        seeds=study.seeds if own_seeds else None,
+        seeds=study.seeds if has_custom_seeds else None,
         variables=study.variables,
         parts=study.selected or None,
     )
@@ -104,7 +104,7 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
     try:
         document = yaml12.load(read_text(path, "study file"))
         take_format("study", document, "it", StudyError)
-        scales = SCALES if _has_quick_scale(document) else _BASIC_SCALES
+        scales = SCALES if _has_quick_scale(document) else _SCALES_WITHOUT_QUICK
         content = StudyFile.model_validate(_at_scale(document, scale, scales))
         fields = dict(content)
         if scale == "smoke" and "seeds" not in content.model_fields_set:
@@ -117,7 +117,7 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
     except DataError as error:
         raise StudyError(str(error)) from error
     except ValidationError as error:
-        raise StudyError(f"{path}: {_first_problem(error)}") from error
+        raise StudyError(f"{path}: {_first_error_text(error)}") from error
     except StudyError as error:
         raise StudyError(f"{path}: {error}") from error
     except (yaml.YAMLError, ValueError) as error:
@@ -131,18 +131,18 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
 
 
 def _has_quick_scale(value: Any) -> bool:
-    """Return whether `quick` appears beside another scale. If not, it can be the name of an arm."""
+    """Return whether `quick` is a key beside another scale. Otherwise it is an ordinary name."""
     if isinstance(value, dict):
-        here = "quick" in value and not value.keys().isdisjoint(_BASIC_SCALES)
+        here = "quick" in value and not value.keys().isdisjoint(_SCALES_WITHOUT_QUICK)
         return here or _has_quick_scale(list(value.values()))
     return isinstance(value, list) and any(map(_has_quick_scale, value))
 
 
 def _at_scale(value: Any, scale: str, scales: tuple[str, ...]) -> Any:
-    """Replace each mapping such as `{smoke: 1, default: 5}` by its value at `scale`."""
-    select = functools.partial(_at_scale, scale=scale, scales=scales)
+    """Replace each mapping keyed by `scales`, such as `{smoke: 1}`, by its value at `scale`."""
+    recurse = functools.partial(_at_scale, scale=scale, scales=scales)
     if isinstance(value, list):
-        return [item for item in map(select, value) if item is not _OMITTED]
+        return [item for item in map(recurse, value) if item is not _OMITTED]
     if not isinstance(value, dict):
         return value
     if value.keys() & scales:
@@ -150,12 +150,13 @@ def _at_scale(value: Any, scale: str, scales: tuple[str, ...]) -> Any:
             raise unknown("scale", next(iter(other_keys)), [*SCALES, "default"])
         preferred = (scale, "laptop" if scale == "quick" else scale, "default")
         chosen = next((value[key] for key in preferred if key in value), "omit")
-        return _OMITTED if chosen == "omit" else select(chosen)
-    selected = {key: select(item) for key, item in value.items()}
+        return _OMITTED if chosen == "omit" else recurse(chosen)
+    selected = {key: recurse(item) for key, item in value.items()}
     return {key: item for key, item in selected.items() if item is not _OMITTED}
 
 
-def _first_problem(error: ValidationError) -> str:
+def _first_error_text(error: ValidationError) -> str:
+    """Format pydantic's first error with its location, as in "claims[0].measure is required"."""
     first = error.errors()[0]
     where = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in first["loc"])[1:]
     if first["type"] == "missing":

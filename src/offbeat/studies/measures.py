@@ -36,7 +36,7 @@ from .runners.base import Record
 from .schema import Point, Study, StudyError, unknown
 from .store import save_record
 
-_TO_TARGET = re.compile(r"\b(at|time_to)\(")
+_TARGET_CALL = re.compile(r"\b(at|time_to)\(")
 
 
 @dataclass(eq=False)
@@ -44,7 +44,7 @@ class Observation:
     """A finished run, with the measures evaluated so far.
 
     Args:
-        is_trial: Whether this is a brief run that only shows which metrics exist, without a model.
+        is_trial: Whether this is from `Runner.trial`, a brief check that saves no model.
         caveats: The reasons to trust the run less, which qualify the verdicts that use it.
         sources: For each measure, the other runs that it refers to.
         pending: The stack of measures that are being evaluated.
@@ -61,7 +61,7 @@ class Observation:
 
 
 class _Unavailable(float):
-    """The NaN that a probe returns for an unfinished run. Its entries are NaN too."""
+    """The NaN that a probe returns without a model. `probe().key` then gives NaN too."""
 
     def __getitem__(self, key: object) -> float:
         return self
@@ -72,7 +72,7 @@ class Measurements:
 
     def __init__(self, study: Study) -> None:
         self.study = study
-        self._probe_names: dict[str, str] = {}
+        self._probe_ids: dict[str, str] = {}
         self._runs: dict[tuple[Any, ...], list[Observation]] = {}
 
     def add(self, run: Observation) -> None:
@@ -103,9 +103,10 @@ class Measurements:
         """Return how a run fell short of its budget, or of the target of one of its measures."""
         if run.record.shortfall or run.record.status != "ok":
             return run.record.shortfall
+        # A measure that calls `at` or `time_to` has no finite value if the run missed its target.
         lacking = (name for name, value in run.values.items() if not math.isfinite(value))
         expressions = (self.study.measure(run.cell.part, name).value for name in lacking)
-        return MISSED_TARGET if any(map(_TO_TARGET.search, expressions)) else None
+        return MISSED_TARGET if any(map(_TARGET_CALL.search, expressions)) else None
 
     def value(self, run: Observation, measure: str) -> float:
         """Evaluate a named measure, a metric or an expression."""
@@ -131,15 +132,15 @@ class Measurements:
         # In its own definition, a name refers to the metric or function that it shadows.
         if name in defined and name != run.pending[-1]:
             return self._value_from_source(run, run, name)
-        bound = functools.partial
+        bind = functools.partial
         names: dict[str, Any] = {
-            **{key: bound(function, record) for key, function in CURVE_FUNCTIONS.items()},
-            **{key: bound(self._probe, run, key) for key in PROBES},
-            "probe": bound(self._probe, run),
-            "ref": bound(self._ref, run),
-            "across": bound(self._across, run),
-            "needed": bound(self._needed, run),
-            "largest": bound(self._largest, run),
+            **{key: bind(function, record) for key, function in CURVE_FUNCTIONS.items()},
+            **{key: bind(self._probe, run, key) for key in PROBES},
+            "probe": bind(self._probe, run),
+            "ref": bind(self._ref, run),
+            "across": bind(self._across, run),
+            "needed": bind(self._needed, run),
+            "largest": bind(self._largest, run),
             "diverged": record.status == "diverged",
             **run.cell.variables,
         }
@@ -154,8 +155,8 @@ class Measurements:
             raise unknown("measure", name, [*defined, *final, *names])
         return np.float64(final[name])
 
-    def _paired(self, run: Observation, part: str, point: Point, measure: str) -> float:
-        """Evaluate a measure at another point with the same seed, or else average its seeds."""
+    def _at_point(self, run: Observation, part: str, point: Point, measure: str) -> float:
+        """Return a measure at a point with `run`'s seed, or else the mean over its seeds."""
         runs = self.runs(part, point)
         used = [other for other in runs if other.cell.seed == run.cell.seed] or runs
         return np.float64(np.mean([self._value_from_source(run, other, measure) for other in used]))
@@ -171,16 +172,18 @@ class Measurements:
         """Return a measure at the point that `selector` picks, paired by seed."""
         selector = {"part": run.cell.part} | selector
         point = select_one(self.study, selector, run.cell.point)
-        return self._paired(run, selector["part"], point, measure)
+        return self._at_point(run, selector["part"], point, measure)
 
-    def _neighbors(self, run: Observation, *axes: str) -> list[Point]:
+    def _points_along(self, run: Observation, *axes: str) -> list[Point]:
+        """Return the run's point and those that differ from it only in `axes`."""
         free = [require_axis(self.study.parts[run.cell.part], axis) for axis in axes]
         fixed = {axis: value for axis, value in run.cell.point.items() if axis not in free}
         return select(self.study, {"part": run.cell.part}, fixed)
 
     def _across(self, run: Observation, measure: str, *axes: str) -> list[float]:
         """Return a measure at every value of `axes`, with the run's other axes fixed."""
-        return [self._paired(run, run.cell.part, p, measure) for p in self._neighbors(run, *axes)]
+        points = self._points_along(run, *axes)
+        return [self._at_point(run, run.cell.part, point, measure) for point in points]
 
     def _largest(self, run: Observation, axis: str, condition: str, default: float = 0) -> float:
         """Return the largest value of `axis` at which `condition` holds, or else `default`."""
@@ -188,17 +191,17 @@ class Measurements:
         outcomes = self._across(run, condition, axis)
         if any(map(math.isnan, outcomes)):
             return math.nan
-        pairs = zip(self._neighbors(run, axis), outcomes, strict=True)
+        pairs = zip(self._points_along(run, axis), outcomes, strict=True)
         return np.float64(max((point[axis] for point, met in pairs if met > 0), default=default))
 
     def _needed(self, run: Observation, cost: str, measure: str, /, **selector: Any) -> float:
-        """Return the cost at which the selected runs end with this run's value of a measure."""
+        """Return the `cost` that the selected runs need to end with this run's `measure`."""
         selector = {"part": run.cell.part} | selector
         part = selector["part"]
         sign = -1 if higher_is_better(measure) else 1
         cost_and_value = [
-            (self._paired(run, part, point, cost), sign * self._paired(run, part, point, measure))
-            for point in select(self.study, selector, run.cell.point)
+            (self._at_point(run, part, p, cost), sign * self._at_point(run, part, p, measure))
+            for p in select(self.study, selector, run.cell.point)
         ]
         target = sign * self._value_from_source(run, run, measure)
         return np.float64(cost_to_finish(cost_and_value, target))
@@ -212,10 +215,10 @@ class Measurements:
         if name not in PROBES and not is_reference(name):
             raise unknown("probe", name, [*PROBES, "my_file.py:function"])
         function = PROBES.get(name) or pkgutil.resolve_name(import_path(name))
-        if name not in self._probe_names:  # Add checksums, so that editing a probe recomputes it.
+        if name not in self._probe_ids:  # Add checksums, so that editing a probe recomputes it.
             inputs = inputs_of([{"probe": function}])
-            self._probe_names[name] = f"{name.rpartition(':')[2]}{inputs or ''}"
-        key = repr((self._probe_names[name], args, sorted(kwargs.items())))
+            self._probe_ids[name] = f"{name.rpartition(':')[2]}{inputs or ''}"
+        key = repr((self._probe_ids[name], args, sorted(kwargs.items())))
         if key not in record.probes:
             start = time.process_time()
             record.probes[key] = function(_saved_run(run), *args, **kwargs)

@@ -1,4 +1,4 @@
-"""The `topology` study's control for the effect of evaluating an average of models."""
+"""An SGP variant with which the `topology` study measures the effect of averaging the models."""
 
 from __future__ import annotations
 

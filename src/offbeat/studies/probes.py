@@ -21,9 +21,10 @@ from ..topology import noise
 from ..topology.spectra import contraction
 
 TRIALS = 32
+"""The number of minibatches over which `stale_error` averages."""
 
 
-def _of_topology(function: Callable[..., float]) -> Callable[..., float]:
+def _topology_probe(function: Callable[..., float]) -> Callable[..., float]:
     """Turn `function(topology, size)` into a probe. It returns NaN if there is no topology."""
 
     def probe(run: Run, *args: float, **kwargs: float) -> float:
@@ -47,12 +48,12 @@ def curvature(run: Run, samples: int = 1024) -> dict[str, float]:
 
 
 def layer_sensitivity(run: Run) -> dict[str, float]:
-    """Return the gradient's sensitivity to the standardized coordinates of three layers.
+    """Return how fast the gradient changes per standardized coordinate of three parameter tensors.
 
-    They are the first and the last layer with a weight matrix, and the most sensitive tensor.
+    These are the "first" and the "last" weight matrix, and the tensor with the "largest" value.
     """
-    model, samples, size = _prepare(run, Settings())
-    batches = _batches(samples, size, 0)
+    model, samples, batch_size = _prepare(run, Settings())
+    batches = _batches(samples, batch_size, 0)
     by_layer = sensitivity(model, run.experiment.problem.loss, batches, by="layer")
     weights = [by_layer[n] for n, p in model.named_parameters() if p.ndim > 1 and n in by_layer]
     first, last = (weights[0], weights[-1]) if weights else (math.nan, math.nan)
@@ -62,27 +63,28 @@ def layer_sensitivity(run: Run) -> dict[str, float]:
 def stale_error(run: Run, delay: int) -> dict[str, float]:
     """Return how well two diagonal Hessians predict the change of a gradient g over `delay` steps.
 
-    The steps dx start at the final model and use the run's optimizer at its peak learning rate.
-    Each value is the mean cosine, over minibatches, between the change and g * g * dx
-    ("outer_product", as in DC-ASGD) or dx ("identity").
+    The steps move the final model by dx, with the run's optimizer at its peak learning rate. Each
+    value is the cosine between the actual change of g and a prediction, averaged over minibatches.
+    "outer_product" predicts g * g * dx, as DC-ASGD does, and "identity" predicts dx.
     """
     problem, size = run.experiment.problem, run.experiment.batch_size
     model, samples, _ = _prepare(run, Settings(samples=TRIALS * size, batch_size=size))
     batches = _batches(samples, size, 0)
     cosines: list[Tensor] = []
-    with objective(model, problem.loss, batches[:1]) as f:
+    with objective(model, problem.loss, batches[:1]) as loss_at:
 
         def gradient(x: Tensor, index: int) -> Tensor:
-            f.batches = [batches[index % len(batches)]]
-            return f.loss_and_gradient(x.detach())[1]
+            loss_at.batches = [batches[index % len(batches)]]
+            return loss_at.loss_and_gradient(x.detach())[1]
 
         for trial in range(TRIALS):
-            x, stale = nn.Parameter(f.center.clone()), gradient(f.center, trial)
+            start = loss_at.center  # The final model's parameters.
+            x, stale = nn.Parameter(start.clone()), gradient(start, trial)
             optimizer = run.experiment.optimizer([x])
             for step in range(1, delay + 1):
                 x.grad = gradient(x, trial + step)
                 optimizer.step()
-            dx, change = x.detach() - f.center, gradient(x, trial) - stale
+            dx, change = x.detach() - start, gradient(x, trial) - stale
             predictions = torch.stack([stale * stale * dx, dx]).double()
             cosines.append(torch.cosine_similarity(predictions, change, eps=1e-100))
     outer_product, identity = torch.stack(cosines).mean(0).tolist()
@@ -94,7 +96,7 @@ PROBES: dict[str, Callable[..., Any]] = {
     "layer_sensitivity": layer_sensitivity,
     "stale_error": stale_error,
     "curvature": curvature,
-    "spectral_gap": _of_topology(lambda topology, size: 1 - contraction(topology, size)),
-    "effective_neighbors": _of_topology(noise.effective_neighbors),
-    "quadratic_rate": _of_topology(noise.quadratic_rate),
+    "spectral_gap": _topology_probe(lambda topology, size: 1 - contraction(topology, size)),
+    "effective_neighbors": _topology_probe(noise.effective_neighbors),
+    "quadratic_rate": _topology_probe(noise.quadratic_rate),
 }

@@ -23,8 +23,8 @@ def reported_measures(study: Study, part: str) -> list[str]:
     """Return a part's own measures, and those that claims and figures use on it."""
     names: list[str] = []
     for claim in study.claims:
-        other = claim.than.get("part") if isinstance(claim.than, dict) else None
-        if part in (claim.of.get("part", study.part_of({})), other):
+        than_part = claim.than.get("part") if isinstance(claim.than, dict) else None
+        if part in (claim.of.get("part", study.part_of({})), than_part):
             names.append(claim.measure)
     for figure in study.figures.values():
         if study.part_of(figure.of) == part and figure.kind != "curve":
@@ -39,7 +39,7 @@ class StudyResult:
 
     Args:
         findings: The verdict on each claim. Empty at the smoke scale.
-        searches: The tuning trials.
+        searches: The hyperparameter searches, each with its trials.
         computed: The number of runs that were not already saved in `directory`.
         cpu_seconds: CPU time of all runs, saved ones included, but not of real worker processes.
     """
@@ -174,6 +174,7 @@ class StudyResult:
             if record.status == "ok":
                 final = (record.history[-1] if record.history else {}) | record.summary
                 row |= {name: value for name, value in final.items() if name not in row}
+            # A measure wins over a metric of the same name.
             row |= {m: run.values[m] for m in self.study.measures_of(cell.part) if m in run.values}
             row |= {"shortfall": record.shortfall} if record.shortfall else {}
             rows.append(row | {"failure": record.error, "cell": run.folder.name})

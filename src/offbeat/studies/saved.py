@@ -42,6 +42,7 @@ MANIFEST = "results.json"
 
 Row = dict[str, Any]
 Groups = dict[str, list[dict[str, str]]]
+"""The rows of a CSV file, grouped by a `_point_key` such as "main, ASGD, 8"."""
 
 
 class Manifest(BaseModel):
@@ -51,7 +52,7 @@ class Manifest(BaseModel):
         design: A digest of everything in the study that determines the runs and their measures.
         rows: The length of each table, by which a truncated file is detected.
         measures: The columns of results.csv that hold evaluated measures, by part.
-        caveats: The reasons to distrust a measure, by point.
+        caveats: The reasons to distrust a result, by `_point_key` and then by measure.
     """
 
     design: str
@@ -72,7 +73,7 @@ def save_results(result: StudyResult) -> None:
         measures[part] += [m for m in row if m in run.values and m not in measures[part]]
         for measure in run.values:
             if texts := data.caveats(part, point, measure):
-                caveats[_key(part, point.values())][measure] = list(dict.fromkeys(texts))
+                caveats[_point_key(part, point.values())][measure] = list(dict.fromkeys(texts))
     trials = [
         {"part": search.part, **search.point, **values, "score": mean}
         | {"seeds_failed": score.failed, "seeds_missed": score.missed}
@@ -80,7 +81,7 @@ def save_results(result: StudyResult) -> None:
         for search in result.searches
         for (values, mean), (_, score) in zip(search.trials, search.scores, strict=True)
     ]
-    tables = {"results": rows, "tuning": trials, "curves": _curves(data)}
+    tables = {"results": rows, "tuning": trials, "curves": _curve_rows(data)}
     for name, table in (tables | {"verdicts": result.verdict_rows()}).items():
         write_table(result.directory / f"{name}.csv", table)
     manifest = Manifest(
@@ -123,7 +124,7 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
         if manifest.design != _design(study):
             raise ValueError("they are of another scale, or of other settings, seeds or measures")
         planner, data = Planner(study), Measurements(study)
-        tuned = _load_searches(planner, _grouped(study, manifest, folder / "tuning.csv"))
+        tuned = _load_searches(planner, _read_csv(study, manifest, folder / "tuning.csv"))
         _load_runs(planner, data, manifest, folder)
         findings = [decide(data, claim) for claim in study.claims if study.scale != "smoke"]
     except (ValueError, KeyError) as error:
@@ -152,6 +153,7 @@ def _read_manifest(path: Path) -> Manifest:
 
 
 def _design(study: Study) -> str:
+    """Return a digest of a study without its text, claims and figures, which users may edit."""
     prose = {"measures": {"__all__": {"label", "unit"}}}
     content = study.model_dump(
         include={"seeds", "first_seed", "settings", "measures", "parts", "overrides", "variables"},
@@ -161,26 +163,27 @@ def _design(study: Study) -> str:
     return digest(content)
 
 
-def _key(part: str, values: Iterable[object]) -> str:
+def _point_key(part: str, values: Iterable[object]) -> str:
     return ", ".join(map(str, [part, *values]))
 
 
-def _curves(data: Measurements) -> list[Row]:
+def _curve_rows(data: Measurements) -> list[Row]:
     """Return every evaluation of the metrics and runs that a curve figure shows."""
     rows: dict[tuple[Observation, int], Row] = {}
     for figure in data.study.figures.values():
         part = data.study.part_of(figure.of)
         with optional_at_smoke(data.study):
-            shown = select(data.study, figure.of) if figure.kind == "curve" else []
-            for run in (run for point in shown for run in data.runs(part, point)):
-                start = {"part": part, **run.cell.point, "seed": run.cell.seed}
+            plotted = select(data.study, figure.of) if figure.kind == "curve" else []
+            for run in (run for point in plotted for run in data.runs(part, point)):
+                labels = {"part": part, **run.cell.point, "seed": run.cell.seed}
+                # A fit score is saved as its loss, from which `column` derives it again.
                 for metric in (FIT_SCORES.get(name, name) for name in (figure.x, *figure.y)):
                     for k, value in enumerate(column(run.record, metric).tolist()):
-                        rows.setdefault((run, k), dict(start))[metric] = value
+                        rows.setdefault((run, k), dict(labels))[metric] = value
     return list(rows.values())
 
 
-def _grouped(study: Study, manifest: Manifest, path: Path, *names: str) -> Groups:
+def _read_csv(study: Study, manifest: Manifest, path: Path, *names: str) -> Groups:
     """Group a file's rows by part, point and the columns `names`, and remove those columns."""
     count = manifest.rows[path.stem]
     rows = read_rows(path) if count else []  # An empty table has no file.
@@ -189,7 +192,7 @@ def _grouped(study: Study, manifest: Manifest, path: Path, *names: str) -> Group
     groups: Groups = {}
     for row in rows:
         part = row.pop("part")
-        key = _key(part, [row.pop(name) for name in (*study.parts[part].axes, *names)])
+        key = _point_key(part, [row.pop(name) for name in (*study.parts[part].axes, *names)])
         groups.setdefault(key, []).append(row)
     return groups
 
@@ -198,11 +201,12 @@ def _load_searches(planner: Planner, groups: Groups) -> list[Search]:
     """Rebuild the searches from the rows of tuning.csv, and give `planner` their best values."""
     all_searches = [search for name in planner.study.parts for search in searches(planner, name)]
     for search in all_searches:
-        for row in groups[_key(search.part, search.point.values())] if search.space else ():
+        for row in groups[_point_key(search.part, search.point.values())] if search.space else ():
             values: Row = {}
             for name, space in search.space.items():
-                listed = {str(value): value for value in space} if isinstance(space, list) else {}
-                values[name] = listed.get(row[name], unquoted(row[name]))
+                # The file holds text, so recover each value's type from the search space.
+                by_text = {str(value): value for value in space} if isinstance(space, list) else {}
+                values[name] = by_text.get(row[name], unquoted(row[name]))
                 if isinstance(space, list) and values[name] not in space:
                     space.append(values[name])  # The grid was extended.
             # The saved rank stands in for the cost, since only the order of scores matters.
@@ -220,11 +224,11 @@ def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder:
     """Add a run to `data` for each row of results.csv, with its measures already evaluated."""
     study = planner.study
     rows, curves = (
-        _grouped(study, manifest, folder / name, "seed") for name in ("results.csv", "curves.csv")
+        _read_csv(study, manifest, folder / name, "seed") for name in ("results.csv", "curves.csv")
     )
     for name, part in study.parts.items():
         for point, seed in itertools.product(points(part), study.seeds_of(name)):
-            key = _key(name, [*point.values(), seed])
+            key = _point_key(name, [*point.values(), seed])
             row = rows[key][0]
             history = list(map(_numbers, curves.get(key, ())))
             record = Record(history=history, summary=_numbers(row), error=row["failure"] or None)
@@ -232,7 +236,8 @@ def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder:
             run = Observation(planner.cell(name, point, seed), record, folder)
             run.values = {m: np.float64(row[m] or "nan") for m in manifest.measures[name]}
             # Attach saved caveats through a placeholder run, where `data.caveats` finds them.
-            for measure, texts in manifest.caveats.get(_key(name, point.values()), {}).items():
+            caveats = manifest.caveats.get(_point_key(name, point.values()), {})
+            for measure, texts in caveats.items():
                 run.sources[measure] = [Observation(run.cell, record, folder, caveats=texts)]
             data.add(run)
 

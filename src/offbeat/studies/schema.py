@@ -1,4 +1,4 @@
-"""The structure of a study file. docs/reference/studies.md describes every key."""
+"""Pydantic models of a study's YAML file. docs/reference/studies.md describes every key."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Section(BaseModel):
 
 
 class Tuning(Section):
-    """A search on the validation split."""
+    """A search `over` settings for the best value of the measure `by` on the validation split."""
 
     over: dict[str, Any] = {}
     by: str = "loss"
@@ -77,27 +77,27 @@ class Tuning(Section):
 
     @property
     def sign(self) -> int:
-        """The factor that turns the measure into a cost."""
+        """-1 if the measure is maximized, or else 1, so that `sign * measure` is minimized."""
         return -1 if self.goal == "max" or (not self.goal and higher_is_better(self.by)) else 1
 
 
 class Measure(Section):
-    """A number computed for each run."""
+    """A number computed for each run. `value` is an expression, such as "best('loss')"."""
 
     value: str
     label: str = ""
     unit: str = ""
 
 
-def _long_form(value: Any) -> Any:
+def _expand_measure_shorthand(value: Any) -> Any:
     return {"value": value} if isinstance(value, str) else value
 
 
-Measures = dict[str, Annotated[Measure, BeforeValidator(_long_form)]]
+Measures = dict[str, Annotated[Measure, BeforeValidator(_expand_measure_shorthand)]]
 
 
 class Part(Section):
-    """A grid of runs."""
+    """A grid of runs. Its axes are `arms`, the variants to compare, and the entries of `over`."""
 
     title: str = ""
     optional: bool = False
@@ -136,7 +136,11 @@ class Part(Section):
 
 
 class Claim(Section):
-    """A statement and the criterion that decides it."""
+    """A statement and the criterion that decides it.
+
+    The fields read as a sentence: the `measure` `of` some points `is` lower `than` that of others,
+    or `is` increasing `along` an axis.
+    """
 
     claim: str
     otherwise: str = ""
@@ -256,8 +260,8 @@ class Study(StudyFile):
 
     Attributes:
         variables: Values that replace the study's `let` constants.
-        selected: The parts that the user asked for, or none for all.
-        changes: Sentences on what was skipped or replaced.
+        selected: The parts that the user asked for. Empty if the user made no selection.
+        changes: Sentences that tell the report's reader what was skipped or replaced.
         adapted: Whether the parts have been checked against an overridden problem.
     """
 
@@ -275,15 +279,15 @@ class Study(StudyFile):
 
     def published_file(self, name: str) -> Path:
         """Find a file of published values beside the study or, for a copy, in the catalog."""
-        own = self.path.parent / name
-        return CATALOG / name if not own.is_file() and (CATALOG / name).is_file() else own
+        local = self.path.parent / name
+        return CATALOG / name if not local.is_file() and (CATALOG / name).is_file() else local
 
     def seeds_of(self, part: str) -> range:
         """Return the seeds of a part's reported runs."""
         return range(self.first_seed, self.first_seed + (self.parts[part].seeds or self.seeds))
 
     def part_of(self, selector: Selector) -> str:
-        """Return the part that a selector names, by default the first."""
+        """Return the name of the part that a selector refers to, by default the first."""
         name = str(selector.get("part", next(iter(self.parts))))
         if name not in self.parts:
             raise unknown("part", name, self.parts)
@@ -296,8 +300,9 @@ class Study(StudyFile):
     def measure(self, part: str, name: str) -> Measure:
         """Return a measure, metric or axis with its label and unit filled in."""
         percent = name in ("accuracy", "train_accuracy", "fit_score", "train_fit_score")
-        found = self.measures_of(part).get(name) or Measure(value=name, unit="%" if percent else "")
-        return found.model_copy(update={"label": found.label or self.label(name)})
+        defined = self.measures_of(part).get(name)
+        measure = defined or Measure(value=name, unit="%" if percent else "")
+        return measure.model_copy(update={"label": measure.label or self.label(name)})
 
     def label(self, name: str) -> str:
         """Return the display name of an axis, setting or metric."""

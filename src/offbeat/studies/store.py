@@ -46,7 +46,7 @@ MARKER = ".study"
 It is empty if offbeat 0.2.0 created it.
 """
 ADOPTED = ".adopted"
-"""Lists the cells that were saved without their inputs, as `settings_key=key`."""
+"""Lists the reused cells from offbeat 0.2.0 as `settings_key=key`. See `Store._adopt`."""
 LOOKS = ".looks"
 """Lists the number of seeds that each point had at its first verdict, as `key=seeds`.
 
@@ -62,15 +62,16 @@ class Store:
         self.records: dict[str, Record] = {}
         self.executor = executor
         self._saved_settings = directory_settings(directory)
+        # Map each cell's key, which ends its folder name, to that name.
         self._folders = {p.name.rpartition("-")[2]: p.name for p in (directory / CELLS).iterdir()}
         self._adopted = _read_pairs(directory / ADOPTED)
         self._first_seed_counts = _read_pairs(directory / LOOKS)
-        self._unverified = set[str]()
+        self._warned_inputs = set[str]()
 
     def folder(self, cell: Cell) -> Path:
         """Return the run directory of a cell."""
         if cell.key not in self._folders:
-            self._folders[cell.key] = self._adopt(cell) or f"{_title(cell)}-{cell.key}"
+            self._folders[cell.key] = self._adopt(cell) or f"{_display_name(cell)}-{cell.key}"
         return self.directory / CELLS / self._folders[cell.key]
 
     def _adopt(self, cell: Cell) -> str | None:
@@ -83,8 +84,8 @@ class Store:
         if name is not None and cell.settings_key not in self._adopted:
             self._adopted[cell.settings_key] = cell.key
             _append_pair(self.directory / ADOPTED, cell.settings_key, cell.key)
-            say_unverified(self.directory, cell.inputs.keys() - self._unverified)
-            self._unverified.update(cell.inputs)
+            say_unverified(self.directory, cell.inputs.keys() - self._warned_inputs)
+            self._warned_inputs.update(cell.inputs)
         return name if self._adopted.get(cell.settings_key) == cell.key else None
 
     def first_look(self, cell: Cell, seeds: int) -> int:
@@ -97,10 +98,11 @@ class Store:
     def run(self, cells: Sequence[Cell], *, tuning: bool = False) -> list[Record]:
         """Return the cells' records, running those that are missing, corrupt or failed."""
         tasks = [self._task(cell) for cell in cells]
+        # Early stopping may skip tuning trials, but never reported runs.
         results = dict(self.executor.run_trials(tasks) if tuning else self.executor.run(tasks))
         for task in tasks:
-            results[task].until_target = _until_target(task.config, results[task])
-        # Equal cells share one record, in which probes are cached.
+            results[task].until_target = _evaluations_to_target(task.config, results[task])
+        # Equal cells share one record, which caches their probes. Skipped trials are not kept.
         return [
             record if is_stopped(record.error) else self.records.setdefault(cell.key, record)
             for cell, record in zip(cells, (results[task] for task in tasks), strict=True)
@@ -111,7 +113,7 @@ class Store:
         config = runner.prepare(runner.with_defaults(cell.settings, self._saved_settings))
         is_simulated = cell.runner == "simulation"
         return _CellTask(
-            name=_title(cell),
+            name=_display_name(cell),
             folder=self.folder(cell),
             experiment=dataclasses.replace(config, seed=cell.seed) if is_simulated else None,
             exclusive=runner.exclusive,
@@ -135,6 +137,7 @@ def open_store(
                     f"{directory} is not empty and contains no study; choose another directory"
                 )
             directory_settings(directory)  # Checks the format version.
+            # Write a header only to a new marker. An existing one is opened just to lock it.
             header = yaml12.dump({**stamp("study directory"), "data_version": LATEST_VERSION})
             content = b"" if (directory / MARKER).exists() else header.encode()
             lock = stack.enter_context((directory / MARKER).open("ab", buffering=0))
@@ -149,7 +152,7 @@ def open_store(
 
 
 def directory_settings(directory: Path) -> Settings:
-    """Return the settings that make new cells match those already in a study directory."""
+    """Return a study directory's `data_version` setting if it is old, so that new cells match."""
     marker = directory / MARKER
     if not os.path.isfile(marker):
         return {}
@@ -158,6 +161,7 @@ def directory_settings(directory: Path) -> Settings:
     except (ValueError, yaml.YAMLError) as error:
         raise StudyError(f"{marker} is corrupt; choose another directory") from error
     take_format("study directory", header, directory, StudyError)
+    # An empty marker means data version 1, and a header without the key means 2.
     version = header.get("data_version", 2) if isinstance(header, dict) else 1
     return {} if version == LATEST_VERSION else {"data_version": version}
 
@@ -168,7 +172,7 @@ def save_record(record: Record, folder: Path) -> None:
         path.write_text(json.dumps(record.model_dump(), default=float), encoding="utf-8")
 
 
-def _until_target(config: object, record: Record) -> int | None:
+def _evaluations_to_target(config: object, record: Record) -> int | None:
     """Return the number of evaluations until the budget's target was met, or None."""
     if isinstance(config, Experiment):
         for count, row in enumerate(record.history, 1):
@@ -187,7 +191,7 @@ def _append_pair(path: Path, key: str, value: str) -> None:
         file.write(f"{key}={value}\n".encode())
 
 
-def _title(cell: Cell) -> str:
+def _display_name(cell: Cell) -> str:
     values = {name: label(value) for name, value in (cell.point | {"seed": cell.seed}).items()}
     return f"{cell.part},{cell_name(values)}"
 
@@ -206,7 +210,7 @@ class _CellTask(TrialTask[Record]):
             record = Record.model_validate(saved)
         except ValueError:
             return None
-        # Cells that were saved by offbeat 0.4.0 or earlier have no shortfall.
+        # Require every field except the shortfall, which offbeat 0.4.0 and earlier did not save.
         complete = (saved.keys() | {"shortfall"}) == Record().model_dump().keys()
         return record if complete and record.status != "failed" else None
 

@@ -37,7 +37,7 @@ class Search(tuner.Search):
 
     @property
     def example(self) -> Settings:
-        """One member of the search space, from its middle."""
+        """Values to use before tuning: the middle of each list and the low end of each range."""
         spaces = self.space.items()
         return {k: v.low if isinstance(v, Range) else v[(len(v) - 1) // 2] for k, v in spaces}
 
@@ -54,14 +54,15 @@ class Search(tuner.Search):
         if best and (best.failed or best.missed):
             some = " on some seed" if best.missed < self.tuning.seeds else ""
             return f"every trial diverged or missed the target{some}"
-        return f"{' and '.join(edges)} at the edge of the grid" if (edges := self.edges) else ""
+        edges = self.edges
+        return f"{' and '.join(edges)} at the edge of the grid" if edges else ""
 
     def record(
         self, values: Settings, measured: Sequence[float], failed: int, losses: Sequence[float] = ()
     ) -> Score:
         """Add a trial, given its measure on each seed and the number of unfinished runs.
 
-        The final `losses` rank the trials that miss their target on every seed.
+        Return its score. If no seed has a finite measure, the final `losses` serve as its costs.
         """
         self.trials.append((values, sum(measured) / len(measured)))
         score = Score.of([self.tuning.sign * value for value in measured], failed)
@@ -80,15 +81,15 @@ def searches(planner: Planner, name: str) -> list[Search]:
         at[axis] = values[0]
     by_point: dict[str, Search] = {}
     for target in points(part):
+        # `target` is tuned at `point`. Targets with the same `point` share one search.
         point, space = target | at, dict(part.tune.over)
         for layer in planner.layers(name, point):
             space |= mapping_in(layer, "tune")
         # A setting is not tuned if its entry is null or the user has overridden it.
-        free = {
-            k: v for k, v in space.items() if v is not None and k not in planner.study.overrides
-        }
+        overrides = planner.study.overrides
+        tunable = {k: v for k, v in space.items() if v is not None and k not in overrides}
         search = Search(
-            space={key: _space(key, values, part.tune) for key, values in free.items()},
+            space={key: _parse_space(key, values, part.tune) for key, values in tunable.items()},
             samples=part.tune.trials,
             extend=part.tune.extend,
             coordinates=part.tune.coordinates,
@@ -100,7 +101,8 @@ def searches(planner: Planner, name: str) -> list[Search]:
     return list(by_point.values())
 
 
-def _space(name: str, values: Any, tuning: Tuning) -> list[Any] | Range:
+def _parse_space(name: str, values: Any, tuning: Tuning) -> list[Any] | Range:
+    """Parse the values to try: `[0.1, 0.3]`, or `{low: 0.01, high: 1.0, log: true}`."""
     match values:
         case [_, *_]:
             return list(values)

@@ -26,7 +26,7 @@ def located(study: Study, where: str) -> Generator[None]:
 
 
 def optional_at_smoke(study: Study) -> suppress:
-    """Skip a block that selects values that the reduced grid of the smoke scale lacks."""
+    """Return a context that suppresses `NoMatch` at the smoke scale, whose grids lack values."""
     ignored = [NoMatch] if study.scale == "smoke" else []
     return suppress(*ignored)
 
@@ -36,7 +36,8 @@ def check_study(
 ) -> dict[str, tuple[int, int]]:
     """Validate a study, and return each part's number of tuning runs and of reported runs.
 
-    `kept` are the `directory_settings` of the study's directory, with which data is loaded.
+    `load_data` also loads each problem's data. To resume a directory, pass its `directory_settings`
+    as `kept`, so that the data is loaded as it was for the saved runs.
 
     Raises:
         StudyError: If the study is invalid, or if `load_data` is set and data is unavailable.
@@ -44,21 +45,21 @@ def check_study(
     forget_inputs(study)
     planner = Planner(study)
     counts: dict[str, tuple[int, int]] = {}
-    samples: list[Cell] = []
+    sample_cells: list[Cell] = []
     for name in study.parts:
         with located(study, f"parts.{name}"):
             counts[name], cells = _check_part(planner, name)
-        samples += cells
+        sample_cells += cells
     runners = [runner_named(part.runner) for part in study.parts.values()]
     for key in study.overrides:
         if not any(runner.accepts(key) for runner in runners):
             raise unknown("option", f"--{key}", (f"--{f}" for r in runners for f in r.fields))
     _check_references(study)
-    for cell in samples:
+    for cell in sample_cells:
         point = f" ({describe(study, cell.point)})" if cell.point else ""
         with located(study, f"parts.{cell.part}{point}"):
             runner_named(cell.runner).build(cell.settings)
-    for cell in samples if load_data else ():
+    for cell in sample_cells if load_data else ():
         try:
             runner = runner_named(cell.runner)
             runner.load_data(runner.with_defaults(cell.settings, kept or {}))
@@ -76,7 +77,7 @@ def forget_inputs(study: Study) -> None:
 
 
 def example_cells(planner: Planner, name: str) -> list[Cell]:
-    """Return a cell for each point of a part, with example values in place of tuned ones."""
+    """Return a cell for each point of a part, after giving `planner` examples as tuned values."""
     cells: list[Cell] = []
     for search in searches(planner, name):
         for point in search.targets:
@@ -99,6 +100,7 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
         raise StudyError(f"the {part.runner} runner has no validation split to tune on")
     if part.tune.goal is None and not part.tune.by.isidentifier():
         raise StudyError("tune.by is an expression, so tune.goal must be set to min or max")
+    # An axis or a tuned name must be a setting, or a variable that a setting or measure uses.
     planner.used_variables.clear()
     cells = example_cells(planner, name)
     used = planner.used_variables.union(
@@ -110,28 +112,28 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
             raise StudyError(f"{key} is not a setting, and no setting uses {{{{ {short(key)} }}}}")
     # Parsing every cell would be slow, so greedily pick cells until each axis value has appeared.
     covered = set[tuple[str, object]]()
-    samples: list[Cell] = []
-    while not samples or any(cell.point.items() - covered for cell in cells):
-        samples.append(max(cells, key=lambda cell: len(cell.point.items() - covered)))
-        covered.update(samples[-1].point.items())
-    tuning = sum(search.size * len(search.seeds) for search in part_searches)
-    return (tuning, len(cells) * len(study.seeds_of(name))), samples
+    sample_cells: list[Cell] = []
+    while not sample_cells or any(cell.point.items() - covered for cell in cells):
+        sample_cells.append(max(cells, key=lambda cell: len(cell.point.items() - covered)))
+        covered.update(sample_cells[-1].point.items())
+    tuning_runs = sum(search.size * len(search.seeds) for search in part_searches)
+    return (tuning_runs, len(cells) * len(study.seeds_of(name))), sample_cells
 
 
 def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
-    """Reject overrides that would make the labels of an axis false."""
+    """Reject overriding a setting that an axis sets, or that uses a variable that varies."""
     planner = Planner(study)
     for key in study.overrides:
-        on_axis, variables = False, set[str]()
+        set_by_axis, variables = False, set[str]()
         for cell in cells:
             for depth, layer in enumerate([study.settings, *planner.layers(name, cell.point)]):
                 for setting, value in layer.items():
                     if canonical(setting) == canonical(key):
-                        on_axis |= depth > 1  # Layers 0 and 1 are the study's and the part's.
+                        set_by_axis |= depth > 1  # Layers 0 and 1 are the study's and the part's.
                         # This adds the variables that the value uses to `variables`.
                         substitute(value, cell.variables, variables)
         distinct = ({repr(cell.variables.get(used)) for cell in cells} for used in variables)
-        if on_axis or any(len(values) > 1 for values in distinct):
+        if set_by_axis or any(len(values) > 1 for values in distinct):
             raise StudyError(
                 f"--{key} cannot be overridden because this part varies it; edit a copy of the "
                 "study instead (see --print)"

@@ -28,7 +28,7 @@ _SPEED_SETTINGS = ("problem", "method", "workers", "full_batch", "evaluat", "thr
 
 @dataclass(frozen=True)
 class Cost:
-    """The estimate for one part, without grid extensions and measures of the final model.
+    """The estimate for one part. It omits `tune.extend` trials and analyses of the final model.
 
     Args:
         seconds: the time of all runs in one process, if each uses its whole budget.
@@ -41,7 +41,7 @@ class Cost:
 
 @dataclass(frozen=True)
 class _Runs:
-    """`count` runs that differ only in optimizer settings and seed, `replicas` of them per seed."""
+    """`count` runs that differ only in optimizer and seed. `replicas` can share a simulation."""
 
     settings: Settings
     count: int
@@ -69,46 +69,47 @@ def estimate_cost(study: Study, *, replicas: bool = True) -> dict[str, Cost]:
     for name, part in study.parts.items():
         runner = runner_named(part.runner)
         with located(study, f"parts.{name}"):
-            planned = _planned(planner, name, replicas)
-            weights = Counter[Kind]()
+            planned = _planned_runs(planner, name, replicas)
+            run_counts = Counter[Kind]()
             for runs in planned:
-                weights[runs.kind] += runs.count
-            timed = _representative(weights)
+                run_counts[runs.kind] += runs.count
+            timed_kinds = _kinds_to_time(run_counts)
             for runs in planned:
-                if runs.kind in timed and (part.runner, runs.kind) not in speeds:
+                if runs.kind in timed_kinds and (part.runner, runs.kind) not in speeds:
                     speeds[part.runner, runs.kind] = runner.speed(runs.settings, runs.replicas)
-            seconds = trace = 0.0
+            seconds = max_trace_bytes = 0.0
             for runs in planned:
-                speed = speeds[part.runner, min(timed, key=lambda kind: len(kind ^ runs.kind))]
-                run_seconds, trace_bytes = runner.cost(runs.settings, speed)
-                seconds, trace = seconds + runs.count * run_seconds, max(trace, trace_bytes)
-        costs[name] = Cost(seconds, _peak_memory() + trace)
+                nearest = min(timed_kinds, key=lambda kind: len(kind ^ runs.kind))
+                run_seconds, trace_bytes = runner.cost(runs.settings, speeds[part.runner, nearest])
+                seconds += runs.count * run_seconds
+                max_trace_bytes = max(max_trace_bytes, trace_bytes)
+        costs[name] = Cost(seconds, _peak_memory_bytes() + max_trace_bytes)
     return costs
 
 
-def _planned(planner: Planner, name: str, replicas: bool) -> list[_Runs]:
+def _planned_runs(planner: Planner, name: str, replicas: bool) -> list[_Runs]:
     """Return a part's tuning runs and reported runs, grouped by their non-optimizer settings."""
     cells, seeds = example_cells(planner, name), len(planner.study.seeds_of(name))
     planned = [
         _Runs(
             planner.cell(name, search.point, 0, search.example).settings,
             search.size * len(search.seeds),
-            _replicas(search) if replicas else 1,
+            _count_replicas(search) if replicas else 1,
         )
         for search in searches(planner, name)
         if search.size
     ]
-    alike: dict[str, list[Settings]] = {}
+    groups: dict[str, list[Settings]] = {}
     for cell in cells:
         shared = {k: v for k, v in cell.settings.items() if not k.startswith("optimizer.")}
-        alike.setdefault(repr(shared), []).append(cell.settings)
-    for same in alike.values():
-        count = len(set(map(repr, same)))
-        planned.append(_Runs(same[0], count * seeds, count if replicas else 1))
+        groups.setdefault(repr(shared), []).append(cell.settings)
+    for group in groups.values():
+        count = len(set(map(repr, group)))  # Points with equal settings run only once.
+        planned.append(_Runs(group[0], count * seeds, count if replicas else 1))
     return planned
 
 
-def _replicas(search: Search) -> int:
+def _count_replicas(search: Search) -> int:
     """Return how many of a search's trials can share one simulation."""
     lists = (
         v for k, v in search.space.items() if k.startswith("optimizer.") and isinstance(v, list)
@@ -116,15 +117,15 @@ def _replicas(search: Search) -> int:
     return 1 if search.samples else math.prod(map(len, lists))
 
 
-def _representative(weights: Counter[Kind]) -> list[Kind]:
+def _kinds_to_time(counts: Counter[Kind]) -> list[Kind]:
     """Select the most common kind, then those that are common and unlike the ones selected."""
-    chosen = [weights.most_common(1)[0][0]]
-    while len(chosen) < min(PROBES_PER_PART, len(weights)):
-        chosen.append(max(weights, key=lambda k: weights[k] * min(len(k ^ c) for c in chosen)))
+    chosen = [counts.most_common(1)[0][0]]
+    while len(chosen) < min(PROBES_PER_PART, len(counts)):
+        chosen.append(max(counts, key=lambda k: counts[k] * min(len(k ^ c) for c in chosen)))
     return chosen
 
 
-def _peak_memory() -> float:
+def _peak_memory_bytes() -> float:
     if sys.platform == "win32":
         return math.nan
     try:

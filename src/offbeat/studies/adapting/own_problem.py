@@ -44,8 +44,9 @@ def for_own_problem(study: Study) -> Study:
         return study
     forget_inputs(study)
     study, trials = _with_data_variables(study), _Trials()
+    # Try each part. `observe` adds the points that fail to `excluded`.
     excluded = {name: _points_with_fixed_problem(study, name) for name in study.parts}
-    parts = {name: _excluding(part, excluded[name]) for name, part in study.parts.items()}
+    parts = {name: _exclude_points(part, excluded[name]) for name, part in study.parts.items()}
     planner = Planner(study.model_copy(update={"parts": parts}))
     runs: dict[str, list[Observation]] = {}
     errors: dict[str, ValueError] = {}
@@ -60,7 +61,8 @@ def for_own_problem(study: Study) -> Study:
     records = [run.record for part_runs in runs.values() for run in part_runs]
     if records and not any("accuracy" in record.history[-1] for record in records):
         study = _without_accuracy(study)
-    parts = {name: _excluding(study.parts[name], excluded[name]) for name in runs}
+    # Try the measures of the parts that ran.
+    parts = {name: _exclude_points(study.parts[name], excluded[name]) for name in runs}
     data = Measurements(reduced(study, parts, ()) if parts else study)
     for run in (run for part_runs in runs.values() for run in part_runs):
         data.add(run)
@@ -75,15 +77,16 @@ def for_own_problem(study: Study) -> Study:
         if not blocked:
             break
         errors |= {n: errors[min(prerequisites(study, n) & errors.keys())] for n in blocked}
-    reasons = [f"Part {name} does not apply: {_reason(error)}." for name, error in errors.items()]
+    # Drop the parts that failed, and explain why.
+    reasons = [f"Part {name} does not apply: {_skip_reason(e)}." for name, e in errors.items()]
     parts = {name: part for name, part in parts.items() if name not in errors}
     if not parts:
         first = next(iter(errors.values()))
-        if len(set(map(str, errors.values()))) == 1:
+        if len(set(map(str, errors.values()))) == 1:  # Every part failed for the same reason.
             raise first if isinstance(first, StudyError) else StudyError(str(first))
         raise StudyError(f"no part of {study.name} applies to this problem. {' '.join(reasons)}")
     for name in parts:
-        reasons += _skipped_points(study, name, excluded[name])
+        reasons += _skip_notes(study, name, excluded[name])
     return described(reduced(study, parts, reasons)).model_copy(update={"adapted": True})
 
 
@@ -106,10 +109,11 @@ def _with_data_variables(study: Study) -> Study:
 
 
 def _points_with_fixed_problem(study: Study, name: str) -> list[tuple[Point, ValueError]]:
-    """Return the points whose arm or axis selects a problem."""
+    """Return the points whose arm or axis selects a problem, each with the reason to skip it."""
     planner, error = Planner(study), StudyError("it is about another problem")
-    found = points(study.parts[name])
-    return [(p, error) for p in found if any("problem" in s for s in planner.layers(name, p)[1:])]
+    grid = points(study.parts[name])
+    # The first layer holds the part's own settings, and the others those of its axes.
+    return [(p, error) for p in grid if any("problem" in s for s in planner.layers(name, p)[1:])]
 
 
 class _Trials:
@@ -136,18 +140,18 @@ class _Trials:
     def _record(self, cell: Cell) -> Record:
         """Check that a cell can start, and return a one-step run of its model. Both are cached."""
         runner = runner_named(cell.runner)
-        rest = {k: v for k, v in cell.settings.items() if not k.startswith("optimizer.")}
-        if (key := repr((cell.runner, rest))) not in self._checked:
+        setup = {k: v for k, v in cell.settings.items() if not k.startswith("optimizer.")}
+        if (key := repr((cell.runner, setup))) not in self._checked:
             runner.check(cell.settings)
             self._checked.add(key)
-        model = {k: v for k, v in rest.items() if k.startswith(("problem", "evaluate_train"))}
+        model = {k: v for k, v in setup.items() if k.startswith(("problem", "evaluate_train"))}
         model.pop("problem.batch_size", None)
         if (key := repr((cell.runner, model))) not in self._records:
             self._records[key] = runner.trial(cell.settings)
         return self._records[key]
 
 
-def _excluding(part: Part, excluded: list[tuple[Point, ValueError]]) -> Part:
+def _exclude_points(part: Part, excluded: list[tuple[Point, ValueError]]) -> Part:
     return part.model_copy(update={"exclude": [*part.exclude, *(point for point, _ in excluded)]})
 
 
@@ -163,24 +167,24 @@ def _try_measures(data: Measurements, name: str, runs: list[Observation]) -> Non
             data.value(run, measure)
 
 
-def _reason(error: ValueError) -> str:
+def _skip_reason(error: ValueError) -> str:
     text = " ".join(str(error).split())
     if match := re.search(r"unknown (?:metric|measure) '(\w+)'", text):
         return f"it measures {match[1]}, which is specific to the study's own problem"
     return "it varies the problem" if "--problem cannot be overridden" in text else text.rstrip(".")
 
 
-def _skipped_points(study: Study, name: str, excluded: list[tuple[Point, ValueError]]) -> list[str]:
+def _skip_notes(study: Study, name: str, excluded: list[tuple[Point, ValueError]]) -> list[str]:
     """Return a sentence per reason for skipping, naming the axis values that were dropped."""
     by_reason: dict[str, list[Point]] = {}
     for point, error in excluded:
-        by_reason.setdefault(_reason(error), []).append(point)
-    kept = points(_excluding(study.parts[name], excluded))
+        by_reason.setdefault(_skip_reason(error), []).append(point)
+    kept = points(_exclude_points(study.parts[name], excluded))
     sentences: list[str] = []
     for reason, skipped in by_reason.items():
         # Name each point by the axis values that no remaining point has, or else in full.
-        lost = [[a for a in point if all(k[a] != point[a] for k in kept)] for point in skipped]
-        names = [describe(study, p, axes or None) for p, axes in zip(skipped, lost, strict=True)]
+        unique = [[a for a in point if all(k[a] != point[a] for k in kept)] for point in skipped]
+        names = [describe(study, p, axes or None) for p, axes in zip(skipped, unique, strict=True)]
         sentences.append(f"Part {name} skips {'; '.join(dict.fromkeys(names))}: {reason}.")
     return sentences
 
@@ -188,33 +192,32 @@ def _skipped_points(study: Study, name: str, excluded: list[tuple[Point, ValueEr
 def _without_accuracy(study: Study) -> Study:
     """Replace accuracy by the fit score in measures, tuning, claims and figures."""
 
-    def renamed(section: Any, code: tuple[str, ...], prose: tuple[str, ...] = ()) -> Any:
-        update: Settings = {name: _renamed(getattr(section, name), FIT_SCORE) for name in code}
-        update |= {name: _renamed(getattr(section, name), "fit score") for name in prose}
+    def rewrite(section: Any, code: tuple[str, ...], prose: tuple[str, ...] = ()) -> Any:
+        """Copy a section, with "fit_score" in its `code` fields and "fit score" in its `prose`."""
+        update: Settings = {name: _reword(getattr(section, name), FIT_SCORE) for name in code}
+        update |= {name: _reword(getattr(section, name), "fit score") for name in prose}
         return section.model_copy(update=update)
 
     def measures(section: Study | Part) -> dict[str, Any]:
         return {
-            _renamed(name, FIT_SCORE): renamed(measure, ("value",), ("label",))
+            _reword(name, FIT_SCORE): rewrite(measure, ("value",), ("label",))
             for name, measure in section.measures.items()
         }
 
     sections: dict[str, Any] = {
         "measures": measures(study),
-        "labels": {
-            _renamed(k, FIT_SCORE): _renamed(v, "fit score") for k, v in study.labels.items()
-        },
+        "labels": {_reword(k, FIT_SCORE): _reword(v, "fit score") for k, v in study.labels.items()},
         "parts": {
             name: part.model_copy(
-                update={"measures": measures(part), "tune": renamed(part.tune, ("by",))}
+                update={"measures": measures(part), "tune": rewrite(part.tune, ("by",))}
             )
             for name, part in study.parts.items()
         },
         "claims": [
-            renamed(claim, ("measure", "along"), ("claim", "otherwise")) for claim in study.claims
+            rewrite(claim, ("measure", "along"), ("claim", "otherwise")) for claim in study.claims
         ],
         "figures": {
-            name: renamed(figure, ("x", "y", "value", "log"), ("title", "caption"))
+            name: rewrite(figure, ("x", "y", "value", "log"), ("title", "caption"))
             for name, figure in study.figures.items()
         },
     }
@@ -223,7 +226,8 @@ def _without_accuracy(study: Study) -> Study:
     return study.model_copy(update=sections | {"changes": [*study.changes, _NO_ACCURACY]})
 
 
-def _renamed(value: Any, name: str) -> Any:
+def _reword(value: Any, replacement: str) -> Any:
+    """Replace the word "accuracy" in a string, or in a list of strings."""
     if isinstance(value, list):
-        return [_renamed(item, name) for item in value]
-    return _ACCURACY.sub(name, value) if isinstance(value, str) else value
+        return [_reword(item, replacement) for item in value]
+    return _ACCURACY.sub(replacement, value) if isinstance(value, str) else value

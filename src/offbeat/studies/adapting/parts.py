@@ -15,7 +15,7 @@ from ..grid import NoMatch, select
 from ..schema import Part, Published, Selector, Study, StudyError, unknown
 from .variables import labelled_layers
 
-_REFERENCE = re.compile(r"""\bpart\s*=\s*["']([^"']+)["']""")
+_PART_ARGUMENT = re.compile(r"""\bpart\s*=\s*["']([^"']+)["']""")  # As in ref("loss", part="a").
 _UNTESTED = "claims are about those runs and are left out"
 
 
@@ -23,10 +23,10 @@ def prerequisites(study: Study, name: str) -> set[str]:
     """Return the other parts whose tuned values or results a part uses."""
     part = study.parts[name]
     layers = [part.settings, *labelled_layers(study, name)]
-    found = {study.part_of(reuse) for layer in layers if (reuse := mapping_in(layer, "reuse"))}
+    used = {study.part_of(reuse) for layer in layers if (reuse := mapping_in(layer, "reuse"))}
     expressions = [part.tune.by, *(measure.value for measure in study.measures_of(name).values())]
-    found.update(other for text in expressions for other in _REFERENCE.findall(text))
-    return found.intersection(study.parts) - {name}
+    used.update(other for text in expressions for other in _PART_ARGUMENT.findall(text))
+    return used.intersection(study.parts) - {name}
 
 
 def with_parts(study: Study, names: Collection[str]) -> Study:
@@ -46,40 +46,41 @@ def with_parts(study: Study, names: Collection[str]) -> Study:
 
 
 def reduced(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Study:
-    """Return the study with other parts, dropping claims and figures that lack their runs."""
+    """Return the study with `parts`, without the claims and figures that need any other runs."""
     smaller, first = study.model_copy(update={"parts": parts}), next(iter(study.parts))
 
-    def has(*selectors: Selector) -> bool:
+    def parts_remain(*selectors: Selector) -> bool:
         """Return whether every selector refers to a part that remains."""
         if study.scale == "smoke" and any(s.get("part", first) not in parts for s in selectors):
-            return False  # This scale may omit the part.
+            return False  # The file may omit this part at the smoke scale, so do not raise.
         return all(study.part_of(selector) in parts for selector in selectors)
 
     claims = [
         claim
         for claim in study.claims
-        if has(claim.of, claim.of | claim.than if isinstance(claim.than, dict) else claim.of)
-        and _matches(comparisons, smaller, claim)
+        if parts_remain(claim.of, claim.of | (claim.than if isinstance(claim.than, dict) else {}))
+        and _points_remain(comparisons, smaller, claim)
     ]
     figures = {
         name: figure
         for name, figure in study.figures.items()
-        if has(figure.of) and _matches(select, smaller, figure.of)
+        if parts_remain(figure.of) and _points_remain(select, smaller, figure.of)
     }
     published: list[Published] = []
     for source in study.published:
-        rows = [row for row in source.rows if has(source.of | row.of)]
+        rows = [row for row in source.rows if parts_remain(source.of | row.of)]
         if rows or not source.rows:
             published.append(source.model_copy(update={"rows": rows}))
-    changes = [*study.changes, *reasons]
+    changes = [*study.changes, *reasons]  # The report lists these sentences.
     if (untested := len(study.claims) - len(claims)) and study.scale != "smoke":
+        # A study can be reduced twice, by `--part` and then by `--problem`.
         other = "the other " if any(_UNTESTED in text for text in study.changes) else ""
         changes.append(f"{untested} of {other}{len(study.claims)} {_UNTESTED}.")
     update = {"claims": claims, "figures": figures, "published": published, "changes": changes}
     return smaller.model_copy(update=update)
 
 
-def _matches(find: Callable[..., object], *args: object) -> bool:
+def _points_remain(find: Callable[..., object], *args: object) -> bool:
     """Return False if `find(*args)` selects grid points that no longer exist."""
     try:
         find(*args)

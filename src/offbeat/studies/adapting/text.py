@@ -18,7 +18,7 @@ from ..formatting import problem_text
 from ..schema import Settings, Study
 
 
-def _number(value: Any) -> Any:
+def _format_number(value: Any) -> Any:
     if type(value) not in (int, float):
         return value
     if float(value).is_integer():
@@ -26,8 +26,9 @@ def _number(value: Any) -> Any:
     return np.format_float_positional(value, precision=6, fractional=False, trim="-")
 
 
+# The unlikely `comment_start_string` turns off Jinja's comments, so that "{#" is plain text.
 _JINJA = SandboxedEnvironment(
-    undefined=StrictUndefined, finalize=_number, comment_start_string="\0"
+    undefined=StrictUndefined, finalize=_format_number, comment_start_string="\0"
 )
 
 
@@ -39,26 +40,27 @@ def described(study: Study) -> Study:
     built_in = "problem" not in study.overrides
     contexts = {name: _context(study, name) for name in (None, *study.parts)}
 
-    def filled(section: Any, part: Any, *fields: str, **others: Any) -> Any:
+    def render_fields(section: Any, part: Any, *fields: str, **updates: Any) -> Any:
+        """Copy a section with its `fields` rendered in the context of `part`, and `updates` set."""
         # Tolerate an unknown part, which validation reports with its place in the file.
         context = contexts.get(str(part), contexts[None])
         texts = {name: _render(getattr(section, name), context) for name in fields}
-        return section.model_copy(update=texts | others)
+        return section.model_copy(update=texts | updates)
 
     first = next(iter(study.parts))
-    return filled(
+    return render_fields(
         study,
         None,
         "question",
         "description",
         notes=[text for note in study.notes if (text := _render(note, contexts[None]))],
-        parts={name: filled(part, name, "title") for name, part in study.parts.items()},
+        parts={name: render_fields(part, name, "title") for name, part in study.parts.items()},
         claims=[
-            filled(claim, claim.of.get("part", first), "claim", "otherwise")
+            render_fields(claim, claim.of.get("part", first), "claim", "otherwise")
             for claim in study.claims
         ],
         figures={
-            name: filled(
+            name: render_fields(
                 figure,
                 figure.of.get("part", first),
                 "title",

@@ -31,15 +31,15 @@ def constants(study: Study) -> Settings:
     defaults: Settings = {}
     for layer in _shared_layers(study):
         defaults |= {k: v for k, v in mapping_in(layer, "let").items() if k not in defaults}
-    varied = _varied(study)
+    varied = _varied_names(study)
     return {name: value for name, value in defaults.items() if name not in varied}
 
 
 def with_variables(study: Study, values: Settings) -> Study:
     """Return the study with these variable values, and with those that its overrides imply.
 
-    If the study sets `budget.epochs: "{{ epochs }}"`, overriding that setting changes `epochs`, so
-    that the schedule follows.
+    If the study sets `budget.epochs: "{{ epochs }}"`, overriding that setting also sets `epochs`,
+    and so updates the other settings that use it, such as a learning rate schedule.
 
     Raises:
         StudyError: If the study lacks a variable or varies it, or a value has the wrong type.
@@ -51,14 +51,14 @@ def with_variables(study: Study, values: Settings) -> Study:
     if rejected := values.keys() - defaults.keys():
         name = next(iter(rejected))
         layers = (layer for part in study.parts for layer in labelled_layers(study, part))
-        if name in _varied(study) or any(name in layer for layer in layers):
+        if name in _varied_names(study) or any(name in layer for layer in layers):
             raise StudyError(
                 f"{name} cannot be set because the study varies it; edit a copy (see --print)"
             )
         if _is_setting(study, name):
             raise StudyError(f"{name} is a setting, not a variable; use --{name} {values[name]}")
         raise unknown("variable", name, defaults)
-    chosen = {name: _converted(name, value, defaults[name]) for name, value in values.items()}
+    chosen = {name: _parse_value(name, value, defaults[name]) for name, value in values.items()}
     # Overriding a setting whose whole value is `{{ name }}` also sets that variable.
     for layer in _shared_layers(study):
         for key, template in layer.items():
@@ -67,10 +67,10 @@ def with_variables(study: Study, values: Settings) -> Study:
                 name, override = match[1], overrides[canonical(key)]
                 if override in (None, "null"):
                     continue
-                value = _converted(name, override, defaults[name])
+                value = _parse_value(name, override, defaults[name])
                 if chosen.setdefault(name, value) != value:
                     raise StudyError(f"--{key} {override} conflicts with {name}={chosen[name]}")
-    changes = study.changes + _other_limits(study)
+    changes = study.changes + _remaining_limit_notes(study)
     return study.model_copy(update={"variables": chosen, "changes": changes})
 
 
@@ -78,8 +78,8 @@ def _is_setting(study: Study, name: str) -> bool:
     return any(runner_named(part.runner).accepts(name) for part in study.parts.values())
 
 
-def _other_limits(study: Study) -> list[str]:
-    """Name the study's limits that can end a run before a limit that the user added."""
+def _remaining_limit_notes(study: Study) -> list[str]:
+    """If the user added a new kind of budget limit, note each of the study's that still applies."""
     study_limits = {key for layer in _shared_layers(study) for key in _LIMITS if layer.get(key)}
     added = _LIMITS & (study.overrides.keys() - study_limits)
     return [
@@ -93,7 +93,7 @@ def _shared_layers(study: Study) -> list[Settings]:
     return [study.settings, *(part.settings for part in study.parts.values())]
 
 
-def _varied(study: Study) -> set[str]:
+def _varied_names(study: Study) -> set[str]:
     """Return the names that differ between the runs of some part."""
     names = set[str]()
     for name, part in study.parts.items():
@@ -103,7 +103,7 @@ def _varied(study: Study) -> set[str]:
     return names
 
 
-def _converted(name: str, value: Any, default: Any) -> Any:
+def _parse_value(name: str, value: Any, default: Any) -> Any:
     """Convert a value from the command line to a number, if the variable is one."""
     if type(default) not in (int, float):
         return value

@@ -15,7 +15,7 @@ from ...report.html.document import render_template
 from ...util.files import atomic_write
 from ..formatting import setup_of
 from ..results import StudyResult
-from ..schema import CATALOG, Figure
+from ..schema import CATALOG, Figure, Study
 from ..validation import located
 from .panels import study_charts
 from .tables import part_table, published_table, tuning_table
@@ -25,19 +25,12 @@ def write_report(result: StudyResult) -> None:
     """Write the files that present a study's results."""
     study = result.study
     charts = study_charts(result.data)
-    figures: list[tuple[str, Figure, str, float]] = []
+    figures: list[tuple[str, Figure, str, float]] = []  # Name, figure, base64 PNG, inches wide.
     for name, chart in charts.items():
-        drawn = draw(chart)
-        image = base64.b64encode(save_figure(drawn, result.directory / f"{name}.png").read_bytes())
-        figures.append((name, study.figures[name], image.decode(), drawn.get_figwidth()))
-    # Reconstruct the command that repeats the study.
+        plot = draw(chart)
+        image = base64.b64encode(save_figure(plot, result.directory / f"{name}.png").read_bytes())
+        figures.append((name, study.figures[name], image.decode(), plot.get_figwidth()))
     built_in = study.path.parent == CATALOG
-    overrides = [f"--{name}={value}" for name, value in study.overrides.items()]
-    overrides += [f"--set={name}={value}" for name, value in study.variables.items()]
-    options = ["--scale", study.scale, *(f"--part={name}" for name in study.selected), *overrides]
-    if not any(part.seeds for part in study.parts.values()):
-        options.append(f"--num_seeds={study.seeds}")
-    source = study.name if built_in else study.path.name
     with located(study, "published"):
         published = [published_table(result, table) for table in study.published]
     tuning = {"tuning": tuning_table(result)} if result.searches else {}
@@ -45,17 +38,17 @@ def write_report(result: StudyResult) -> None:
     tables |= {f"results-{name}": result.table(name) for name in study.parts} | tuning
     tables |= {f"published-{k}": table for k, table in enumerate(published, 1) if table.rows}
     verdicts = " ".join(f"{f.label.capitalize()}: {f.claim.rstrip('.')}." for f in result.headlines)
-    text = "\n".join(filter(None, [verdicts, study.description, " ".join(study.notes)]))
+    summary = "\n".join(filter(None, [verdicts, study.description, " ".join(study.notes)]))
     # `offbeat export` reads the charts and tables from this file.
-    Exhibits(charts, tables, study.question, text).save(result.directory)
+    Exhibits(charts, tables, study.question, summary).save(result.directory)
     context = {
         "study": study,
         "result": result,
         "built_in": built_in,
-        "overrides": shlex.join(overrides),
+        "overrides": shlex.join(_override_options(study)),
         "setup": setup_of(result.data, study.part_of(study.claims[0].of if study.claims else {})),
         "has_other_settings": any(not name.startswith("problem") for name in study.overrides),
-        "command": shlex.join(["offbeat", "study", source, *options]),
+        "command": _command(study, built_in),
         "statuses": Counter(run.record.status for run in result.data.all_runs()),
         "warnings": sum(bool(search.warning) for search in result.searches),
         "figures": figures,
@@ -69,3 +62,17 @@ def write_report(result: StudyResult) -> None:
         )
         with atomic_write(result.directory / name) as path:
             path.write_bytes(text.encode())
+
+
+def _override_options(study: Study) -> list[str]:
+    options = [f"--{name}={value}" for name, value in study.overrides.items()]
+    return options + [f"--set={name}={value}" for name, value in study.variables.items()]
+
+
+def _command(study: Study, built_in: bool) -> str:
+    """Return the shell command that repeats the study."""
+    options = ["--scale", study.scale, *(f"--part={name}" for name in study.selected)]
+    options += _override_options(study)
+    if not any(part.seeds for part in study.parts.values()):
+        options.append(f"--num_seeds={study.seeds}")
+    return shlex.join(["offbeat", "study", study.name if built_in else study.path.name, *options])

@@ -1,7 +1,7 @@
 """Turn each figure of a study file into a `Chart` of measured and published values.
 
-`chart_of` makes the marks (data points) of each measure at each grid point, and `_arrange` groups
-them into panels and series according to the axes of the grid.
+`_measured_marks` makes the marks (data points) of each measure at each grid point, and `_arrange`
+groups them into panels and series according to the axes of the grid.
 """
 
 from __future__ import annotations
@@ -36,16 +36,40 @@ def chart_of(data: Measurements, figure: Figure) -> Chart:
     """Return a chart with panels of measured values, followed by those of published values."""
     study, part = data.study, data.study.part_of(figure.of)
     x_axis = None if figure.kind == "curve" else axis_of(study.parts[part], figure.x)
-    x_scale = _scale(study, part, figure.x)
-    measures = [figure.value] if figure.value else figure.y
+    measures = [figure.value] if figure.value else figure.y  # Only a heat map has a `value`.
+    marks = _measured_marks(data, figure, measures, x_axis)
+    panels = _arrange(data, figure, marks, published=False)
+    if figure.published:
+        marks = _read_published(study, figure, figure.published, measures)
+        panels += _arrange(data, figure, marks, published=True)
+    source = f"Published values: {figure.published.source}." if figure.published else ""
+    return Chart(
+        kind=figure.kind,
+        x=_axis_title(study, figure, figure.x),
+        panels=panels,
+        value=_axis_title(study, figure, figure.value) if figure.value else "",
+        log="x" in figure.log,
+        discrete=x_axis is not None,
+        limits=figure.limits,
+        title=figure.title,
+        caption=" ".join(filter(None, [figure.caption, setup_of(data, part), source])),
+    )
+
+
+def _measured_marks(
+    data: Measurements, figure: Figure, measures: list[str], x_axis: str | None
+) -> list[tuple[str, Point, Mark]]:
+    """Return (measure, point, mark) triples. `x_axis` is None if x is a measure or a metric."""
+    study, part = data.study, data.study.part_of(figure.of)
+    x_scale = _multiplier(study, part, figure.x)
     marks: list[tuple[str, Point, Mark]] = []
     for measure in measures:
-        scale = _scale(study, part, measure)
+        scale = _multiplier(study, part, measure)
         for point in select(study, figure.of):
             records = [run.record for run in data.runs(part, point)]
             note = "div." if any(record.status == "diverged" for record in records) else "n/a"
             if figure.kind == "curve":
-                # The curve ends with the shortest run.
+                # Make one mark per evaluation from all seeds. The curve ends with the shortest run.
                 xs = zip(*(column(record, figure.x) for record in records), strict=False)
                 ys = zip(*(column(record, measure) for record in records), strict=False)
                 for x, y in zip(xs, ys, strict=True):
@@ -59,31 +83,16 @@ def chart_of(data: Measurements, figure: Figure) -> Chart:
                 )
                 values = data.values(part, point, measure) * scale
                 marks.append((measure, point, Mark(x, values.tolist(), note)))
-    panels = _arrange(data, figure, marks, published=False)
-    if figure.published:
-        marks = _read_published(study, figure, figure.published, measures)
-        panels += _arrange(data, figure, marks, published=True)
-    source = f"Published values: {figure.published.source}." if figure.published else ""
-    return Chart(
-        kind=figure.kind,
-        x=_title(study, figure, figure.x),
-        panels=panels,
-        value=_title(study, figure, figure.value) if figure.value else "",
-        log="x" in figure.log,
-        discrete=x_axis is not None,
-        limits=figure.limits,
-        title=figure.title,
-        caption=" ".join(filter(None, [figure.caption, setup_of(data, part), source])),
-    )
+    return marks
 
 
-def _title(study: Study, figure: Figure, name: str) -> str:
+def _axis_title(study: Study, figure: Figure, name: str) -> str:
     measure = study.measure(study.part_of(figure.of), _full_name(study, figure, name))
     text = f"{measure.label} ({measure.unit})" if measure.unit else measure.label
     return "" if text == "arm" else text
 
 
-def _scale(study: Study, part: str, measure: str) -> int:
+def _multiplier(study: Study, part: str, measure: str) -> int:
     return 100 if study.measure(part, measure).unit == "%" else 1
 
 
@@ -94,51 +103,54 @@ def _full_name(study: Study, figure: Figure, name: str) -> str:
 def _arrange(
     data: Measurements, figure: Figure, marks: list[tuple[str, Point, Mark]], *, published: bool
 ) -> list[Panel]:
-    """Split marks by every axis that varies, so that only seeds are ever averaged."""
+    """Split marks into panels and series by every axis that varies, to average only over seeds."""
     if not marks:
         return []
     study, shortfalls = data.study, dict[Any, list[str | None]]()
     first_measure, first_point, _ = marks[0]
-    x, y, *named = (_full_name(study, figure, n) for n in (figure.x, figure.y[0], *figure.panels))
-    panel_axes = [axis for axis in named if axis in first_point]
-    varying_axes = varying([point for _, point, _ in marks])
-    series_axes = [axis for axis in varying_axes if axis not in (x, *panel_axes)]
+    x, y = (_full_name(study, figure, name) for name in (figure.x, figure.y[0]))
+    requested_axes = [_full_name(study, figure, name) for name in figure.panels]
+    panel_axes = [axis for axis in requested_axes if axis in first_point]
+    differing = varying([point for _, point, _ in marks])
+    series_axes = [axis for axis in differing if axis not in (x, *panel_axes)]
     if figure.kind == "heatmap":
         panel_axes += [axis for axis in series_axes if axis != y]
     elif figure.kind == "line" and x not in first_point:
         # x is a measure, so each line joins the points along the first axis.
         series_axes = series_axes[1:]
     origin = "Published" if published else "offbeat" if figure.published else ""
+    # Collect the marks by (measure, panel title) and series. Each row of a heat map is a series.
     panels: dict[tuple[str, str], dict[Any, list[Mark]]] = {}
     for measure, point, mark in marks:
         title = ": ".join(filter(None, [origin, describe(study, point, panel_axes)]))
         series = point[y] if figure.kind == "heatmap" else describe(study, point, series_axes)
         panels.setdefault((measure, title), {}).setdefault(series, []).append(mark)
+        # The legend counts the runs that fell short. Count each run once, not once per measure.
         if not published and measure == first_measure and figure.kind != "curve":
             runs = data.runs(study.part_of(figure.of), point)
             shortfalls.setdefault(series, []).extend(run.record.shortfall for run in runs)
     return [
         Panel(
             title=title,
-            y=_title(study, figure, y if figure.kind == "heatmap" else measure),
+            y=_axis_title(study, figure, y if figure.kind == "heatmap" else measure),
             series=[
-                Series(name, line, _remark(figure, line) or tally(shortfalls.get(name, [])))
+                Series(name, line, _failure_note(figure, line) or tally(shortfalls.get(name, [])))
                 for name, line in series.items()
             ],
             log=bool({"y", measure} & set(figure.log)),
             group=origin,
-            ceiling=100 if _scale(study, study.part_of(figure.of), measure) == 100 else None,
+            ceiling=100 if _multiplier(study, study.part_of(figure.of), measure) == 100 else None,
         )
         for (measure, title), series in panels.items()
     ]
 
 
-def _remark(figure: Figure, marks: list[Mark]) -> str:
+def _failure_note(figure: Figure, marks: list[Mark]) -> str:
     """Return the legend's note on failures that have no position at which to mark them."""
     if figure.kind == "curve":
         return "a seed diverged" if any(mark.note == "div." for mark in marks) else ""
-    lost = [mark for mark in marks if isinstance(mark.x, float) and math.isnan(mark.x)]
-    return f"{len(lost)} of {len(marks)} points diverged or missed the target" if lost else ""
+    count = sum(isinstance(mark.x, float) and math.isnan(mark.x) for mark in marks)
+    return f"{count} of {len(marks)} points diverged or missed the target" if count else ""
 
 
 def _read_published(
@@ -166,7 +178,7 @@ def _read_published(
         (
             measure,
             {name: value for name, value in row.items() if name not in measures},
-            Mark(row[x], [float(row[measure]) * _scale(study, part, measure)]),
+            Mark(row[x], [float(row[measure]) * _multiplier(study, part, measure)]),
         )
         for measure in measures
         for row in rows

@@ -1,4 +1,4 @@
-"""The tables of a study's report."""
+"""The tables of a study's report: published numbers, each part's results, and tuned values."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def tuning_table(result: StudyResult) -> Table:
     for search in result.searches:
         values, score = search.best
         measure = result.study.measure(search.part, search.tuning.by)
-        shown = number(score, measure.unit) if math.isfinite(score) else "n/a"
+        score_text = number(score, measure.unit) if math.isfinite(score) else "n/a"
         rows.append(
             [
                 search.part,
                 describe(result.study, search.point),
                 ", ".join(f"{name}={label(value)}" for name, value in values.items()),
-                f"{measure.label.removeprefix('test ')} {shown}",
+                f"{measure.label.removeprefix('test ')} {score_text}",
                 str(len(search.trials)),
                 search.warning,
             ]

@@ -23,5 +23,5 @@ def runner_named(name: str) -> Runner:
     """Return the runner with this name."""
     if name not in RUNNERS:
         raise unknown("runner", name, RUNNERS)
-    module, _, kind = RUNNERS[name].partition(":")
-    return getattr(importlib.import_module(f".{module}", __package__), kind)()
+    module, _, class_name = RUNNERS[name].partition(":")
+    return getattr(importlib.import_module(f".{module}", __package__), class_name)()

@@ -54,7 +54,7 @@ class Record(BaseModel):
 
 @dataclass(frozen=True, kw_only=True)
 class Speed:
-    """The cost of one run, from a short probe.
+    """The rates from which a run's cost is estimated, measured by timing a short run.
 
     Args:
         step: Seconds per unit of the budget: a sample, or for the hogwild runner an epoch.
@@ -93,11 +93,11 @@ class Runner(ABC):
 
     @abstractmethod
     def trial(self, settings: Settings) -> Record:
-        """Run as briefly as possible, and return a record of the metrics that have values."""
+        """Run as briefly as possible to see which metrics have values. This is not tuning."""
 
     @abstractmethod
     def speed(self, settings: Settings, replicas: int) -> Speed:
-        """Time a short run, as one of `replicas` that share a simulation if they can."""
+        """Time a short run, assuming that up to `replicas` runs share one simulation."""
 
     @abstractmethod
     def cost(self, settings: Settings, speed: Speed) -> tuple[float, float]:
@@ -139,7 +139,7 @@ class Runner(ABC):
         """Return the cached checksums of the files, code and data that settings refer to."""
         if (key := repr(sorted(settings.items()))) not in self._inputs:
             built = self.build(settings)
-            # These files are read while parsing, so the configuration does not name them.
+            # Add the settings that may name a file. Parsing reads it and does not keep its path.
             files = {name: settings.get(name) for name in ("cluster", "budget")}
             # The hogwild runner builds a pair of a problem and its training settings.
             parts = built if isinstance(built, Experiment) else {"problem": built[0]}
@@ -147,7 +147,7 @@ class Runner(ABC):
         return self._inputs[key]
 
     def forget_inputs(self) -> None:
-        """Drop the cached configurations that may depend on files."""
+        """Drop the cached configurations, except those that are known to depend on no files."""
         self._inputs = {key: checksums for key, checksums in self._inputs.items() if not checksums}
         self._built = {key: built for key, built in self._built.items() if key in self._inputs}
 
@@ -159,8 +159,8 @@ class Runner(ABC):
                 self.build(settings)
         except StudyError as error:
             cause = error.__cause__
-            absent = cause.name if isinstance(cause, UnknownSettingError) else ""
-            if rejected := {key for key in optional if within(key, absent)}:
+            unknown_name = cause.name if isinstance(cause, UnknownSettingError) else ""
+            if rejected := {key for key in optional if within(key, unknown_name)}:
                 rest = {key: value for key, value in settings.items() if key not in rejected}
                 return self.without_unsupported(rest, optional - rejected)
         return settings

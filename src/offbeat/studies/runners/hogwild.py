@@ -15,13 +15,13 @@ from ...experiments.parsing.assignments import Assignment, applied, create, expa
 from ..schema import Settings, StudyError
 from .base import Record, Runner, Speed
 
-_TRAINING = tuple(field.name for field in dataclasses.fields(hogwild.Settings))
+_TRAINING_FIELDS = tuple(field.name for field in dataclasses.fields(hogwild.Settings))
 
 
 class HogwildRunner(Runner):
     """Trains a sparse problem with simulated lock-free workers."""
 
-    fields = ("problem", *_TRAINING)
+    fields = ("problem", *_TRAINING_FIELDS)
 
     def parse(
         self, settings: Sequence[Assignment]
@@ -33,7 +33,8 @@ class HogwildRunner(Runner):
         return problem, create(hogwild.Settings, "", training)
 
     def load_data(self, settings: Settings) -> None:
-        self.build(settings)[0].instance()
+        problem, _ = self.build(settings)
+        problem.instance()
 
     def check(self, settings: Settings) -> None:
         try:
@@ -53,7 +54,8 @@ class HogwildRunner(Runner):
         return Speed(step=time.process_time() - start)
 
     def cost(self, settings: Settings, speed: Speed) -> tuple[float, float]:
-        return self.build(settings)[1].epochs * speed.step, 0
+        _, training = self.build(settings)
+        return training.epochs * speed.step, 0
 
     def run(
         self, config: tuple[hogwild.SparseProblem, hogwild.Settings], seed: int, folder: Path
@@ -66,7 +68,7 @@ class HogwildRunner(Runner):
         hogwild.save([outcome], folder)
         history = [
             {"epoch": index, "seconds": epoch.seconds, "loss": epoch.objective}
-            | {"test_error": math.nan}
+            | {"test_error": math.nan}  # The default for a problem without a test set.
             | {name.replace(" ", "_"): value for name, value in epoch.errors.items()}
             for index, epoch in enumerate(outcome.epochs)
         ]

@@ -31,7 +31,7 @@ def proportional_memory(pid: int | None) -> int:
 
 
 class MemoryRunner(ProcessRunner):
-    """Adds `peak_memory`: the largest total over the workers and servers."""
+    """Adds the metric `peak_memory`: the most bytes that all workers and servers held at once."""
 
     def trial(self, settings: Settings) -> Record:
         record = super().trial(settings)
@@ -39,17 +39,17 @@ class MemoryRunner(ProcessRunner):
         return record
 
     def run(self, config: Experiment, seed: int, folder: Path) -> Record:
-        unrelated = _children()
+        unrelated = _child_pids()
         finished = threading.Event()
 
-        def sample() -> int:
+        def watch_peak() -> int:
             peak = 0
             while not finished.wait(SAMPLING_INTERVAL):
-                peak = max(peak, sum(map(proportional_memory, _children() - unrelated)))
+                peak = max(peak, sum(map(proportional_memory, _child_pids() - unrelated)))
             return peak
 
         with ThreadPoolExecutor(1) as pool:
-            peak = pool.submit(sample)
+            peak = pool.submit(watch_peak)
             try:
                 record = super().run(config, seed, folder)
             finally:
@@ -58,7 +58,7 @@ class MemoryRunner(ProcessRunner):
         return record
 
 
-def _children() -> set[int | None]:
+def _child_pids() -> set[int | None]:
     """Return the IDs of this process's `multiprocessing` children."""
     # Avoid active_children(), which polls them and would race with the run for their exit codes.
     pids = set[int | None]()

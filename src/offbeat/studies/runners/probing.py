@@ -18,18 +18,20 @@ from .base import Speed
 
 PROBE_SECONDS = 0.2
 """The minimum training time from which a speed is computed."""
+_NEVER = 1 << 61
+"""An evaluation interval so long that only the initial and the final model are evaluated."""
 
 
 def short_runs(experiment: Experiment, steps: int, replicas: int = 1) -> list[Run]:
     """Simulate `steps` gradients per worker, for as many of the replicas as can share a run."""
     samples = steps * experiment.batch_size * experiment.cluster.workers
     short = dataclasses.replace(
-        experiment, budget=Budget(samples=samples), schedule=Constant(), evaluate_every=1 << 61
+        experiment, budget=Budget(samples=samples), schedule=Constant(), evaluate_every=_NEVER
     )
     group_size = len(group_experiments([short] * replicas)[0])
     runs = simulate_group([short] * group_size)
     for run in runs:
-        error = run if isinstance(run, str) else run.error
+        error = run if isinstance(run, str) else run.error  # A string is an exception's message.
         if error and not error.startswith("diverged"):
             raise StudyError(error)
     return [run for run in runs if isinstance(run, Run)]
@@ -44,19 +46,20 @@ def measure_speed(experiment: Experiment, replicas: int) -> Speed:
             experiment, optimizer=functools.partial(optimizer, lr=1e-9)
         )
 
-    def timed(steps: int) -> tuple[float, Run]:
+    def time_run(steps: int) -> tuple[float, Run]:
         start = time.process_time()
         runs = short_runs(experiment, steps, replicas)
         return (time.process_time() - start) / len(runs), runs[0]
 
-    timed(1)  # Loads the data and warms up.
-    (overhead, minimal_run), steps = timed(1), 8
-    max_steps = experiment.gradients / experiment.cluster.workers
+    time_run(1)  # Loads the data and warms up.
+    overhead, minimal_run = time_run(1)
+    steps, max_steps = 8, experiment.gradients / experiment.cluster.workers
     while True:  # Lengthen the run until training clearly outweighs the fixed overhead.
-        seconds, run = timed(steps)
+        seconds, run = time_run(steps)
         wanted = max(PROBE_SECONDS / replicas, overhead)
         if seconds - overhead > wanted or steps >= max_steps or run.error:
             break
+        # Aim at 1.5 times the wanted time, but grow by a factor of at most 12 at once.
         growth = 1.5 * wanted / max(seconds - overhead, wanted / 8)
         steps = math.ceil(min(max_steps, steps * growth))
     samples = max(1, run.metrics[-1].samples)
@@ -71,5 +74,5 @@ def measure_speed(experiment: Experiment, replicas: int) -> Speed:
 def planned_samples(experiment: Experiment, speed: Speed) -> float:
     """Return the samples that the budget allows."""
     seconds = experiment.budget.seconds
-    in_time = seconds / speed.virtual if seconds and speed.virtual else math.inf
-    return min(experiment.sample_budget or math.inf, in_time)
+    samples_in_time = seconds / speed.virtual if seconds and speed.virtual else math.inf
+    return min(experiment.sample_budget or math.inf, samples_in_time)

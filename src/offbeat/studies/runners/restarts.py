@@ -25,7 +25,7 @@ OPTIONS = ("restart.seconds", "restart.checkpoint_steps")
 
 
 class _Job(Simulation):
-    """Trains with a fixed set of workers, starting from a checkpoint."""
+    """Trains with fixed workers from `checkpoint`, and replaces it every `interval` steps."""
 
     def __init__(self, experiment: Experiment, checkpoint: bytes | None, interval: int) -> None:
         super().__init__(experiment)
@@ -55,10 +55,12 @@ def train_with_restarts(experiment: Experiment, downtime: float, interval: int) 
     assert limit is not None
     workers = sum(not cluster.begins_absent(rank) for rank in range(cluster.workers))
     events = sorted((fault.at, fault.kind) for fault in cluster.faults if fault.at < limit)
-    record, checkpoint, start, sent = Record(summary={"seconds": limit}), None, 0.0, 0
+    record = Record(summary={"seconds": limit})
+    checkpoint, start, bytes_sent = None, 0.0, 0
+    # Each job runs from `start` until the next event, unless that comes during the downtime.
     for end, kind in [*events, (limit, "end")]:
         if workers and start < end:
-            fixed = replace(
+            segment = replace(
                 experiment,
                 method=AllReduceSGD(),
                 cluster=replace(cluster, workers=workers, faults=()),
@@ -67,7 +69,7 @@ def train_with_restarts(experiment: Experiment, downtime: float, interval: int) 
                 seed=experiment.seed + 1000 * len(record.history),
             )
             saved_samples = 0 if checkpoint is None else read_state(checkpoint).samples
-            job = _Job(fixed, checkpoint, interval)
+            job = _Job(segment, checkpoint, interval)
             run = job.run()
             if run.stop == "interrupted":
                 raise KeyboardInterrupt
@@ -78,12 +80,12 @@ def train_with_restarts(experiment: Experiment, downtime: float, interval: int) 
                     "samples": samples,
                     "steps": saved_samples // experiment.batch_size + row.steps,
                     "epoch": samples / experiment.epoch_size,
-                    "bytes": sent + row.bytes,
+                    "bytes": bytes_sent + row.bytes,
                 }
                 record.history.append(row.as_dict() | totals)
             if run.error is not None:
                 return Record(history=record.history, error=run.error)
-            sent += job.bytes_sent
+            bytes_sent += job.bytes_sent
             checkpoint = job.checkpoint if kind == "crash" else capture_for_peer(job.nodes[0])
         workers += 1 if kind == "join" else -1
         start = end + downtime
@@ -98,11 +100,12 @@ class RestartRunner(SimulationRunner):
 
     def build(self, settings: Settings) -> Experiment:
         rest = {name: value for name, value in settings.items() if name not in OPTIONS}
-        if len(rest) == len(settings):
+        if len(rest) == len(settings):  # There are no restart settings.
             return super().build(settings)
-        for name, least in zip(OPTIONS, (0, 1), strict=True):
-            if not isinstance(value := settings.get(name), int | float) or not value >= least:
-                raise StudyError(f"{name} is {value}; it must be a number of at least {least}")
+        for name, minimum in zip(OPTIONS, (0, 1), strict=True):
+            value = settings.get(name)
+            if not isinstance(value, int | float) or not value >= minimum:
+                raise StudyError(f"{name} is {value}; it must be a number of at least {minimum}")
         # Parse with min_workers, without which the experiment would reject the cluster's joins.
         experiment: Experiment = super().build(rest | {"method": "AllReduceSGD(min_workers=1)"})
         cluster = experiment.cluster
@@ -114,6 +117,7 @@ class RestartRunner(SimulationRunner):
         return experiment
 
     def prepare(self, settings: Settings) -> Any:
+        """Return the experiment, and `[downtime, interval]` or else [] if it has no restarts."""
         return self.build(settings), [settings[name] for name in OPTIONS if name in settings]
 
     def run(self, config: Any, seed: int, folder: Path) -> Record:

@@ -33,7 +33,7 @@ STARTUP_SECONDS = 3
 
 
 class GivenProblem:
-    """A problem object as the value of a setting. Its text identifies it across processes."""
+    """Wraps a `Problem` object as a setting. Its `repr` is a stable digest for cache keys."""
 
     def __init__(self, problem: Problem) -> None:
         self.problem = problem
@@ -44,10 +44,11 @@ class GivenProblem:
 
 
 def given_objects(overrides: Settings) -> Settings:
-    """Wrap an overriding `Problem` object. Raises StudyError for other objects."""
+    """Return the overrides with a `Problem` as a `GivenProblem`, and reject any other object."""
     plain = str | int | float | list | tuple | dict | PurePath | np.generic | None
     for name, value in overrides.items():
-        if not isinstance(value, plain | (Problem | GivenProblem if name == "problem" else None)):
+        allowed = plain | Problem | GivenProblem if name == "problem" else plain
+        if not isinstance(value, allowed):
             raise StudyError(
                 f"the override {name} is of type {type(value).__name__}; pass it as on the command "
                 'line, such as "LocalSGD(local_steps=4)". Only the problem can be an object'
@@ -123,7 +124,7 @@ class SimulationRunner(Runner):
         return self._with_problem(experiment, experiment.problem, options)
 
     def _with_problem(self, experiment: Experiment, problem: Any, options: Settings) -> Experiment:
-        """Return the experiment with `problem` changed by `options`, shared by equal cells."""
+        """Return the experiment with `problem` changed by `options`, cached for equal cells."""
         changes = {
             name.removeprefix("problem."): yaml12.load(value) if isinstance(value, str) else value
             for name, value in options.items()
@@ -139,6 +140,7 @@ class SimulationRunner(Runner):
 
     def without_unsupported(self, settings: Settings, optional: set[str]) -> Settings:
         if isinstance(settings.get("problem"), GivenProblem):
+            # The study's arguments for its own problem do not apply to an object.
             dropped = {name for name in optional if name.startswith("problem.")} - {BATCH_SIZE}
             settings = {name: value for name, value in settings.items() if name not in dropped}
         return super().without_unsupported(settings, optional & settings.keys())
@@ -198,6 +200,7 @@ class ProcessRunner(SimulationRunner):
 
     def cost(self, settings: Settings, speed: Speed) -> tuple[float, float]:
         experiment, (seconds, trace) = self.build(settings), super().cost(settings, speed)
+        # With `inject`, the run lasts at least as long as its simulated time.
         injected = planned_samples(experiment, speed) * speed.virtual * experiment.inject
         return STARTUP_SECONDS + max(seconds, injected), trace
 
