@@ -73,20 +73,20 @@ def check_size(over: Mapping[str, Sequence[Any]]) -> None:
 
 
 def check_over(labels: Mapping[str, Sequence[str]], option: str = "--over") -> None:
-    """Raise ValueError if there are no settings, no values, duplicates or too many cells."""
+    """Raise ValueError if the swept values, given as text, are empty, repeated or too many."""
     if not labels:
         raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
     check_size(labels)
     for name, values in labels.items():
         if not values:
             raise ValueError(f"{option} {name} has no values")
-        twice = next((value for value, count in Counter(values).items() if count > 1), None)
-        if twice is not None:
-            raise ValueError(f"{option} {name} lists {twice} twice")
+        duplicate = next((value for value, count in Counter(values).items() if count > 1), None)
+        if duplicate is not None:
+            raise ValueError(f"{option} {name} lists {duplicate} twice")
 
 
 def check_cells(cells: Sequence[Cell]) -> list[Cell]:
-    """Return the cells with unique names.
+    """Return the cells, with a suffix such as "-2" on any name that repeats, ignoring case.
 
     Raises:
         ValueError: if two cells describe the same experiment.
@@ -108,10 +108,11 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
 
 
 def cell_name(values: Mapping[str, str]) -> str:
-    """Return a readable name for a cell's directory."""
+    """Return a name for a cell's directory, such as "cluster.workers=4,seed=0"."""
     text = ",".join(f"{name}={value}" for name, value in values.items())
-    plain = re.sub(r"[^\w.=,+-]+", "-", text)
-    return re.sub(r"-+(?=,|$)", "", plain).strip("-.")[:NAME_LENGTH]
+    # Replace unsafe characters by "-", and then drop any "-" that ends a value.
+    safe = re.sub(r"[^\w.=,+-]+", "-", text)
+    return re.sub(r"-+(?=,|$)", "", safe).strip("-.")[:NAME_LENGTH]
 
 
 def _label(cell: Cell) -> str:

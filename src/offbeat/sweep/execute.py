@@ -136,6 +136,7 @@ def is_done(directory: Path, cell: Cell) -> bool:
 
 
 def _require_same_order(directory: Path, over: list[str]) -> None:
+    """Raise ValueError if the saved sweep varies other settings, or has them in another order."""
     if (directory / MANIFEST).exists():
         names = read_flat(directory / MANIFEST)
         saved = [name.removeprefix("over.") for name in names if name.startswith("over.")]
@@ -148,7 +149,12 @@ def _require_same_order(directory: Path, over: list[str]) -> None:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _CellTask(TrialTask[Row]):
-    """Saves one cell's run directory and final metrics, and returns them as a `Row`."""
+    """Saves one cell's run directory and final metrics, and returns them as a `Row`.
+
+    The `RESULT` file has the keys "error", "extra", "others", "stop" and "shortfall", which are
+    fields of `Row`, and "measured" for the fields in `MEASURED`. A cell that raised has only
+    "error" and an empty "measured".
+    """
 
     values: Mapping[str, str]
     light: bool
@@ -164,7 +170,7 @@ class _CellTask(TrialTask[Row]):
                 "cell, or choose another directory"
             )
         try:
-            return completed(self._row(json.loads(path.read_bytes())), folder)
+            return completed(self._to_row(json.loads(path.read_bytes())), folder)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             text = " ".join(str(error).split())
             raise ValueError(f"cannot read {path}: {text}; delete its folder") from error
@@ -178,12 +184,12 @@ class _CellTask(TrialTask[Row]):
         else:
             stored = results_of(run)
             stored["measured"] = {name: stored.pop(name) for name in MEASURED}
-            stored |= {part: _finite(stored[part]) for part in ("measured", "extra", "others")}
+            stored |= {part: _for_json(stored[part]) for part in ("measured", "extra", "others")}
             run.save(folder)
             if self.light:
                 (folder / "trace.npz").unlink()
         write_result(folder, stored)
-        return self._row(stored)
+        return self._to_row(stored)
 
     def stopped(self, reason: str) -> Row:
         return Row(cell=self.name, values=self.values, error=reason)
@@ -191,7 +197,7 @@ class _CellTask(TrialTask[Row]):
     def final_loss(self, result: Row) -> float:
         return math.nan if result.error else result.loss
 
-    def _row(self, stored: Mapping[str, Any]) -> Row:
+    def _to_row(self, stored: Mapping[str, Any]) -> Row:
         measured, extra, others = (
             {name: math.nan if value is None else value for name, value in part.items()}
             for part in (stored["measured"], stored.get("extra", {}), stored.get("others", {}))
@@ -208,6 +214,6 @@ class _CellTask(TrialTask[Row]):
         )
 
 
-def _finite(values: Mapping[str, float]) -> dict[str, float | None]:
+def _for_json(values: Mapping[str, float]) -> dict[str, float | None]:
     """Replace NaN and infinity, which JSON lacks, with None."""
     return {name: value if math.isfinite(value) else None for name, value in values.items()}
