@@ -51,7 +51,7 @@ class BipartiteMatching(Matching):
     """
 
     def partners(self, size: int, round: int) -> NDArray[np.int32]:
-        return _bipartite(self.seed, size, round)
+        return _bipartite_partners(self.seed, size, round)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,17 +67,17 @@ class RandomMatching(Matching):
     """
 
     def partners(self, size: int, round: int) -> NDArray[np.int32]:
-        return _unrestricted(self.seed, size, round)
+        return _random_partners(self.seed, size, round)
 
 
 # The cache is large because asynchronous workers are at many different rounds at once.
 @lru_cache(maxsize=1024)
-def _bipartite(seed: int, size: int, round: int) -> NDArray[np.int32]:
+def _bipartite_partners(seed: int, size: int, round: int) -> NDArray[np.int32]:
     even = np.arange(0, size, 2, dtype=np.int32)
     odd = np.arange(1, size, 2, dtype=np.int32)
     if size % 2:
         even = np.delete(even, (seed + round) % len(even))
-    odd = _shuffled(odd, seed, round)
+    odd = _shuffle(odd, seed, round)
     partners = np.arange(size, dtype=np.int32)
     partners[even] = odd
     partners[odd] = even
@@ -85,15 +85,15 @@ def _bipartite(seed: int, size: int, round: int) -> NDArray[np.int32]:
 
 
 @lru_cache(maxsize=1024)
-def _unrestricted(seed: int, size: int, round: int) -> NDArray[np.int32]:
+def _random_partners(seed: int, size: int, round: int) -> NDArray[np.int32]:
     partners = np.arange(size, dtype=np.int32)
-    order = _shuffled(partners, seed, round)
+    order = _shuffle(partners, seed, round)
     first, second = order[0 : size - 1 : 2], order[1:size:2]
     partners[first], partners[second] = second, first
     return partners
 
 
-def _shuffled(ranks: NDArray[np.int32], seed: int, round: int) -> NDArray[np.int32]:
+def _shuffle(ranks: NDArray[np.int32], seed: int, round: int) -> NDArray[np.int32]:
     # Sort by raw random bits, which, unlike `permutation`, are the same in every NumPy version.
     bits = np.asarray(np.random.PCG64([seed, round]).random_raw(len(ranks)))
     return ranks[np.argsort(bits, kind="stable")]

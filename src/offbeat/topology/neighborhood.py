@@ -36,22 +36,22 @@ def neighbors(
     """
     period = topology.period(size)
     if period is None:
-        everyone = _neighbors(topology, size, rank, round)
+        unfiltered = _neighbors(topology, size, rank, round)
     else:
-        everyone = _cached_neighbors(topology, size, rank, round % period)
+        unfiltered = _cached_neighbors(topology, size, rank, round % period)
     if live is None:
-        return everyone
-    into = tuple(peer for peer in everyone.into if live(peer))
-    out = {peer: weight for peer, weight in everyone.out.items() if live(peer)}
-    if len(out) == len(everyone.out):
-        if len(into) == len(everyone.into):
-            return everyone
-        return Neighbors(everyone.out, into, everyone.self_weight)
-    total = everyone.self_weight + sum(out.values())
+        return unfiltered
+    into = tuple(peer for peer in unfiltered.into if live(peer))
+    out = {peer: weight for peer, weight in unfiltered.out.items() if live(peer)}
+    if len(out) == len(unfiltered.out):  # All receivers are live, so the weights stay the same.
+        if len(into) == len(unfiltered.into):
+            return unfiltered
+        return Neighbors(unfiltered.out, into, unfiltered.self_weight)
+    total = unfiltered.self_weight + sum(out.values())
     if total == 0:
         return Neighbors(MappingProxyType({}), into, 1.0)
     rescaled = {peer: weight / total for peer, weight in out.items()}
-    return Neighbors(MappingProxyType(rescaled), into, everyone.self_weight / total)
+    return Neighbors(MappingProxyType(rescaled), into, unfiltered.self_weight / total)
 
 
 def _neighbors(topology: Topology, size: int, rank: int, round: int) -> Neighbors:

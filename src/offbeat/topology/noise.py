@@ -26,7 +26,8 @@ def effective_neighbors(topology: Topology, size: int, decay: float) -> float:
     """
     if not 0 <= decay < 1:
         raise ValueError(f"decay is {decay}; it must be at least 0 and below 1")
-    matrices, covariance = _matrices(topology, size), np.zeros((size, size))
+    matrices, covariance = _doubly_stochastic_matrices(topology, size), np.zeros((size, size))
+    # Iterate until the noise of the first round has decayed to 1e-12 of its variance.
     rounds = math.log(1e-12) / math.log(decay) if decay else 1
     for _ in range(math.ceil(rounds / len(matrices))):
         for W in matrices:
@@ -41,11 +42,11 @@ def quadratic_rate(topology: Topology, size: int, lr: float, noise: float) -> fl
     means divergence. `noise` is E|g|^2 / |x - x*|^2, which is 1 + (d + 1) / b for least squares
     on batches of b standard normal inputs in d dimensions.
     """
-    matrices = _matrices(topology, size)
+    matrices = _doubly_stochastic_matrices(topology, size)
 
     # One period maps the (n, n) second moments of the workers' errors linearly to new ones. The
     # largest eigenvalue of that map is the factor by which the squared error changes.
-    def period(vector: Matrix) -> Matrix:
+    def apply_period(vector: Matrix) -> Matrix:
         moments = vector.reshape(size, size)
         for W in matrices:
             gradient_noise = (noise - 1) * lr**2 * np.diag(moments.diagonal())
@@ -53,12 +54,12 @@ def quadratic_rate(topology: Topology, size: int, lr: float, noise: float) -> fl
         return moments.ravel()
 
     start = np.ones(size**2)
-    operator = SCIPY.LinearOperator((size**2, size**2), matvec=period, dtype=np.float64)
-    growth = SCIPY.eigs(operator, k=1, v0=start)[0] if size > 1 else period(start)
+    operator = SCIPY.LinearOperator((size**2, size**2), matvec=apply_period, dtype=np.float64)
+    growth = SCIPY.eigs(operator, k=1, v0=start)[0] if size > 1 else apply_period(start)
     return 1 - float(abs(growth[0])) ** (1 / len(matrices))
 
 
-def _matrices(topology: Topology, size: int) -> list[Matrix]:
+def _doubly_stochastic_matrices(topology: Topology, size: int) -> list[Matrix]:
     matrices = first_matrices(topology, size)
     if not are_doubly_stochastic(matrices):
         name = type(topology).__name__

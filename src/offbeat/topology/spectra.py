@@ -39,7 +39,7 @@ def second_eigenvalue(W: Matrix | Sequence[Matrix]) -> float:
         period = period[None]
     for factor in period:
         require_column_stochastic(factor)
-    return _second_of_product([Sparse(factor) for factor in period])
+    return _second_eigenvalue_of_product([Sparse(factor) for factor in period])
 
 
 def spectral_gap(W: Matrix | Sequence[Matrix]) -> float:
@@ -81,10 +81,10 @@ def first_matrices(topology: Topology, size: int) -> list[Sparse]:
 def contraction_of(matrices: Sequence[Sparse], *, random: bool) -> float | None:
     """Return the contraction factor given `first_matrices`, or None if it is unknown."""
     if not random:
-        return _second_of_product(matrices) ** (1 / len(matrices))
+        return _second_eigenvalue_of_product(matrices) ** (1 / len(matrices))
     if not are_doubly_stochastic(matrices):
         return None
-    return math.sqrt(_second_moment(matrices[::2], matrices[1::2]))
+    return math.sqrt(_estimate_second_eigenvalue(matrices[::2], matrices[1::2]))
 
 
 def are_doubly_stochastic(matrices: Sequence[Sparse]) -> bool:
@@ -93,11 +93,11 @@ def are_doubly_stochastic(matrices: Sequence[Sparse]) -> bool:
 
 
 def sampled_rounds(size: int) -> int:
-    """Return the even number of rounds sampled from a random topology."""
+    """Return how many rounds of a random topology to sample: an even number, fewer for large n."""
     return max(20, min(2000, 200_000 // size // 2 * 2))
 
 
-def _second_of_product(factors: Sequence[Sparse]) -> float:
+def _second_eigenvalue_of_product(factors: Sequence[Sparse]) -> float:
     """Return the second-largest eigenvalue modulus of the product, applied first to last."""
     size = _size(factors[0])
 
@@ -110,12 +110,13 @@ def _second_of_product(factors: Sequence[Sparse]) -> float:
         return y - x.mean(axis=0)
 
     if size > DENSE:
-        start = _start(size)
+        start = _start_vector(size)
         if np.linalg.norm(deflated(start)) < 1e-12 * np.linalg.norm(start):
             return 0.0  # ARPACK cannot iterate on a zero operator.
         operator = SCIPY.LinearOperator((size, size), matvec=deflated, dtype=np.float64)
         symmetric = len(factors) == 1 and abs(factors[0] - factors[0].T).max() < 1e-15
         solve = SCIPY.eigsh if symmetric else SCIPY.eigs
+        # If the iteration does not converge, fall back to the dense computation below.
         with contextlib.suppress(linalg.ArpackNoConvergence):
             largest = solve(
                 operator, k=1, v0=start, ncv=80, maxiter=100, tol=1e-9, return_eigenvectors=False
@@ -125,7 +126,7 @@ def _second_of_product(factors: Sequence[Sparse]) -> float:
     return largest if largest > 1e-14 else 0.0
 
 
-def _second_moment(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
+def _estimate_second_eigenvalue(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
     """Estimate the second-largest eigenvalue of E[W^T W] from two independent samples.
 
     The top eigenvalue of one sample's mean is biased upwards, because its eigenvector fits the
@@ -137,7 +138,7 @@ def _second_moment(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
     stacked = [scipy.sparse.vstack(drawn, format="csr") for drawn in (first, second)]
 
     # Multiply x by the mean W^T W of sample k, leaving out the all-ones direction.
-    def moment(k: int, x: Matrix) -> Matrix:
+    def apply_mean(k: int, x: Matrix) -> Matrix:
         centred = x - x.mean(axis=0)
         y = stacked[k].T @ (stacked[k] @ centred) / len((first, second)[k])
         return y - y.mean(axis=0)
@@ -146,19 +147,21 @@ def _second_moment(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
     for k in (0, 1):
         if size > DENSE:
             operator = SCIPY.LinearOperator(
-                (size, size), matvec=functools.partial(moment, k), dtype=np.float64
+                (size, size), matvec=functools.partial(apply_mean, k), dtype=np.float64
             )
-            vector = SCIPY.eigsh(operator, k=1, which="LA", v0=_start(size), tol=1e-6)[1][:, 0]
+            _, vectors = SCIPY.eigsh(operator, k=1, which="LA", v0=_start_vector(size), tol=1e-6)
         else:
-            vector = np.linalg.eigh(moment(k, np.eye(size)))[1][:, -1]
-        values.append(float(vector @ moment(1 - k, vector)))
+            _, vectors = np.linalg.eigh(apply_mean(k, np.eye(size)))
+        vector = vectors[:, -1]  # The top eigenvector of sample k.
+        values.append(float(vector @ apply_mean(1 - k, vector)))
     return max(0.0, sum(values) / 2)
 
 
 def _size(W: Sparse) -> int:
+    """Return n for a matrix of shape (n, n)."""
     return int(W.sum(axis=0).size)
 
 
-def _start(size: int) -> Matrix:
+def _start_vector(size: int) -> Matrix:
     """Return a fixed random start vector (n,), which is not aligned with any eigenvector."""
     return np.random.Generator(np.random.PCG64(0)).normal(size=size)

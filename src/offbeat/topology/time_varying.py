@@ -28,28 +28,29 @@ class TimeVarying(Topology):
     def period(self, size: int) -> int | None:
         periods = [topology.period(size) for topology in self.topologies]
         known = [period for period in periods if period is not None]
-        return len(periods) * math.lcm(*known) if len(known) == len(periods) else None
+        is_periodic = len(known) == len(periods)
+        return len(periods) * math.lcm(*known) if is_periodic else None
 
     def typical_rounds(self, size: int) -> range:
         most = max(len(topology.typical_rounds(size)) for topology in self.topologies)
         return range(len(self.topologies) * most)
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        topology, own_round = self.at(round)
-        return topology.out_neighbors(rank, size, own_round)
+        topology, inner_round = self.at(round)
+        return topology.out_neighbors(rank, size, inner_round)
 
     def in_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        topology, own_round = self.at(round)
-        return topology.in_neighbors(rank, size, own_round)
+        topology, inner_round = self.at(round)
+        return topology.in_neighbors(rank, size, inner_round)
 
     def column(self, rank: int, size: int, round: int) -> Mapping[int, float]:
-        topology, own_round = self.at(round)
-        return topology.column(rank, size, own_round)
+        topology, inner_round = self.at(round)
+        return topology.column(rank, size, inner_round)
 
     def at(self, round: int) -> tuple[Topology, int]:
-        """Return the topology used in a round, and its own round number."""
-        own_round, k = divmod(round, len(self.topologies))
-        return self.topologies[k], own_round
+        """Return the topology used in a round, and the round number to pass to it."""
+        inner_round, k = divmod(round, len(self.topologies))
+        return self.topologies[k], inner_round
 
     def require_size(self, size: int) -> None:
         for topology in self.topologies:

@@ -54,7 +54,7 @@ class MetropolisHastings(_Reweighted):
         super().validate(size)
         # A random topology that is undirected in round 0 is assumed to be so in every round.
         for round in range(self.period(size) or 1):
-            _degrees(self.topology, size, round)
+            _degrees(self.topology, size, round)  # Raises if an edge has no reverse.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,17 +77,18 @@ class SelfWeight(_Reweighted):
     def __post_init__(self) -> None:
         if isinstance(self.weight, Sequence):
             object.__setattr__(self, "weight", tuple(float(weight) for weight in self.weight))
-        for weight in self.weight if isinstance(self.weight, Sequence) else (self.weight,):
+        weights = self.weight if isinstance(self.weight, Sequence) else (self.weight,)
+        for weight in weights:
             if not 0 <= weight < 1:
                 raise ValueError(f"weight is {weight}: expected a number >= 0 and below 1")
 
     def column(self, rank: int, size: int, round: int) -> Mapping[int, float]:
         column = dict(self.topology.column(rank, size, round))
-        others = sum(weight for peer, weight in column.items() if peer != rank)
-        if others == 0:
+        to_peers = sum(weight for peer, weight in column.items() if peer != rank)
+        if to_peers == 0:
             return {rank: 1.0}
         self_weight = self.weight[rank] if isinstance(self.weight, Sequence) else self.weight
-        shares = {peer: (1 - self_weight) * weight / others for peer, weight in column.items()}
+        shares = {peer: (1 - self_weight) * weight / to_peers for peer, weight in column.items()}
         return shares | {rank: self_weight}
 
     def require_size(self, size: int) -> None:
