@@ -1,8 +1,8 @@
 """Accept and authenticate incoming connections.
 
 This is the listening side of the handshake in `wire/handshake.py`, used by `Transport` and by the
-private store. A distant peer may open several connections that act as one, called a bundle
-(`wire/streams.py`). They are passed on together once all have authenticated.
+key-value store in `private_store.py`. A distant peer may open several connections that act as one,
+called a bundle (`wire/streams.py`). They are passed on together once all have authenticated.
 """
 
 import contextlib
@@ -99,7 +99,7 @@ class Acceptor:
         self._handshakes: dict[_Handshake, None] = {}
         """Pending handshakes, oldest first."""
         self._incomplete: dict[tuple[int, bytes, int], tuple[float, dict[int, socket.socket]]] = {}
-        """The start time and sockets of each partial bundle, keyed by process, name and size."""
+        """Partial bundles: (process ID, bundle ID, size) -> (start time, sockets by place)."""
         self._refused, self._log_interval_start = 0, time.monotonic()
         """The number of refusals in the current logging interval, and the interval's start."""
         self._listeners: dict[str, socket.socket] = {}
@@ -118,7 +118,7 @@ class Acceptor:
         for pending in [s for s in self._handshakes if now - s.accepted_at > HANDSHAKE_SECONDS]:
             self._refuse(pending, "the handshake timed out")
         self._drop_incomplete(now - LIVENESS_TIMEOUT)
-        for listener in self._listeners.values():
+        for listener in self._listeners.values():  # `_accept` may have stopped watching it.
             self._reactor.expect(listener, select.EPOLLIN)
         if now - self._log_interval_start > LOG_SECONDS:
             if self._refused > MAX_LOGGED:
@@ -149,12 +149,13 @@ class Acceptor:
     def _drop_incomplete(self, before: float) -> None:
         """Close the partial bundles that began before the monotonic time `before`."""
         for key in [key for key, (began, _) in self._incomplete.items() if began < before]:
-            for sock in self._incomplete.pop(key)[1].values():
+            _, sockets = self._incomplete.pop(key)
+            for sock in sockets.values():
                 sock.close()
 
     def _accept(self, listener: socket.socket) -> None:
         if len(self._handshakes) >= MAX_HANDSHAKES and not self._make_room():
-            # New connections wait in the kernel's backlog until the next tick.
+            # Ignore the listener until the next tick. Connections wait in the kernel's backlog.
             self._reactor.expect(listener, 0)
             return
         try:
@@ -245,13 +246,13 @@ class Acceptor:
         if label is None:
             self._on_host(frame.source, pending.sock)
         else:
-            self._collect(frame.source, label, pending.sock)
+            self._add_to_bundle(frame.source, label, pending.sock)
 
-    def _collect(self, host: int, label: Label, sock: socket.socket) -> None:
+    def _add_to_bundle(self, host: int, label: Label, sock: socket.socket) -> None:
         """Add a socket to its bundle, and pass the bundle to `on_host` once it is complete."""
         key = host, label.bundle, label.size
         _, sockets = self._incomplete.setdefault(key, (time.monotonic(), {}))
-        if sockets.setdefault(label.place, sock) is not sock:
+        if sockets.setdefault(label.place, sock) is not sock:  # That place is already taken.
             sock.close()
         elif len(sockets) == label.size:
             del self._incomplete[key]

@@ -83,8 +83,8 @@ class _Throughput:
         self._bytes = self._seconds = 0.0
         self._rates: deque[float] = deque(maxlen=samples)
 
-    def add(self, count: int, seconds: float) -> None:
-        self._bytes += count
+    def add(self, nbytes: int, seconds: float) -> None:
+        self._bytes += nbytes
         self._seconds += seconds
         if self._seconds >= self._sample_seconds:
             self._rates.append(self._bytes / self._seconds)
@@ -114,7 +114,7 @@ class LinkScheduler:
         self._arrived: dict[Writer, int] = {}
         """Bytes delivered at the last sample, for each writer with data in flight."""
         self._waiting: deque[tuple[Writer, float]] = deque()
-        """The queue of waiting writers and their arrival times."""
+        """The queue of waiting writers and the times at which they joined it."""
         self._waiting_arrived: dict[Writer, int] = {}
         """Bytes delivered at the last sample, for each waiting writer.
 
@@ -132,13 +132,13 @@ class LinkScheduler:
         now = time.monotonic()
         with self._lock:
             has_turn = writer in self._writing
-            # An active writer continues. If others wait, it also checks on them once per sample.
+            # An active writer continues. If others wait, it also runs `_admit` once per sample.
             if has_turn and (not self._waiting or now - self._sampled_at < SHORT_SAMPLE_SECONDS):
                 return True
             if not has_turn and all(waiting is not writer for waiting, _ in self._waiting):
                 self._waiting.append((writer, now))
             admitted = self._admit(now)
-        return self._notify(admitted, writer) or has_turn
+        return self._resume_admitted(admitted, writer) or has_turn
 
     def release(self, writer: Writer) -> None:
         """Remove a writer that has finished or disconnected."""
@@ -146,22 +146,22 @@ class LinkScheduler:
         with self._lock:
             self._sample(now)
             self._writing.pop(writer, None)
-            self._waiting = deque(entry for entry in self._waiting if entry[0] is not writer)
+            self._waiting = deque((w, since) for w, since in self._waiting if w is not writer)
             admitted = self._admit(now)
-        self._notify(admitted)
+        self._resume_admitted(admitted)
 
     def tick(self, now: float) -> None:
         """Admit waiting writers that are due. Call this frequently."""
         with self._lock:
             admitted = self._admit(now)
-        self._notify(admitted)
+        self._resume_admitted(admitted)
 
     def disable(self) -> None:
         """Admit all writers from now on. Used at shutdown, when delayed data would be lost."""
         self._disabled = True
         self.tick(time.monotonic())
 
-    def _notify(self, admitted: set[Writer], caller: Writer | None = None) -> bool:
+    def _resume_admitted(self, admitted: set[Writer], caller: Writer | None = None) -> bool:
         """Resume the admitted writers other than `caller`. Return whether `caller` is admitted."""
         for writer in admitted:
             if writer is not caller:
@@ -194,9 +194,9 @@ class LinkScheduler:
 
         A writer whose turn has ended still counts until all of its data has arrived.
         """
-        before = sum(self._arrived.values())
+        total_before = sum(self._arrived.values())
         self._arrived = {writer: writer.arrived for writer in self._arrived}
-        new_bytes, seconds = sum(self._arrived.values()) - before, now - self._sampled_at
+        new_bytes, seconds = sum(self._arrived.values()) - total_before, now - self._sampled_at
         waiting_arrived = {writer: writer.arrived for writer, _ in self._waiting}
         if self._writing:
             throughput = self._single_writer if len(self._arrived) == 1 else self._several_writers
@@ -208,8 +208,8 @@ class LinkScheduler:
         else:
             self._current = _Throughput(SHORT_SAMPLE_SECONDS, 1)
         self._waiting_arrived = waiting_arrived
-        delivered = [w for w, arrived in self._arrived.items() if arrived >= w.written]
-        for writer in delivered:
+        fully_delivered = [w for w, arrived in self._arrived.items() if arrived >= w.written]
+        for writer in fully_delivered:
             if writer not in self._writing:
                 del self._arrived[writer]
         self._sampled_at = now
@@ -221,7 +221,7 @@ class LinkScheduler:
             self._single_writer, self._several_writers = _Throughput(), _Throughput()
         single, several = self._single_writer.peak, self._several_writers.peak
         if several is None or single is None:
-            # Take the missing measurement: first admit several writers, then allow only one.
+            # Answer so that the missing rate gets measured: first several writers, then only one.
             return several is not None
         if (rate := self._current.peak) is not None and rate < self._low_fraction * single:
             return False  # The remote end is busy with other peers, or disconnected.

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from .egress import BUFFERED_SECONDS, MIN_BUFFERED, MIN_SCHEDULED_BYTES, LinkScheduler
 
-_RECEIVED, _MIN_RTT = struct.Struct("@128xQ"), struct.Struct("@148xI")
+_BYTES_RECEIVED, _MIN_RTT = struct.Struct("@128xQ"), struct.Struct("@148xI")
 """`tcpi_bytes_received` and `tcpi_min_rtt` (in microseconds) of Linux's `struct tcp_info`."""
 MAX_READ_WAIT = 1.0
 """Maximum seconds that a connection stays unread. A closing peer has little time to flush."""
@@ -48,7 +48,8 @@ class Ingress:
     def __init__(
         self, sock: socket.socket, scheduler: LinkScheduler, on_turn: Callable[[], None]
     ) -> None:
-        self._sock, self._scheduler, self.resume = sock, scheduler, on_turn
+        self._sock, self._scheduler = sock, scheduler
+        self.resume = on_turn  # The scheduler calls it as `Writer.resume`.
         self._requested = self._has_turn = False
         """Whether a turn was requested for the current frame, and whether it was granted."""
         self._bytes_left = self._reads = self._large_reads = 0
@@ -56,17 +57,18 @@ class Ingress:
         self.written = 0
         """The value that `arrived` will have when the current frame is complete."""
         self._buffer_bytes = math.inf
-        """The receive buffer size set by this class, in bytes. Infinite if it has set none."""
+        """The receive buffer size in bytes, or infinity if this class does not control it."""
         with contextlib.suppress(OSError):
             if not sock.getsockopt(socket.SOL_SOCKET, _SO_BUF_LOCK):  # Respect an explicit size.
                 self._set_buffer(MIN_BUFFERED)
         self._received, self._sampled_at = 0, math.inf
+        """Total bytes received at the last tick, and its time. Infinite before the first tick."""
 
     @property
     def arrived(self) -> int:
         """Total bytes received. Equals `written` if the connection is closed."""
         try:
-            return _tcp_info(self._sock, _RECEIVED)
+            return _tcp_info(self._sock, _BYTES_RECEIVED)
         except (OSError, struct.error):
             return self.written
 
@@ -74,17 +76,20 @@ class Ingress:
         """Return whether to continue reading now, with `left` bytes of the frame remaining."""
         if self._has_turn:
             self._reads += 1
-            self._large_reads += self._bytes_left - left > self._buffer_bytes / 2
+            bytes_read = self._bytes_left - left
+            if bytes_read > self._buffer_bytes / 2:
+                self._large_reads += 1
         self._bytes_left = left
         if left < MIN_SCHEDULED_BYTES:
             self.release()
             return True
         if not self._requested:
             self._requested = True
-            self.written = self.arrived - _unread(self._sock) + left
+            self.written = self.arrived - _unread_bytes(self._sock) + left
         # If the buffer is not under this class's control, request a turn once and read regardless.
-        if not self._has_turn or self._buffer_bytes < math.inf:
-            self._has_turn = self._scheduler.acquire(self) or self._buffer_bytes == math.inf
+        controls_buffer = self._buffer_bytes < math.inf
+        if not self._has_turn or controls_buffer:
+            self._has_turn = self._scheduler.acquire(self) or not controls_buffer
         return self._has_turn
 
     def release(self) -> None:
@@ -100,21 +105,22 @@ class Ingress:
         """Grow the receive buffer to cover the delay between reads and the link's round trip."""
         if self._buffer_bytes == math.inf:
             return
-        received, trip = _tcp_info(self._sock, _RECEIVED), _tcp_info(self._sock, _MIN_RTT) / 1e6
+        received = _tcp_info(self._sock, _BYTES_RECEIVED)
+        round_trip = _tcp_info(self._sock, _MIN_RTT) / 1e6
         if now > self._sampled_at:
             rate = (received - self._received) / (now - self._sampled_at)
-            if (needed := (BUFFERED_SECONDS + 2 * trip) * rate) > self._buffer_bytes:
+            if (needed := (BUFFERED_SECONDS + 2 * round_trip) * rate) > self._buffer_bytes:
                 self._set_buffer(needed)
         self._received, self._sampled_at = received, now
 
     def _set_buffer(self, size: float) -> None:
         """Set the receive buffer size. Only grow it: shrinking would drop data in flight."""
-        if size <= _largest_buffer():
+        if size <= _max_buffer_bytes():
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, int(size))
             # Otherwise an established connection keeps advertising its previous window.
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, 2 * int(size))
             self._buffer_bytes = size
-        else:
+        else:  # Only the kernel's automatic tuning can exceed the cap.
             self._sock.setsockopt(socket.SOL_SOCKET, _SO_BUF_LOCK, 0)
             self._buffer_bytes = math.inf
 
@@ -124,14 +130,14 @@ def _tcp_info(sock: socket.socket, field: struct.Struct) -> int:
     return value
 
 
-def _unread(sock: socket.socket) -> int:
+def _unread_bytes(sock: socket.socket) -> int:
     count = array.array("i", [0])
     fcntl.ioctl(sock, termios.FIONREAD, count)
     return count[0]
 
 
 @functools.cache
-def _largest_buffer() -> int:
+def _max_buffer_bytes() -> int:
     """Return the kernel's cap on the receive buffer size, in bytes."""
     try:
         return int(Path("/proc/sys/net/core/rmem_max").read_text())

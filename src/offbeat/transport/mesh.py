@@ -34,8 +34,9 @@ class Mesh:
     """The state and event handlers behind `Transport`.
 
     `adopt` turns an authenticated socket into a `Peer`. The reactor then calls `_serve` whenever
-    that socket is ready. `lose` stops reading from a peer, and `_end_if_done` closes its socket
-    once the send queue is empty. In this package, a "host" is the ID of a process.
+    that socket is ready. `lose` stops reading from a peer, and `_close_if_flushed` closes its
+    socket once the send queue is empty. In this package, a "host" is the ID of a process.
+    `peer.py` explains how shared-memory buffers are borrowed and released.
 
     Args:
         host: the ID of this process.
@@ -63,18 +64,17 @@ class Mesh:
         self._on_frame, self._on_lost, self._on_joined = on_frame, on_lost, on_joined
         self._on_tick, self._tick_seconds = on_tick, tick
         self.timeout_of: Callable[[int], float] = lambda host: timeout
+        """Returns the liveness timeout of the peer with this ID, in seconds."""
         self.silences: dict[int, float] = {}
         """The seconds of silence after which each peer was dropped, if that was the reason."""
         self._last_stall = (0.0, 0.0)
         """The duration and the end of this thread's last long stall."""
-        self._limit, self._terse = limit, terse
+        self._max_frame_bytes, self._low_traffic_hosts = limit, terse
         self.pool = Pool()
         self._mapper = ContiguousMapper()
-        self._egress, self._ingress = (
-            LinkScheduler(),
-            LinkScheduler(MAX_READ_WAIT, low_fraction=0.8),
-        )
-        """The egress and ingress schedulers for large remote frames."""
+        # Large remote frames take turns on the link, separately in each direction.
+        self._egress = LinkScheduler()
+        self._ingress = LinkScheduler(MAX_READ_WAIT, low_fraction=0.8)
         self.peers: dict[int, Peer] = {}
         """The latest connection to each process."""
         self.open: set[Peer] = set()
@@ -90,9 +90,9 @@ class Mesh:
         """Whether GOODBYE was queued for all peers, and whether the event loop has stopped."""
         self.changed = threading.Condition()
         """Guards the attributes above. Acquire it after a peer's lock, never before."""
-        self._releasing: deque[Peer] = deque()
+        self._needs_release_frame: deque[Peer] = deque()
         """Peers that need a RELEASE frame, unless a DATA frame carries the releases first."""
-        self._needs_cleanup: set[Peer] = set()
+        self._needs_reset: set[Peer] = set()
         """Peers with released mappings that have not been reset for reuse."""
         self._ticked_at = time.monotonic()
         self._acceptor: Acceptor | None = None
@@ -103,7 +103,7 @@ class Mesh:
             after_events=self._send_releases,
             on_idle=self._reset_released,
             on_error=on_error,
-            on_end=self._end,
+            on_end=self._close_all,
         )
 
     # Called from any thread
@@ -121,8 +121,9 @@ class Mesh:
     @property
     def stall(self) -> float:
         """The duration of this thread's current or just-ended stall, in seconds."""
-        (seconds, end), now = self._last_stall, time.monotonic()
-        return max(now - self._ticked_at, seconds if now - end < PAUSE_SECONDS else 0.0)
+        (duration, ended_at), now = self._last_stall, time.monotonic()
+        just_ended = now - ended_at < PAUSE_SECONDS
+        return max(now - self._ticked_at, duration if just_ended else 0.0)
 
     def concatenate(self, pieces: Sequence[Tensor], *, read_only: bool) -> Tensor | None:
         """Concatenate flat shared-memory tensors without copying, or return None if impossible."""
@@ -130,8 +131,9 @@ class Mesh:
         for piece in pieces:
             # The piece is either in this process's pool, or in a buffer borrowed from a peer.
             place = self.pool.place(piece)
-            peers = iter(list(self.peers.values()))
-            while place is None and (peer := next(peers, None)) is not None:
+            for peer in list(self.peers.values()):
+                if place is not None:
+                    break
                 place = peer.mappings.place(piece)
             if place is None:
                 return None
@@ -168,7 +170,7 @@ class Mesh:
             self._receive(peer)
         else:
             # The peer has sent GOODBYE, so only the send queue remains to be flushed.
-            self._end_if_done(peer)
+            self._close_if_flushed(peer)
 
     def _serve_pending(self, peer: Peer) -> None:
         """Schedule another read if data is buffered where epoll cannot see it."""
@@ -176,9 +178,10 @@ class Mesh:
             self.reactor.call_soon(lambda: self._serve(peer) if peer.stream.reading else None)
 
     def _run_tick(self, now: float) -> None:
-        """Do the periodic work: check timeouts, retry stalled writes and report unused buffers."""
+        """Do the periodic work: check timeouts, retry stalled writes and recycle buffers."""
         # A late tick means that this process stalled, which must not count as the peers' silence.
-        stall, self._ticked_at = now - self._ticked_at - self._tick_seconds, now
+        stall = now - self._ticked_at - self._tick_seconds
+        self._ticked_at = now
         if stall < PAUSE_SECONDS:
             stall = 0.0
         else:
@@ -189,12 +192,12 @@ class Mesh:
         self._ingress.tick(now)
         for peer in list(self.open):
             liveness = peer.stream.liveness
-            if not peer.stream.reading:
+            if not peer.stream.reading:  # Only its send queue remains to be flushed.
                 if peer.stream.is_stuck(now, self.max_timeout):
                     with peer.stream.lock:
                         peer.stream.drop()
-                    self._end_if_done(peer)
-            elif liveness is not None:
+                    self._close_if_flushed(peer)
+            elif liveness is not None:  # A remote peer.
                 liveness.discount(stall)
                 peer.tick(now)
                 if liveness.silence(now) > min(liveness.timeout, self.max_timeout):
@@ -230,8 +233,8 @@ class Mesh:
             reactor=self.reactor,
             on_frames=self._drain_queue,
             pool=self.pool,
-            limit=self._limit,
-            is_low_traffic=host in self._terse,
+            limit=self._max_frame_bytes,
+            is_low_traffic=host in self._low_traffic_hosts,
             ingress=self._ingress,
             on_release=self._on_release,
         )
@@ -254,7 +257,7 @@ class Mesh:
                     return
                 self.reactor.call(self._on_frame, peer.host, parts)
         except (FrameError, MemoryError) as error:
-            self._refuse(peer, error)
+            self._drop_for_violation(peer, error)
 
     def _receive(self, peer: Peer) -> None:
         """Deliver a peer's frames until none is left, or other peers need to be served."""
@@ -274,35 +277,36 @@ class Mesh:
         except BlockingIOError:
             return
         except (FrameError, MemoryError) as error:
-            self._refuse(peer, error)
+            self._drop_for_violation(peer, error)
         except (OSError, EOFError):
             self.lose(peer, graceful=False)
 
-    def _refuse(self, peer: Peer, error: Exception) -> None:
+    def _drop_for_violation(self, peer: Peer, error: Exception) -> None:
         """Report a peer's protocol violation and drop its connection."""
         text = f"process {self._host} dropped the connection to process {peer.host}: {error}"
         self.reactor.report(ConnectionError(text))
         self.lose(peer, graceful=False)
 
     def _on_release(self, peer: Peer, urgent: bool) -> None:
-        # Called by finalizers, in any thread and with any lock held.
-        self._needs_cleanup.add(peer)
+        """Schedule the reset of a peer's released buffer and, if `urgent`, a RELEASE frame."""
+        # Finalizers call this in any thread and with any lock held, so it must not block.
+        self._needs_reset.add(peer)
         if urgent:
-            self._releasing.append(peer)
+            self._needs_release_frame.append(peer)
             self.reactor.request_after_events()
 
     def _send_releases(self) -> None:
         """Notify peers of the buffers that this process has released."""
-        while self._releasing:
-            peer = self._releasing.popleft()
+        while self._needs_release_frame:
+            peer = self._needs_release_frame.popleft()
             if peer.released:
                 peer.release()
             # Reset now, since copied pages of large or numerous buffers use much memory.
             peer.mappings.reset_released()
 
     def _reset_released(self) -> None:
-        while self._needs_cleanup:
-            self._needs_cleanup.pop().mappings.reset_released()
+        while self._needs_reset:
+            self._needs_reset.pop().mappings.reset_released()
 
     def lose(self, peer: Peer, *, graceful: bool) -> None:
         """Stop receiving from a peer and report it as lost."""
@@ -310,12 +314,13 @@ class Mesh:
         peer.stop_receiving()
         self.pool.retire_loans(peer.host)
         # After a graceful close, the peer still reads the frames already queued for it.
-        self._end_if_done(peer)
+        self._close_if_flushed(peer)
         self._connected.discard(peer.host)
+        # After this process has sent GOODBYE, a disconnect is the expected reply and not a loss.
         if graceful or not peer.stream.leaving:
             self.reactor.call(self._on_lost, peer.host, graceful)
 
-    def _end_if_done(self, peer: Peer) -> None:
+    def _close_if_flushed(self, peer: Peer) -> None:
         """Close the connection of a peer that is no longer read, unless data is still queued."""
         with peer.stream.lock:
             if peer.stream.outbox:
@@ -349,7 +354,7 @@ class Mesh:
             peer.stream.drop()
             peer.close()
 
-    def _end(self) -> None:
+    def _close_all(self) -> None:
         """Close everything when the reactor stops. If it failed, report all peers as lost."""
         assert self._acceptor is not None
         # Use `call`, because the operation that failed may raise again.
@@ -372,7 +377,7 @@ def _raise_file_limit() -> None:
     This may be the user's process, where select() fails on descriptors above 1023. That is no
     regression: such descriptors occur only with 1024 files open, where the old limit failed too.
     """
-    limit, highest = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit < (wanted := min(highest, FILE_LIMIT)):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < (wanted := min(hard, FILE_LIMIT)):
         with contextlib.suppress(OSError, ValueError):  # A sandbox may forbid it.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, highest))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -85,13 +85,13 @@ class Peer:
         self._should_offer_queue = self._is_local and may_offer(limit) and not is_low_traffic
         """Whether to offer the peer a shared-memory queue when its first small frame arrives."""
         self._known: set[int] = set()
-        """Local buffers that count toward the peer's `BUFFER_LIMIT`."""
+        """The numbers of this process's buffers that count toward the peer's `BUFFER_LIMIT`."""
         self._announced: set[int] = set()
         """The buffers in `_known` whose descriptors have been sent."""
         self.released: deque[int] = deque()
         """Tokens of borrowed buffers that were released but not yet reported to the peer."""
         self._on_release = on_release
-        self.mappings = Mappings(self._release)
+        self.mappings = Mappings(self._queue_release)
         self._descriptors = DescriptorReceiver()
         self._reader = FrameReader(
             limit + PAYLOAD_OVERHEAD,
@@ -122,7 +122,7 @@ class Peer:
             FrameError: if a frame is unexpected or malformed.
             OSError: from `recv`, including `BlockingIOError` if no data is available.
         """
-        if (parts := self.queues.take()) is not None:
+        if (parts := self.queues.take()) is not None:  # Try the shared-memory queue first.
             return parts
         if self.has_left:
             return None
@@ -149,17 +149,17 @@ class Peer:
         if source != self.host:
             raise FrameError(f"frame {kind.name} claims to be from process {source}")
         if kind is _DATA:
-            parts = split(payload, self._borrow, self._end_loan)
-            if self._should_offer_queue and sum(map(len, parts)) <= COPIED:
+            parts = split(payload, self._view_shared_part, self._end_loan)
+            if self._should_offer_queue and sum(map(len, parts)) <= COPIED:  # A small frame.
                 self._offer_queue()
             return self.queues.received(parts)
         if kind is Kind.BUFFER:
             self._add_buffer(payload)
         elif kind is Kind.RELEASE:
-            for token in _numbers(kind, payload):
+            for token in _parse_numbers(kind, payload):
                 self._end_loan(token)
         elif kind is Kind.RETIRED:
-            for number in _numbers(kind, payload):
+            for number in _parse_numbers(kind, payload):
                 self.mappings.retire(number)
         elif kind is Kind.GOODBYE:
             self.has_left = True
@@ -171,10 +171,10 @@ class Peer:
             raise FrameError(f"unexpected frame {kind.name} after the handshake")
         return None
 
-    def _borrow(
+    def _view_shared_part(
         self, where: Where, buffer: int, token: int, offset: int, length: int
     ) -> memoryview:
-        """Return a view of a part that is in the peer's buffer, or was sent back in ours."""
+        """Return a view of a part that is in shared memory. `Where` lists the three cases."""
         if where is not Where.RETURNED:
             return self.mappings.view(
                 buffer, token, offset, length, transferred=where is Where.TRANSFERRED
@@ -223,7 +223,7 @@ class Peer:
         stream = self.stream
         with stream.lock:
             written = stream.sendable and queue.write(parts, self.queues.sent)
-            if written == WAKE:
+            if written == WAKE:  # The receiver is asleep, so wake it through the socket.
                 stream.push(Kind.HEARTBEAT)
         return written > 0
 
@@ -237,16 +237,17 @@ class Peer:
             if stream.sendable:
                 content = compose(prepared, self._pop_released())
                 try:
-                    return self._send_in_order(prepared, content)
+                    return self._queue_data_frame(prepared, content)
                 except BaseException:  # After an interrupt, the number of bytes sent is unknown.
                     stream.abort()
                     raise
+        # The frame was not sent, so cancel the loans that were made for it.
         for part in prepared:
             if isinstance(part, Loan):
                 self._pool.release(part.token, self.host)
         return False
 
-    def _send_in_order(
+    def _queue_data_frame(
         self, prepared: Sequence[object], content: Sequence[bytes | memoryview]
     ) -> bool:
         """Queue a DATA frame, preceded by the descriptors of buffers that are new to the peer."""
@@ -306,13 +307,12 @@ class Peer:
             if announced and self.stream.sendable:
                 self.stream.push(Kind.RETIRED, [b"".join(map(_NUMBER.pack, announced))])
 
-    def _release(self, token: int, length: int) -> None:
+    def _queue_release(self, token: int, length: int) -> None:
         """Queue the token of a borrowed buffer that this process no longer references."""
         self.released.append(token)
-        # A RELEASE frame costs as much as a DATA frame, so one small release waits for the next.
-        self._on_release(
-            self, length > MAX_DEFERRED_BYTES or len(self.released) > 1 or not self.stream.reading
-        )
+        # An extra frame is costly, so a single small release waits for the next DATA frame.
+        urgent = length > MAX_DEFERRED_BYTES or len(self.released) > 1 or not self.stream.reading
+        self._on_release(self, urgent)
 
     def _pop_released(self) -> Sequence[int]:
         if not self.released:
@@ -373,7 +373,7 @@ class Peer:
         self.mappings.close()
 
 
-def _numbers(kind: Kind, payload: memoryview) -> list[int]:
+def _parse_numbers(kind: Kind, payload: memoryview) -> list[int]:
     """Parse the payload of a RELEASE or RETIRED frame."""
     if payload.nbytes % _NUMBER.size:
         raise FrameError(f"invalid {kind.name} of {payload.nbytes} bytes")

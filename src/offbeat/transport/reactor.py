@@ -103,9 +103,10 @@ class Reactor:
         self._handlers: dict[int, Callable[[], None]] = {}
         self._queues: list[queues.FrameQueue] = []
         self._queue_handlers: dict[queues.FrameQueue, Callable[[], None]] = {}
-        self._soon: deque[Callable[[], None]] = deque()
+        self._queued_calls: deque[Callable[[], None]] = deque()
         self._lock = threading.Lock()
         self.stopping = self._stopped = False
+        """Whether the loop has been told to end, and whether it has ended."""
         self.failed = False
         """Whether an exception in a handler stopped the reactor."""
         self.waker = Waker()
@@ -125,13 +126,13 @@ class Reactor:
         """When the descriptors were last polled."""
         self._asleep = self._after_events_due = False
         """Whether the loop is blocked or about to block, and whether `after_events` is due."""
-        self._resume = threading.Lock()
+        self._resume_signal = threading.Lock()
         """Released to make the reactor thread resume or exit immediately.
 
         This is not an Event, whose internal lock could stay held if a signal handler raised in the
         calling thread.
         """
-        self._resume.acquire()
+        self._resume_signal.acquire()
         self._thread = threading.Thread(target=self._run, name=name, daemon=daemon)
 
     def start(self) -> None:
@@ -147,7 +148,7 @@ class Reactor:
         with self._lock:
             if self._stopped:
                 return False
-            self._soon.append(fn)
+            self._queued_calls.append(fn)
         self.waker.wake()
         return True
 
@@ -189,7 +190,7 @@ class Reactor:
             self._serving_thread = caller
             try:
                 while not self.stopping and not until():
-                    self._serve_once()
+                    self._run_iteration()
             finally:
                 self._serving_thread = None
                 self._grace_began = time.monotonic()
@@ -211,7 +212,7 @@ class Reactor:
 
     def _resume_thread(self) -> None:
         with contextlib.suppress(RuntimeError):  # Already released.
-            self._resume.release()
+            self._resume_signal.release()
 
     def watch(
         self,
@@ -251,8 +252,8 @@ class Reactor:
     def report(self, error: BaseException) -> None:
         try:
             self._on_error(error)
-        except BaseException as second:
-            traceback.print_exception(second, file=sys.stderr)
+        except BaseException as callback_error:
+            traceback.print_exception(callback_error, file=sys.stderr)
 
     def close_descriptors(self) -> None:
         """Close the inherited descriptors in a forked child, which has no reactor thread."""
@@ -274,14 +275,14 @@ class Reactor:
                 # so that either it wakes this thread or this thread does not poll.
                 if not self._serve_requested:
                     standing_by = time.monotonic() - self._stand_by_at < GRACE_SECONDS
-                    self._serve_once(waits=not standing_by)
+                    self._run_iteration(waits=not standing_by)
                     if standing_by and self._stand_by_at > 0:  # Unless `hand_over` reset it.
                         self._grace_began = time.monotonic()  # Wait again before the next poll.
                 self._polling = False
         with self._loop_lock:
             with self._lock:
                 self._stopped = True
-                self._soon.clear()
+                self._queued_calls.clear()
             self.call(self._on_end)
             self._epoll.close()
             self.waker.close()
@@ -291,47 +292,47 @@ class Reactor:
         while not self.stopping and (
             self._serve_requested or time.monotonic() - self._grace_began < GRACE_SECONDS
         ):
-            self._resume.acquire(timeout=GRACE_SECONDS)
+            self._resume_signal.acquire(timeout=GRACE_SECONDS)
 
-    def _poll(self, until: float) -> list[tuple[int, int]]:
-        """Return the ready descriptors, waiting until `until` or a frame in a shared-memory queue.
+    def _poll(self, deadline: float) -> list[tuple[int, int]]:
+        """Return the ready descriptors, waiting for one until the monotonic time `deadline`.
 
-        The caller must hold `_loop_lock`.
+        Return early if a shared-memory queue has a frame. The caller must hold `_loop_lock`.
         """
         began = time.monotonic()
         if self._queues and began < self._polled_at + MAX_POLL_DELAY and queues.ready(self._queues):
-            return []
+            return []  # Skip the system call, since the descriptors were polled recently.
         self._polled_at = began
         ready = self._epoll.poll(0.0)
-        if ready or until <= began:
+        if ready or deadline <= began:
             return ready
         self.call(self._on_idle)
-        return self._wait(began, until)
+        return self._wait(began, deadline)
 
-    def _wait(self, began: float, until: float) -> list[tuple[int, int]]:
-        """Block until a descriptor or a shared-memory queue is ready, or until time `until`.
+    def _wait(self, began: float, deadline: float) -> list[tuple[int, int]]:
+        """Block until a descriptor or a shared-memory queue is ready, or until `deadline`.
 
         Return the ready descriptors. epoll cannot watch the queues, so ask their writers to wake
         this process through the socket before blocking.
         """
         if not self._queues:
-            return self._epoll.poll(max(0.0, until - time.monotonic()))
+            return self._epoll.poll(max(0.0, deadline - time.monotonic()))
         # The reactor thread never spins, since that would slow down a thread that is computing.
         if self.spins and self._serving_thread is not None:
-            while time.monotonic() < min(began + SPIN_SECONDS, until):
+            while time.monotonic() < min(began + SPIN_SECONDS, deadline):
                 if queues.watch(self._queues, SPIN_SLICE_SECONDS):
                     return []
                 if ready := self._epoll.poll(0.0):
                     return ready
                 os.sched_yield()
-        if not queues.fall_asleep(self._queues):
+        if not queues.fall_asleep(self._queues):  # A frame has arrived in the meantime.
             return []
         try:
-            return self._epoll.poll(max(0.0, until - time.monotonic()))
+            return self._epoll.poll(max(0.0, deadline - time.monotonic()))
         finally:
             queues.wake_up(self._queues)
 
-    def _serve_once(self, *, waits: bool = True) -> None:
+    def _run_iteration(self, *, waits: bool = True) -> None:
         """Run one iteration, blocking for events if `waits`. The caller must hold `_loop_lock`."""
         if self.stopping:
             return
@@ -352,8 +353,8 @@ class Reactor:
                     self._queue_handlers[queue]()
                 if self.stopping:
                     return
-            for _ in range(len(self._soon)):
-                self.call(self._soon.popleft())
+            for _ in range(len(self._queued_calls)):
+                self.call(self._queued_calls.popleft())
             if self._after_events_due:
                 self._after_events_due = False
                 self.call(self._after_events)

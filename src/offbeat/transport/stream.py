@@ -31,8 +31,8 @@ class Stream:
     - `end`, once the peer has left or is lost, clears both `sendable` and `reading`.
 
     Independently, large remote frames take turns on the link (see `egress.py` and `ingress.py`).
-    `paused` means that reading waits for its turn. `_awaits_turn` and `_in_turn` track the turn to
-    write.
+    `paused` means that reading waits for its turn. `_awaits_turn` and `_has_turn` track the turn
+    to write.
 
     Args:
         sock: a connected socket. The stream takes ownership of it.
@@ -72,8 +72,9 @@ class Stream:
         """The outbox size last reported through `on_queued`."""
         self.is_local = sock.family == socket.AF_UNIX
         self.liveness = None if self.is_local else Liveness(sock, time.monotonic(), timeout)
-        for each in () if self.is_local else sockets_of(sock):
-            extend_tcp_timeout(each, timeout)
+        if not self.is_local:
+            for tcp_socket in sockets_of(sock):
+                extend_tcp_timeout(tcp_socket, timeout)
         self.scheduled_socket = None if self.is_local or isinstance(sock, Bundle) else sock
         """The socket, if its large frames take turns.
 
@@ -82,7 +83,7 @@ class Stream:
         self._scheduler = None if self.scheduled_socket is None else scheduler
         if self.scheduled_socket is not None:
             limit_unsent(self.scheduled_socket, 0.0)
-        self._in_turn = self._awaits_turn = False
+        self._has_turn = self._awaits_turn = False
         """Whether this stream has the turn to write, and whether it is waiting for it."""
         self._timeout = timeout
         self._last_outbox_bytes, self._changed_at = 0, time.monotonic()
@@ -128,13 +129,13 @@ class Stream:
         """Pause reading until `resume_reading`, or resume it if `paused` is False."""
         with self.lock:
             self.paused = paused
-            self._watch()
+            self._update_interest()
 
     def resume_reading(self) -> None:
         """Resume reading. Call from any thread, with no lock held."""
-        self._reactor.call_soon(self._read_again)
+        self._reactor.call_soon(self._resume_if_paused)
 
-    def _read_again(self) -> None:
+    def _resume_if_paused(self) -> None:
         if self.paused:
             self.pause_reading(False)
             self._on_ready()
@@ -152,7 +153,7 @@ class Stream:
             self.sendable = self.reading = False
             if drop:
                 self.drop()
-            self._watch()
+            self._update_interest()
 
     # The `Writer` interface for egress scheduling
 
@@ -183,9 +184,9 @@ class Stream:
         return self.queue(kind, content, idle=not self.outbox)
 
     def queue(self, kind: Kind, content: Sequence[bytes | memoryview], *, idle: bool) -> bool:
-        """Like `push`, but write only if `idle`. Otherwise a later flush sends the frame."""
+        """Like `push`. `idle` says that no earlier send is pending, so it can write at once."""
         if not idle:
-            self.outbox.append(kind, content)
+            self.outbox.append(kind, content)  # A later `flush` sends it.
             self._report_queued()
             return True
         if self._scheduler is not None and sum(map(len, content)) >= MIN_SCHEDULED_BYTES:
@@ -195,48 +196,48 @@ class Stream:
             sent = self.outbox.send(self.sock, kind, content)
         except OSError:
             return self.abort()
-        return self._wrote(sent)
+        return self._record_write(sent)
 
     def flush(self) -> bool:
         """Write queued data if the scheduler allows. Return False if the connection is broken."""
         if self._scheduler is not None and self.outbox.nbytes >= MIN_SCHEDULED_BYTES:
-            self._in_turn = self._scheduler.acquire(self)
-            self._awaits_turn = not self._in_turn
+            self._has_turn = self._scheduler.acquire(self)
+            self._awaits_turn = not self._has_turn
             if self._awaits_turn:
                 self._report_queued()
-                self._watch()
+                self._update_interest()
                 return True
         try:
             sent = self.outbox.write(self.sock)
         except OSError:
             return self.abort()
-        return self._wrote(sent)
+        return self._record_write(sent)
 
     def abort(self) -> bool:
-        """Drop queued data, shut the socket down and return False."""
+        """Drop queued data and shut the socket down. Return False, the result of a failed write."""
         # Data that the peer already sent can still be read, followed by EOF.
         self.sendable = False
         self.drop()
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
-        self._watch()
+        self._update_interest()
         return False
 
-    def _wrote(self, sent: int) -> bool:
-        """Update the state after writing `sent` bytes, and return True."""
+    def _record_write(self, sent: int) -> bool:
+        """Account for `sent` written bytes. Return True, the result of a successful write."""
         if self.liveness is not None:
             self.liveness.wrote(sent, time.monotonic())
-        if self._in_turn and not self.outbox.nbytes:
+        if self._has_turn and not self.outbox.nbytes:
             self._end_turn()
         if not (self.outbox.nbytes or self._reported_bytes or self.leaving):
             return True  # The common case: the outbox was empty and still is.
         self._report_queued()
         if self.leaving and not self.outbox:
-            # The peer may still be sending, so closing now would reset the connection and lose our
-            # data in flight. The peer responds to GOODBYE by closing its end.
+            # Shut down only the writing side. The peer may still be sending, so closing would reset
+            # the connection and lose our data in flight. The peer closes its end after GOODBYE.
             with contextlib.suppress(OSError):
                 self.sock.shutdown(socket.SHUT_WR)
-        self._watch()
+        self._update_interest()
         return True
 
     def drop(self) -> None:
@@ -246,7 +247,7 @@ class Stream:
         self._end_turn()
 
     def _end_turn(self) -> None:
-        self._in_turn = self._awaits_turn = False
+        self._has_turn = self._awaits_turn = False
         if self._scheduler is not None:
             self._scheduler.release(self)
 
@@ -255,7 +256,7 @@ class Stream:
             self._reported_bytes += change
             self._on_queued(change)
 
-    def _watch(self) -> None:
+    def _update_interest(self) -> None:
         """Update the events that the reactor watches for on this connection."""
         interest = _IN if self.reading and not self.paused else 0
         if self.outbox.nbytes and not self._awaits_turn and not self.outbox.stalled:

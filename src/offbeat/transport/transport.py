@@ -1,4 +1,8 @@
-"""Point-to-point transport of frames between processes, over a full mesh of stream sockets."""
+"""Point-to-point transport of frames between processes, over a full mesh of stream sockets.
+
+A frame is one message, made of bytes and tensors. `Transport` is the interface through which real
+runs send a method's messages and their control messages. `Mesh` implements it.
+"""
 
 import functools
 import os
@@ -82,7 +86,7 @@ class Transport:
             raise ValueError(f"process {host}: the secret is empty")
         self.host = host
         self._secret = secret
-        self._streams = chosen_count()
+        self._stream_count = chosen_count()
         self._max_frame_bytes = max_frame_bytes
         self._buffer_bytes = socket_buffer_bytes
         self._tls = None if tls is None else tls.context(server=False)
@@ -155,18 +159,18 @@ class Transport:
             PeerTimeoutError: if a peer does not connect in time.
             ConnectionError: if a peer refuses the connection.
         """
-        self._forbid_in_thread("connect")
+        self._forbid_in_callback("connect")
         deadline = time.monotonic() + timeout
-        # Read first, so that any later connection counts, even if it closes again immediately.
+        # Wait for these counts to rise, which also detects a connection that closes immediately.
         joined_before = {host: self._mesh.joined[host] for host in addresses}
         dialed = frozenset(self._dialed)
-        wanted = [h for h in sorted(addresses) if h != self.host and not self._mesh.is_live(h)]
-        for host in wanted:
+        unconnected = [h for h in sorted(addresses) if h != self.host and not self._mesh.is_live(h)]
+        for host in unconnected:
             if host not in dialed and (host in there or host > self.host):
                 self._dial(host, addresses[host], deadline, retry=bool(there))
 
         def missing() -> list[int]:
-            return [host for host in wanted if self._mesh.joined[host] == joined_before[host]]
+            return [host for host in unconnected if self._mesh.joined[host] == joined_before[host]]
 
         with self._mesh.changed:
             self._mesh.changed.wait_for(
@@ -183,9 +187,10 @@ class Transport:
                 raise PeerTimeoutError(f"process {self.host}: {names} {why}")
 
     def _dial(self, host: int, address: str, deadline: float, *, retry: bool) -> None:
+        """Connect to a peer, and hand the connection to the mesh in the transport thread."""
         while True:
             try:
-                one = functools.partial(
+                dial_one = functools.partial(
                     dial,
                     address,
                     host=self.host,
@@ -195,10 +200,10 @@ class Transport:
                     buffer_bytes=self._buffer_bytes,
                     tls=self._tls,
                 )
-                sock = dial_bundle(one, self._streams)
+                sock = dial_bundle(dial_one, self._stream_count)
                 break
             except DuplicatePeerError:
-                # The peer may not have detected yet that our predecessor is gone.
+                # The peer may not have noticed yet that the previous process with our ID is gone.
                 if not retry or time.monotonic() + RETRY_SECONDS > deadline:
                     raise
                 time.sleep(RETRY_SECONDS)
@@ -277,7 +282,7 @@ class Transport:
 
     def wait_outbox(self, below: int, timeout: float | None) -> bool:
         """Wait until fewer than `below` bytes are queued. Return False on timeout."""
-        self._forbid_in_thread("wait_outbox")
+        self._forbid_in_callback("wait_outbox")
         self.hand_over()
         if below < 1:
             raise ValueError(f"below must be at least 1, got {below}")
@@ -335,8 +340,8 @@ class Transport:
         return self._mesh.reactor.spins
 
     @spins.setter
-    def spins(self, may: bool) -> None:
-        self._mesh.reactor.spins = may
+    def spins(self, allowed: bool) -> None:
+        self._mesh.reactor.spins = allowed
 
     def stand_by(self) -> None:
         """Announce a call to `serve`. Until then the transport thread polls only occasionally."""
@@ -372,7 +377,7 @@ class Transport:
             Whether this finished within `timeout` seconds. If not, the transport is aborted. With
                 `timeout=None`, waits as long as the peers are alive.
         """
-        self._forbid_in_thread("close")
+        self._forbid_in_callback("close")
         self.hand_over()
         self.call_soon(self._mesh.send_goodbye)
         with self._mesh.changed:
@@ -387,11 +392,11 @@ class Transport:
         """Close immediately and drop queued frames. Peers see this process as lost."""
         self._mesh.reactor.stop()
 
-    def _forbid_in_thread(self, name: str) -> None:
+    def _forbid_in_callback(self, name: str) -> None:
         if self._mesh.reactor.is_current:
             raise RuntimeError(f"{name}() cannot be called from a callback: it would deadlock")
 
 
 def _close_in_child(mesh: "weakref.ref[Mesh]") -> None:
-    if (alive := mesh()) is not None:
-        alive.close_descriptors()
+    if (live_mesh := mesh()) is not None:
+        live_mesh.close_descriptors()

@@ -6,7 +6,7 @@ buffer is sent as a short reference, called a loan, and is read in place. Buffer
 nothing is left behind when a process dies.
 
 A buffer is reused once its local tensors are garbage collected and all receivers have released
-their loans. A buffer lent to a lost peer is never reused, because that peer may still read it.
+their loans. A buffer lent to a lost peer is retired (never reused), as it may still be read.
 
 A payload can also be transferred (`given=True`). Its single receiver may then modify it and send it
 back.
@@ -99,7 +99,7 @@ class ReturnedRange(NamedTuple):
     length: int
 
 
-class _Original(NamedTuple):
+class _SentTensor(NamedTuple):
     """A tensor sent without a copy, tracked to detect later writes."""
 
     tensor: weakref.ref[Tensor]
@@ -114,20 +114,21 @@ class Pool:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._free: dict[int, list[SharedBuffer]] = {}
+        self._free: dict[int, list[SharedBuffer]] = {}  # By size.
         self._by_address: dict[int, SharedBuffer] = {}
         self._loans: dict[int, Loan] = {}
-        self.originals: dict[int, _Original] = {}
+        self.originals: dict[int, _SentTensor] = {}
         """The tensors that `changed_after_send` checks, by token."""
         self._returned: dict[int, Place] = {}
         """The positions of payloads that peers sent back, by address."""
         # Finalizers can run in a thread that holds the lock, so they only append to these queues.
         self._dropped: deque[SharedBuffer] = deque()
         """One entry for each collected tensor or view whose buffer still counts it as a holder."""
-        self._written: deque[int] = deque()
+        self._written_tokens: deque[int] = deque()
         """The tokens of tensors that the socket has finished writing."""
-        self._retired: deque[int] = deque()
-        self._created = self._tokens = 0
+        self._retired_numbers: deque[int] = deque()
+        self._last_number = self._last_token = 0
+        """The most recently assigned buffer number and loan token."""
         self._closed = False
 
     def tensor(self, count: int, dtype: torch.dtype, *, given: bool = False) -> Tensor:
@@ -140,7 +141,7 @@ class Pool:
         if count == 0:
             return torch.empty(0, dtype=dtype)
         try:
-            memory, buffer = self._take(count * dtype.itemsize)
+            memory, buffer = self._allocate(count * dtype.itemsize)
         except OSError:
             return torch.empty(count, dtype=dtype)
         buffer.transferred = given
@@ -154,13 +155,13 @@ class Pool:
         return Place(buffer, buffer.fd, tensor.data_ptr() - buffer.address)
 
     def buffer(self, size: int) -> memoryview:
-        """Return a writable buffer that is recycled once it is unreferenced.
+        """Return `size` writable bytes of a buffer, which is recycled once they are unreferenced.
 
         Its pages are not prefaulted, so a size announced by a peer uses no memory until data
         arrives.
         """
         try:
-            memory, _ = self._take(size, prefault=False)
+            memory, _ = self._allocate(size, prefault=False)
         except OSError:
             return memoryview(bytearray(size))
         return memoryview(memory).cast("B")
@@ -171,15 +172,15 @@ class Pool:
         Raises:
             OSError: if memory or file descriptors are exhausted.
         """
-        memory = None
+        memory = None  # Holds the buffer of a copy until the loan is counted.
         buffer = self._buffer_of(tensor)
         address = tensor.data_ptr()
         if buffer is None:
-            memory, buffer = self._take(tensor.nbytes)
+            memory, buffer = self._allocate(tensor.nbytes)
             address = buffer.address
             _copy(tensor, memory)
         with self._lock:
-            self._tokens = token = self._tokens + 1
+            self._last_token = token = self._last_token + 1
             offset = address - buffer.address
             loan = Loan(token, buffer, host, offset, tensor.nbytes, buffer.transferred)
             self._loans[token] = loan
@@ -196,9 +197,9 @@ class Pool:
             return view
         content = tensor.detach().view(-1).view(torch.uint8).numpy()
         with self._lock:
-            self._tokens = token = self._tokens + 1
+            self._last_token = token = self._last_token + 1
             self._track_version(token, tensor, host)
-        on_collected(content, self._written.append, token)
+        on_collected(content, self._written_tokens.append, token)
         return content.data
 
     def release(self, token: int, host: int) -> bool:
@@ -240,8 +241,8 @@ class Pool:
     def retired(self) -> set[int]:
         """Return the numbers of the retired buffers that have become unused since the last call."""
         with self._lock:
-            numbers = set(self._retired)
-            self._retired.clear()
+            numbers = set(self._retired_numbers)
+            self._retired_numbers.clear()
         return numbers
 
     def changed_after_send(self) -> str | None:
@@ -250,8 +251,8 @@ class Pool:
         Checks only tensors that were sent without a copy and have not been released.
         """
         with self._lock:
-            while self._written:
-                self.originals.pop(self._written.popleft(), None)
+            while self._written_tokens:
+                self.originals.pop(self._written_tokens.popleft(), None)
             for original in self.originals.values():
                 tensor = original.tensor()
                 if tensor is not None and tensor._version != original.version:
@@ -272,7 +273,7 @@ class Pool:
             self._returned.clear()
             self._dropped.clear()
 
-    def _take(self, size: int, *, prefault: bool = True) -> tuple[Any, SharedBuffer]:
+    def _allocate(self, size: int, *, prefault: bool = True) -> tuple[Any, SharedBuffer]:
         """Allocate `size` bytes. Return a ctypes array and the buffer that it keeps in use."""
         rounded = buffer_size(size)
         with self._lock:
@@ -282,8 +283,9 @@ class Pool:
                 self._recycle(dropped)
             free = self._free.get(rounded)
             buffer = free.pop() if free else None
-            self._created += buffer is None
-            number = self._created
+            if buffer is None:
+                self._last_number += 1
+            number = self._last_number
         if buffer is None:
             buffer = SharedBuffer(number, rounded, prefault=prefault)
             with self._lock:
@@ -296,10 +298,10 @@ class Pool:
         """Return a ctypes array over part of a buffer, which stays in use while the array lives."""
         buffer.holders += 1
         memory = (ctypes.c_ubyte * size).from_buffer(buffer.memory, offset)
-        on_collected(memory, self._drop, buffer)
+        on_collected(memory, self._on_holder_collected, buffer)
         return memory
 
-    def _drop(self, buffer: SharedBuffer) -> None:
+    def _on_holder_collected(self, buffer: SharedBuffer) -> None:
         if not self._closed:
             self._dropped.append(buffer)
 
@@ -313,7 +315,7 @@ class Pool:
             return
         # Track the base: it shares the version counter and often outlives the view.
         base = tensor if tensor._base is None else tensor._base
-        self.originals[token] = _Original(weakref.ref(base), tensor._version, host)
+        self.originals[token] = _SentTensor(weakref.ref(base), tensor._version, host)
 
     def _end_loan(self, loan: Loan) -> None:
         del self._loans[loan.token]
@@ -327,7 +329,7 @@ class Pool:
             return
         if buffer.retired:
             self._by_address.pop(buffer.address, None)
-            self._retired.append(buffer.number)
+            self._retired_numbers.append(buffer.number)
         else:
             self._free.setdefault(buffer.size, []).append(buffer)
 
@@ -368,5 +370,6 @@ def buffer_size(size: int) -> int:
     """Round `size` up to one of four sizes per doubling, to allow reuse with little waste."""
     if size <= MIN_BUFFER_SIZE:
         return MIN_BUFFER_SIZE
-    quarter = 1 << ((size - 1).bit_length() - 3)
-    return -(-size // quarter) * quarter
+    # For example, sizes between 1 and 2 MiB become 1.25, 1.5, 1.75 or 2 MiB.
+    step = 1 << ((size - 1).bit_length() - 3)
+    return -(-size // step) * step

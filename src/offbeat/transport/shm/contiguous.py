@@ -51,6 +51,7 @@ class ContiguousMapper:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._idle: OrderedDict[tuple[Any, ...], _Region] = OrderedDict()
+        """The unused regions, oldest first, by the buffer, offset and length of their pieces."""
         # A finalizer can run in a thread that holds the lock, so it only appends to this queue.
         self._released: deque[_Region] = deque()
         self._pagemap = Pagemap()
@@ -64,7 +65,7 @@ class ContiguousMapper:
         Only the partial pages at its ends are copied. Unless `read_only` is set, the region is
         checked for modified pages before it is reused.
         """
-        starts = [0]
+        starts = [0]  # Each piece's byte offset in the result, followed by the total size.
         for piece in pieces:
             starts.append(starts[-1] + piece.nbytes)
         is_aligned = all(p.offset % PAGE == s % PAGE for p, s in zip(places, starts, strict=False))
@@ -82,8 +83,8 @@ class ContiguousMapper:
             except OSError:
                 return None
         region.read_only = read_only
-        exported = region.lend(pieces, self._released)
-        return torch.frombuffer(exported, dtype=pieces[0].dtype)
+        array = region.lend(pieces, self._released)
+        return torch.frombuffer(array, dtype=pieces[0].dtype)
 
     def close(self) -> None:
         """Release all regions. Existing tensors remain valid until they are garbage collected."""
@@ -148,16 +149,16 @@ class _Region:
         Once the array is garbage collected, the region is appended to `returned`.
         """
         for piece, start, end in zip(pieces, self.starts, self.starts[1:], strict=False):
-            first, last = -(-start // PAGE) * PAGE, end // PAGE * PAGE
+            first, last = -(-start // PAGE) * PAGE, end // PAGE * PAGE  # Its whole pages.
             if first >= last:  # The piece covers no whole page, so copy all of it.
                 first = last = end
-            for begin, stop in ((start, first), (last, end)):
+            for begin, stop in ((start, first), (last, end)):  # The bytes before and after them.
                 if begin < stop:
                     source = piece.data_ptr() + begin - start
                     ctypes.memmove(self.address + begin, source, stop - begin)
-        exported = (ctypes.c_ubyte * self.starts[-1]).from_buffer(self.memory)
-        on_collected(exported, _return, self, returned, pieces)
-        return exported
+        array = (ctypes.c_ubyte * self.starts[-1]).from_buffer(self.memory)
+        on_collected(array, _queue_for_reuse, self, returned, pieces)
+        return array
 
     def clean(self, pagemap: Pagemap) -> None:
         """Discard writes to the mapped pages.
@@ -165,11 +166,13 @@ class _Region:
         Raises:
             OSError: if the pages cannot be discarded.
         """
-        for first, last in () if self.read_only else self.mapped:
+        if self.read_only:
+            return
+        for first, last in self.mapped:
             if pagemap.has_private(self.address + first, last - first):
                 self.memory.madvise(mmap.MADV_DONTNEED, first, last - first)
 
 
-def _return(region: _Region, returned: deque[_Region], pieces: Sequence[Tensor]) -> None:
+def _queue_for_reuse(region: _Region, returned: deque[_Region], pieces: Sequence[Tensor]) -> None:
     """Queue a region for reuse. The `pieces` argument keeps the pieces alive until this call."""
     returned.append(region)

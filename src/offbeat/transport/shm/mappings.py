@@ -39,7 +39,7 @@ DESCRIPTORS_PER_READ = 4
 _DESCRIPTOR_BYTES = array.array("i").itemsize
 _ANCILLARY_BYTES = socket.CMSG_SPACE(DESCRIPTORS_PER_READ * _DESCRIPTOR_BYTES)
 _TRUNCATED = int(socket.MSG_CTRUNC)  # `&` on the enum member takes microseconds.
-_REFUSED = -1
+_DROPPED_FD = -1
 """Placeholder for a descriptor that this process could not receive."""
 
 
@@ -62,10 +62,10 @@ class DescriptorReceiver:
         count, ancillary, flags, _ = sock.recvmsg_into([buffer], _ANCILLARY_BYTES)
         for level, kind, content in ancillary:
             if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-                whole = len(content) - len(content) % _DESCRIPTOR_BYTES
-                self._arrived.extend(array.array("i", content[:whole]))
+                whole_bytes = len(content) - len(content) % _DESCRIPTOR_BYTES
+                self._arrived.extend(array.array("i", content[:whole_bytes]))
         if flags & _TRUNCATED:
-            self._arrived.append(_REFUSED)
+            self._arrived.append(_DROPPED_FD)
         if len(self._arrived) > DESCRIPTORS_PER_READ:
             raise FrameError("received too many file descriptors")
         return count
@@ -79,18 +79,18 @@ class DescriptorReceiver:
         """
         if not self._arrived:
             raise FrameError("received a shared buffer without its file descriptor")
-        if (fd := self._arrived.popleft()) == _REFUSED:
+        if (fd := self._arrived.popleft()) == _DROPPED_FD:
             raise NoDescriptorLeft("too many open files; raise `ulimit -Hn`")
         return fd
 
     def close(self) -> None:
         while self._arrived:
-            if (fd := self._arrived.popleft()) != _REFUSED:
+            if (fd := self._arrived.popleft()) != _DROPPED_FD:
                 os.close(fd)
 
 
 @dataclass(eq=False)
-class _Mapped:
+class _PeerBuffer:
     """A peer's buffer. Each active loan has its own mapping of it."""
 
     fd: int
@@ -110,12 +110,12 @@ class _Mapped:
 class _Payload(NamedTuple):
     """A borrowed or transferred payload that is in use in this process."""
 
-    buffer: _Mapped
+    buffer: _PeerBuffer
     memory: mmap.mmap
     """The buffer, mapped for this payload alone."""
     start: int
     """The mapping's address."""
-    number: int
+    number: int  # The buffer's number in the peer's pool.
     token: int
     offset: int
     length: int
@@ -131,10 +131,12 @@ class Mappings:
     """
 
     def __init__(self, on_release: Callable[[int, int], None]) -> None:
-        self._buffers: dict[int, _Mapped] = {}
+        self._buffers: dict[int, _PeerBuffer] = {}
         self._on_release = on_release
         self._released: deque[_Payload] = deque()
+        """The payloads that are no longer referenced, and wait for `reset_released`."""
         self._bytes = 0
+        """The total size of all mappings, which `BYTE_LIMIT` bounds."""
         self._closed = False
         self._pagemap = Pagemap()
         self._in_use: dict[int, _Payload] = {}
@@ -159,7 +161,7 @@ class Mappings:
         except FrameError:
             os.close(fd)
             raise
-        self._buffers[number] = _Mapped(fd, size)
+        self._buffers[number] = _PeerBuffer(fd, size)
 
     def retire(self, number: int) -> None:
         """Remove a buffer that the peer will not use again.
@@ -221,7 +223,7 @@ class Mappings:
         self._released.clear()
         self._pagemap.close()
 
-    def _map(self, buffer: _Mapped, *, shared: bool) -> mmap.mmap:
+    def _map(self, buffer: _PeerBuffer, *, shared: bool) -> mmap.mmap:
         if self._bytes + buffer.size > BYTE_LIMIT:
             raise FrameError(f"cannot map more than {BYTE_LIMIT} bytes")
         try:
@@ -240,7 +242,7 @@ class Mappings:
         self._on_release(payload.token, payload.length)
 
     def reset_released(self) -> None:
-        """Reset the mappings of released loans, so that the next receive does not have to."""
+        """Discard the modified pages of released loans, and make their mappings reusable."""
         while self._released:
             payload = self._released.popleft()
             if self._closed:

@@ -16,12 +16,12 @@ from functools import lru_cache
 
 import numpy as np
 
-_IN_MEMORY_OR_SWAP, _OF_FILE = np.uint64(3 << 62), np.uint64(1 << 61)
+_IN_MEMORY_OR_SWAP, _FILE_BACKED = np.uint64(3 << 62), np.uint64(1 << 61)
 """Flags of a pagemap entry. A page that exists but is not file-backed is a private copy."""
 _ENTRY_BYTES = 8
 
 # PAGEMAP_SCAN of <linux/fs.h>, since Linux 6.7: it stops at the first page found.
-_SCAN = 0xC0606610
+_PAGEMAP_SCAN = 0xC0606610
 _SCAN_ARGUMENT = struct.Struct("12Q")
 _IS_FILE, _IS_PRESENT, _IS_SWAPPED = 1 << 2, 1 << 3, 1 << 4
 
@@ -33,9 +33,9 @@ class Pagemap:
         self._fd: int | None = None
         self._scans = True
         """Whether to use PAGEMAP_SCAN. False once it has failed, as on older kernels."""
-        self._scan_result = ctypes.create_string_buffer(24)
+        self._scan_result = ctypes.create_string_buffer(24)  # One `struct page_region`.
         # Cache the ioctl's argument, because the same few mappings recur.
-        self._argument = lru_cache(maxsize=64)(self._packed)
+        self._scan_argument = lru_cache(maxsize=64)(self._pack_scan_argument)
 
     def has_private(self, address: int, length: int) -> bool:
         """Return whether any page in the range was modified and is now a private copy.
@@ -56,9 +56,9 @@ class Pagemap:
 
     def _scan(self, fd: int, address: int, length: int) -> bool:
         """Return whether any page in the range is resident or swapped, and not file-backed."""
-        return fcntl.ioctl(fd, _SCAN, self._argument(address, length)) > 0
+        return fcntl.ioctl(fd, _PAGEMAP_SCAN, self._scan_argument(address, length)) > 0
 
-    def _packed(self, address: int, length: int) -> bytearray:
+    def _pack_scan_argument(self, address: int, length: int) -> bytearray:
         """Return the `struct pm_scan_arg` that finds the first private page in a range."""
         packed = _SCAN_ARGUMENT.pack(
             _SCAN_ARGUMENT.size,
@@ -78,11 +78,11 @@ class Pagemap:
 
     def _read(self, fd: int, address: int, length: int) -> bool:
         """Like `_scan`, but read the entry of every page. A short read counts as modified."""
-        entries, first = -(-length // mmap.PAGESIZE), address // mmap.PAGESIZE
-        content = os.pread(fd, entries * _ENTRY_BYTES, first * _ENTRY_BYTES)
+        page_count, first_page = -(-length // mmap.PAGESIZE), address // mmap.PAGESIZE
+        content = os.pread(fd, page_count * _ENTRY_BYTES, first_page * _ENTRY_BYTES)
         pages = np.frombuffer(content, dtype=np.uint64)
-        private = ((pages & _IN_MEMORY_OR_SWAP) != 0) & ((pages & _OF_FILE) == 0)
-        return len(pages) != entries or bool(private.any())
+        private = ((pages & _IN_MEMORY_OR_SWAP) != 0) & ((pages & _FILE_BACKED) == 0)
+        return len(pages) != page_count or bool(private.any())
 
     def close(self) -> None:
         if self._fd is not None:

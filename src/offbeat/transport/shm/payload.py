@@ -2,7 +2,7 @@
 
 The payload starts with a table: the number of parts and the number of released loans; each part's
 location, buffer, loan token, offset and length; and the tokens of the released loans. The inline
-parts follow, each aligned to `ALIGNMENT`.
+parts follow, each aligned to `ALIGNMENT` bytes. `buffers.py` explains loans and tokens.
 """
 
 import functools
@@ -33,8 +33,6 @@ _IN_FRAME = Where.IN_FRAME.value
 _IN_BUFFERS = {where.value: where for where in Where if where is not Where.IN_FRAME}
 _COUNTS = struct.Struct("!II")
 _ENTRY = struct.Struct("!BIQQQ")
-
-
 _TOKEN = struct.Struct("!Q")
 
 
@@ -46,9 +44,9 @@ def compose(
     Memoryviews must have byte format. `released` holds the tokens of loans from the receiver that
     have ended.
     """
-    table = _table(len(parts), len(released))
+    table = _table_struct(len(parts), len(released))
     entries = [len(parts), len(released)]
-    written: list[bytes | memoryview] = [b""]
+    pieces: list[bytes | memoryview] = [b""]  # The table replaces this placeholder.
     end = table.size
     for part in parts:
         if isinstance(part, Loan):
@@ -62,14 +60,14 @@ def compose(
         entries += (_IN_FRAME, 0, 0, 0, length)
         if length:
             padding = -end % ALIGNMENT
-            written += (_PADDINGS[padding], part)
+            pieces += (_PADDINGS[padding], part)
             end += padding + length
-    written[0] = table.pack(*entries, *released)
-    return written
+    pieces[0] = table.pack(*entries, *released)
+    return pieces
 
 
 @functools.cache
-def _table(parts: int, released: int) -> struct.Struct:
+def _table_struct(parts: int, released: int) -> struct.Struct:
     return struct.Struct(_COUNTS.format + _ENTRY.format[1:] * parts + "Q" * released)
 
 
@@ -87,18 +85,20 @@ def split(
     """
     if payload.nbytes < _COUNTS.size:
         raise FrameError(f"payload of {payload.nbytes} bytes is too short")
-    count, released = _COUNTS.unpack_from(payload)
-    tokens = _COUNTS.size + count * _ENTRY.size
-    end = tokens + released * _TOKEN.size
+    part_count, release_count = _COUNTS.unpack_from(payload)
+    entries_end = _COUNTS.size + part_count * _ENTRY.size
+    end = entries_end + release_count * _TOKEN.size
     if end > payload.nbytes:
         raise FrameError(
-            f"payload of {payload.nbytes} bytes cannot hold {count} parts and {released} releases"
+            f"payload of {payload.nbytes} bytes cannot hold {part_count} parts and "
+            f"{release_count} releases"
         )
-    if released:
-        for (token,) in _TOKEN.iter_unpack(payload[tokens:end]):
+    if release_count:
+        for (token,) in _TOKEN.iter_unpack(payload[entries_end:end]):
             end_loan(token)
     parts: list[memoryview] = []
-    for where, buffer, token, offset, length in _ENTRY.iter_unpack(payload[_COUNTS.size : tokens]):
+    entries = _ENTRY.iter_unpack(payload[_COUNTS.size : entries_end])
+    for where, buffer, token, offset, length in entries:
         if where in _IN_BUFFERS:
             parts.append(borrow(_IN_BUFFERS[where], buffer, token, offset, length))
         elif where != _IN_FRAME:
@@ -106,7 +106,7 @@ def split(
         elif length == 0:
             parts.append(payload[:0])
         else:
-            start = end + -end % ALIGNMENT
+            start = end + -end % ALIGNMENT  # Skip the padding.
             end = start + length
             if end > payload.nbytes:
                 raise FrameError(f"payload of {payload.nbytes} bytes has a part that ends at {end}")

@@ -8,7 +8,7 @@ the descriptor when the first small frame arrives on the socket. Frames that do 
 the socket. To preserve the order, each frame in a queue records how many socket frames preceded it.
 A sleeping receiver is woken through the socket.
 
-Queues are implemented in C (`_queues.c`) and are unavailable if the extension was not built.
+Queues are a C extension, documented in `_queues.pyi`, and are unavailable if it was not built.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class QueuePair:
             raise FrameError(str(error)) from None
         if parts is None and self._held is not None:
             parts, self._held = self._held, None
-            self._pass()
+            self._count_socket_frame()
         return parts
 
     def received(self, parts: list[memoryview]) -> list[memoryview]:
@@ -123,10 +123,10 @@ class QueuePair:
         if (earlier := self.take()) is not None:
             self._held = parts
             return earlier
-        self._pass()
+        self._count_socket_frame()
         return parts
 
-    def _pass(self) -> None:
+    def _count_socket_frame(self) -> None:
         """Count a delivered socket frame, which unblocks the queue frames sent after it."""
         self._received += 1
         if self.incoming is not None:

@@ -1,4 +1,4 @@
-"""Parse and listen on addresses: "unix:/path", "unix:@name" or "tcp:ip:port"."""
+"""Socket options, listeners, and addresses: "unix:/path", "unix:@name" or "tcp:ip:port"."""
 
 import errno
 import ipaddress
@@ -44,7 +44,7 @@ def address_towards(name: str) -> str:
     Raises:
         OSError: if `name` cannot be resolved or there is no route to it.
     """
-    family, kind, *_, target = socket.getaddrinfo(name, 22, type=socket.SOCK_DGRAM)[0]
+    family, kind, *_, target = socket.getaddrinfo(name, 22, type=socket.SOCK_DGRAM)[0]  # Any port.
     with socket.socket(family, kind) as probe:
         probe.connect(target)  # On a datagram socket this selects a route and sends nothing.
         return str(probe.getsockname()[0])
@@ -72,7 +72,7 @@ def extend_tcp_timeout(sock: socket.socket, seconds: float) -> None:
     The kernel otherwise drops a silent connection after five minutes or more.
     """
     if seconds > 5 * KEEPALIVE_SECONDS:
-        milliseconds = int(min(2000 * seconds, (1 << 31) - 1))
+        milliseconds = int(min(2000 * seconds, (1 << 31) - 1))  # Twice as long, within a C int.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
 
@@ -83,15 +83,16 @@ def listen(
 
     "tcp:ip:first-last" selects the first free port of a range. `anywhere` permits 0.0.0.0 and ::.
     """
-    if ports := re.fullmatch(r"(tcp:.*):([0-9]+)-([0-9]+)", address):
-        for port in range(int(ports[2]), int(ports[3]) + 1):
+    if port_range := re.fullmatch(r"(tcp:.*):([0-9]+)-([0-9]+)", address):
+        prefix, first, last = port_range.groups()
+        for port in range(int(first), int(last) + 1):
             try:
-                return listen(f"{ports[1]}:{port}", buffer_bytes, anywhere=anywhere)
+                return listen(f"{prefix}:{port}", buffer_bytes, anywhere=anywhere)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
         raise OSError(errno.EADDRINUSE, f"cannot listen at {address}: all ports are in use")
-    family, target = socket_address(address)
+    family, target = socket_address(address)  # `target` is (ip, port) for TCP, or else a path.
     if (
         not anywhere
         and isinstance(target, tuple)

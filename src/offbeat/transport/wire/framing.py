@@ -90,6 +90,7 @@ class FrameReader:
         self._staged_start = self._staged_end = 0
         """The range of unconsumed bytes in `_staged`."""
         self._header: tuple[Kind, int] | None = None
+        """The kind and source of the frame whose payload is being received, if any."""
         self._payload = memoryview(b"")
         self._filled = 0
         self.drained = False
@@ -120,7 +121,7 @@ class FrameReader:
                 self._staged_end += self._receive_into(sock, self._staged[self._staged_end :])
                 if self._staged_end - self._staged_start < HEADER.size:
                     return None
-            return self._begin()
+            return self._parse_header()
         self._filled += self._receive_into(sock, self._payload[self._filled :])
         if self._filled < self._payload.nbytes:
             return None
@@ -131,11 +132,11 @@ class FrameReader:
     def _make_room(self) -> None:
         """Move a partial header to the start of the staging buffer."""
         if self._staged_start < self._staged_end:
-            left = bytes(self._staged[self._staged_start : self._staged_end])
-            self._staged[: len(left)] = left
+            partial = bytes(self._staged[self._staged_start : self._staged_end])
+            self._staged[: len(partial)] = partial
         self._staged_start, self._staged_end = 0, self._staged_end - self._staged_start
 
-    def _begin(self) -> Frame | None:
+    def _parse_header(self) -> Frame | None:
         """Parse the staged header. Return the frame if its whole payload is staged too."""
         magic, version, kind, source, length = HEADER.unpack_from(self._staged, self._staged_start)
         known_kind = _KINDS.get(kind)
@@ -144,9 +145,10 @@ class FrameReader:
         start = self._staged_start + HEADER.size
         end = start + length
         if end <= self._staged_end:
-            self._staged_start, self._staged_end = (
-                (0, 0) if end == self._staged_end else (end, self._staged_end)
-            )
+            if end == self._staged_end:  # The staging buffer is now empty.
+                self._staged_start = self._staged_end = 0
+            else:
+                self._staged_start = end
             return Frame(known_kind, source, memoryview(bytearray(self._staged[start:end])))
         self._payload = memoryview(self._allocate(length))
         self._filled = self._staged_end - start

@@ -82,9 +82,10 @@ def check_answer(frame: Frame, *, secret: bytes, host: int, nonce: bytes, sessio
     if frame.kind is not Kind.ANSWER:
         raise FrameError(f"expected a challenge response, got {frame.kind.name}")
     answer = bytes(frame.payload)
-    if len(answer) - NONCE_BYTES - PROOF_BYTES not in (0, LABEL.size):
+    label_bytes = len(answer) - NONCE_BYTES - PROOF_BYTES
+    if label_bytes not in (0, LABEL.size):
         raise FrameError(f"invalid challenge response of {len(answer)} bytes")
-    dialer_nonce, claimed = answer[:-PROOF_BYTES], answer[-PROOF_BYTES:]
+    dialer_nonce, dialer_proof = answer[:-PROOF_BYTES], answer[-PROOF_BYTES:]
     prove = functools.partial(
         proof,
         secret,
@@ -94,7 +95,7 @@ def check_answer(frame: Frame, *, secret: bytes, host: int, nonce: bytes, sessio
         acceptor_nonce=nonce,
         session=session,
     )
-    if not hmac.compare_digest(claimed, prove("dial")):
+    if not hmac.compare_digest(dialer_proof, prove("dial")):
         raise FrameError("wrong secret" + (", or an intercepted connection" if session else ""))
     return prove("accept")
 
@@ -122,7 +123,8 @@ def dial(
 ) -> socket.socket:
     """Connect to process `to`, authenticate within `timeout` seconds and return a blocking socket.
 
-    `tls` applies only to TCP connections. `label` is called once the socket is connected.
+    `tls` applies only to TCP connections. `label` is called with the connected socket. It returns a
+    packed `Label`, or empty bytes if this is the only connection to the peer.
 
     Raises:
         DuplicatePeerError: if the peer has a connection with this ID, possibly one whose loss it
@@ -135,6 +137,7 @@ def dial(
     has_connected = False
     family, target = socket_address(address)
     sock = socket.socket(family, socket.SOCK_STREAM)
+    reader = FrameReader(HANDSHAKE_FRAME_BYTES)
 
     def set_timeout() -> None:
         remaining = deadline - time.monotonic()
@@ -155,7 +158,6 @@ def dial(
             raise FrameError(f"expected {kind.name}, got {frame.kind.name}")
         return frame.payload
 
-    reader = FrameReader(HANDSHAKE_FRAME_BYTES)
     try:
         tune(sock, buffer_bytes)
         while True:
@@ -188,25 +190,30 @@ def dial(
         return sock
     except (OSError, EOFError) as error:
         sock.close()
-        kind = ConnectionError
-        reason = str(error)
-        if isinstance(error, DuplicatePeerError):
-            kind = DuplicatePeerError
-        elif isinstance(error, TimeoutError):
-            # The kernel gives up on an unanswered connection after about two minutes.
-            reason = error.strerror or f"no response within {timeout:.3g} s"
-            if has_connected:
-                reason += " (is another program listening at that address?)"
-        elif isinstance(error, ssl.SSLError):
-            kind = HandshakeError
-            detail = getattr(error, "verify_message", None) or error.reason
-            is_date_error = re.search("expired|not yet valid", str(detail), re.IGNORECASE)
-            hint = "valid today" if is_date_error else "signed by the same CA"
-            reason = f"TLS failed (are both certificates {hint}?): {detail}"
-        elif isinstance(error, (EOFError, ConnectionResetError)):
-            kind = HandshakeError
-            reason = "handshake refused (do both ends use the same secret?)"
-        elif isinstance(error, FrameError):
-            kind = HandshakeError
+        error_type, reason = _diagnose(error, timeout, has_connected)
         text = f"process {host} cannot connect to process {to} at {address}: {reason}"
-        raise kind(text) from error
+        raise error_type(text) from error
+
+
+def _diagnose(
+    error: OSError | EOFError, timeout: float, has_connected: bool
+) -> tuple[type[ConnectionError], str]:
+    """Return the exception type that `dial` raises for an error, and the reason that it gives."""
+    if isinstance(error, DuplicatePeerError):
+        return DuplicatePeerError, str(error)
+    if isinstance(error, TimeoutError):
+        # `strerror` is set if the kernel gave up first, which it does after about two minutes.
+        reason = error.strerror or f"no response within {timeout:.3g} s"
+        if has_connected:
+            reason += " (is another program listening at that address?)"
+        return ConnectionError, reason
+    if isinstance(error, ssl.SSLError):
+        detail = getattr(error, "verify_message", None) or error.reason
+        is_date_error = re.search("expired|not yet valid", str(detail), re.IGNORECASE)
+        hint = "valid today" if is_date_error else "signed by the same CA"
+        return HandshakeError, f"TLS failed (are both certificates {hint}?): {detail}"
+    if isinstance(error, (EOFError, ConnectionResetError)):
+        return HandshakeError, "handshake refused (do both ends use the same secret?)"
+    if isinstance(error, FrameError):
+        return HandshakeError, str(error)
+    return ConnectionError, str(error)

@@ -43,11 +43,12 @@ class Liveness:
 
     def __init__(self, sock: Connection, now: float, min_timeout: float) -> None:
         self._sock, self._min_timeout = sock, min_timeout
-        self.last_received = self.last_sent = self._measured = now
+        self.last_received = self.last_sent = self._measured_at = now
         self.bandwidth: float | None = None
         """Smoothed bytes acknowledged per second, or None before the first sample."""
         self.in_flight = 0
         self.written = self._acknowledged = 0
+        """Total bytes written, and total bytes acknowledged at the last `measure`."""
 
     def wrote(self, count: int, now: float) -> None:
         """Record that the kernel accepted `count` bytes."""
@@ -66,14 +67,14 @@ class Liveness:
         """Update the bytes in flight and the bandwidth estimate."""
         self.in_flight = _unacknowledged(self._sock)
         acknowledged = self.written - self.in_flight
-        progress, seconds = acknowledged - self._acknowledged, now - self._measured
+        progress, seconds = acknowledged - self._acknowledged, now - self._measured_at
         # Skip samples that do not reflect the bandwidth: no progress means an outage, and little
         # progress with nothing in flight means an idle link.
         if progress >= (1 if self.in_flight else MIN_PROGRESS) and seconds > 0:
             newest = progress / seconds
-            before = newest if self.bandwidth is None else self.bandwidth
-            self.bandwidth = before + SMOOTHING * (newest - before)
-        self._acknowledged, self._measured = acknowledged, now
+            previous = newest if self.bandwidth is None else self.bandwidth
+            self.bandwidth = previous + SMOOTHING * (newest - previous)
+        self._acknowledged, self._measured_at = acknowledged, now
 
     def discount(self, seconds: float) -> None:
         """Deduct `seconds` from the peer's silence, because this process was not reading."""

@@ -1,4 +1,4 @@
-"""The queue of frames that a socket has not accepted yet."""
+"""The queue of frames that a socket has not accepted yet. Each `Stream` has one."""
 
 import errno
 import socket
@@ -6,7 +6,7 @@ import struct
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from .framing import Kind, header
 from .streams import Connection
@@ -24,8 +24,15 @@ class File(Protocol):
     def fd(self) -> int: ...
 
 
+class _Attachment(NamedTuple):
+    """A file whose descriptor is sent with the first byte of a queued view."""
+
+    view: memoryview
+    file: File
+
+
 class Outbox:
-    """A queue of outgoing bytes and the file descriptors attached to them.
+    """A queue of outgoing bytes, and of the shared-memory descriptors that are sent with them.
 
     Args:
         host: the ID of this process, used as the source of frames.
@@ -35,17 +42,16 @@ class Outbox:
         self._host = host
         self.nbytes = 0
         self.stalled = False
-        """Whether too many descriptors are in flight. No event signals when that ends."""
+        """Whether a write failed with too many descriptors in flight. Only a retry can clear it."""
         self._views: deque[memoryview] = deque()
-        self._descriptors: deque[tuple[memoryview, File]] = deque()
-        """Pairs of a view and the file whose descriptor is sent with the view's first byte."""
+        self._descriptors: deque[_Attachment] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._views)
 
     def append(self, kind: Kind, content: Sequence[bytes | memoryview] = ()) -> None:
         """Queue a frame. Memoryviews must have byte format."""
-        self._queue(self._pieces(kind, content))
+        self._queue(self._frame_pieces(kind, content))
 
     def send(self, sock: Connection, kind: Kind, content: Sequence[bytes | memoryview]) -> int:
         """Queue a frame, write without blocking, and return the number of bytes written.
@@ -53,7 +59,7 @@ class Outbox:
         Raises:
             OSError: see `write`.
         """
-        pieces = self._pieces(kind, content)
+        pieces = self._frame_pieces(kind, content)
         if self._views or len(pieces) > 1:
             self._queue(pieces)
             return self.write(sock)
@@ -70,7 +76,7 @@ class Outbox:
         """Queue a frame with the descriptor of a file."""
         first = len(self._views)
         self.append(kind, content)
-        self._descriptors.append((self._views[first], file))
+        self._descriptors.append(_Attachment(self._views[first], file))
 
     def write(self, sock: Connection) -> int:
         """Write queued data without blocking, and return the number of bytes written.
@@ -80,7 +86,7 @@ class Outbox:
         """
         total = 0
         self.stalled = False
-        # Each descriptor starts a new write, which bounds the number of writes.
+        # Write once, and once more for each descriptor, which needs a `sendmsg` of its own.
         for _ in range(1 + len(self._descriptors)):
             try:
                 sent = self._write_once(sock)
@@ -93,7 +99,7 @@ class Outbox:
                 break
             total += sent
             self.nbytes -= sent
-            while sent > 0:
+            while sent > 0:  # Remove the written bytes from the queue.
                 if sent < self._views[0].nbytes:
                     self._views[0] = self._views[0][sent:]
                     break
@@ -102,7 +108,7 @@ class Outbox:
                 break
         return total
 
-    def _pieces(
+    def _frame_pieces(
         self, kind: Kind, content: Sequence[bytes | memoryview]
     ) -> Sequence[bytes | memoryview]:
         """Return a frame's buffers, joined into one if the frame is small."""
@@ -132,13 +138,13 @@ class Outbox:
             return sock.sendmsg(self._views, (), _NO_SIGNAL)
         views: list[memoryview] = []
         ancillary: list[tuple[int, int, bytes]] = []
-        next_with_descriptor = self._descriptors[0][0] if self._descriptors else None
+        next_with_descriptor = self._descriptors[0].view if self._descriptors else None
         for view in islice(self._views, BUFFERS_PER_WRITE):
             if view is next_with_descriptor and not views:
-                descriptor = struct.pack("@i", self._descriptors[0][1].fd)
+                descriptor = struct.pack("@i", self._descriptors[0].file.fd)
                 ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptor)]
                 next_with_descriptor = (
-                    self._descriptors[1][0] if len(self._descriptors) > 1 else None
+                    self._descriptors[1].view if len(self._descriptors) > 1 else None
                 )
             elif view is next_with_descriptor:
                 break

@@ -1,4 +1,4 @@
-"""Several TCP connections that act as one, for links with a long round trip.
+"""Several TCP connections, called streams, that act as one, for links with a long round trip.
 
 A TCP connection has at most its send buffer in flight, 4 MiB by default on Linux, whatever the
 bandwidth. A `Bundle` cuts its bytes into stripes and sends each on a connection that has room, so a
@@ -27,8 +27,9 @@ from .tls import has_pending
 SECONDS_PER_STREAM = 0.005
 """Open one connection per this much round-trip time, which sustains about 5 Gbit/s."""
 DEFAULT_LIMIT, LIMIT = 16, 64
+"""The most connections to one peer: by default, and with OFFBEAT_STREAMS."""
 STRIPE = 1 << 15
-"""Stripe size in bytes. It fits a new connection's send buffer, so slow starts overlap."""
+"""Stripe size in bytes. It fits a new connection's send buffer, so all ramp up together."""
 MAX_UNSENT = 1 << 18
 """Maximum unsent bytes per connection. They delay the reading of all later stripes."""
 WINDOW = 1 << 22
@@ -58,14 +59,17 @@ class Label(NamedTuple):
     """Identifies a connection's position in a bundle. Sent in the authenticated handshake."""
 
     bundle: bytes
+    """A random ID that the bundle's connections share."""
     place: int
+    """The index of this connection, below `size`."""
     size: int
 
 
 class Bundle:
     """Connected sockets, used like one non-blocking socket by one reader and one writer.
 
-    Its descriptor is readable when the bundle is ready for an event passed to `expect`.
+    `fileno` is an epoll descriptor. It is readable whenever the bundle is ready for one of the
+    events that were passed to `expect`.
     """
 
     def __init__(self, sockets: Sequence[socket.socket]) -> None:
@@ -78,13 +82,13 @@ class Bundle:
             self._room.register(sock, select.POLLOUT)
             keep_alive(sock)  # Each heartbeat uses only one socket.
             _grow_receive_buffer(sock)
-        self._places = {sock.fileno(): place for place, sock in enumerate(sockets)}
-        self._ready: deque[int] = deque()
-        """The sockets that had room when last polled, and have not been written to since."""
+        self._index_by_fd = {sock.fileno(): place for place, sock in enumerate(sockets)}
+        self._writable: deque[int] = deque()
+        """The indices of the sockets that had room when last polled, and were not used since."""
         self.reading = self._writing = sockets[0]
         """The sockets that carry the current incoming and outgoing stripes."""
         self._unread = self._unsent = STRIPE
-        """Bytes left in the current stripe."""
+        """Bytes left in the current incoming and outgoing stripes."""
         self._epoll, self._lock = select.epoll(), threading.Lock()
         self._watched: dict[socket.socket, int] = {}
         self.expect(select.EPOLLIN)
@@ -101,7 +105,7 @@ class Bundle:
     def expect(self, events: int) -> None:
         """Set the epoll events for which the bundle's descriptor becomes readable."""
         self._events = events
-        self._watch()
+        self._update_watched()
 
     def sendmsg(
         self, buffers: Iterable[memoryview], ancillary: Sequence[Any] = (), flags: int = 0
@@ -122,24 +126,24 @@ class Bundle:
             if not total:
                 raise
         finally:
-            self._watch()
+            self._update_watched()
         return total
 
     def _begin_stripe(self, flags: int) -> None:
         """Choose a socket that has room, and send its index at the end of the previous stripe."""
-        if not self._ready:
-            self._ready.extend(self._places[fd] for fd, _ in self._room.poll(0))
-        if not self._ready:
+        if not self._writable:
+            self._writable.extend(self._index_by_fd[fd] for fd, _ in self._room.poll(0))
+        if not self._writable:
             raise BlockingIOError
-        self._writing.sendmsg([memoryview(bytes([self._ready[0]]))], (), flags)
-        self._writing, self._unsent = self.sockets[self._ready.popleft()], STRIPE
+        self._writing.sendmsg([memoryview(bytes([self._writable[0]]))], (), flags)
+        self._writing, self._unsent = self.sockets[self._writable.popleft()], STRIPE
 
     def recv_into(self, buffer: memoryview) -> int:
         """Like `recv_into` on a non-blocking socket. Reads the stripes in their order."""
         total = 0
         try:
             while total < min(buffer.nbytes, BYTES_PER_CALL):
-                if not self._unread and not self._find_stripe():
+                if not self._unread and not self._read_next_index():
                     break
                 if not (count := self.reading.recv_into(buffer[total : total + self._unread])):
                     break
@@ -150,10 +154,10 @@ class Bundle:
             if not total or isinstance(error, ConnectionAbortedError):
                 raise
         finally:
-            self._watch()
+            self._update_watched()
         return total
 
-    def _find_stripe(self) -> bool:
+    def _read_next_index(self) -> bool:
         """Move to the socket with the next stripe. Return False at the end of the input."""
         place = bytearray(1)
         if not self.reading.recv_into(place):
@@ -174,14 +178,14 @@ class Bundle:
         for sock in self.sockets:
             sock.close()
 
-    def _watch(self) -> None:
-        """Watch only the sockets that are needed next: others may be ready, or closed, earlier."""
+    def _update_watched(self) -> None:
+        """Watch only the sockets needed next. Others may be ready or closed before their turn."""
         with self._lock:
             if self._epoll.closed:
                 return
             wanted: dict[socket.socket, int] = {}
             if self._events & select.EPOLLOUT:
-                has_next_socket = self._unsent or self._ready
+                has_next_socket = self._unsent or self._writable
                 wanted = dict.fromkeys(
                     [self._writing] if has_next_socket else self.sockets, select.EPOLLOUT
                 )
@@ -254,8 +258,8 @@ def _streams_needed(sock: socket.socket) -> int:
     if (count := stream_count(_round_trip(sock))) == 1:
         return 1
     # A busy machine can delay one packet, so measure again.
-    with socket.create_connection(sock.getpeername()[:2], sock.gettimeout()) as second:
-        return min(count, stream_count(_round_trip(second)))
+    with socket.create_connection(sock.getpeername()[:2], sock.gettimeout()) as probe:
+        return min(count, stream_count(_round_trip(probe)))
 
 
 def _round_trip(sock: socket.socket) -> float:

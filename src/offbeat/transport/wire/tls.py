@@ -37,7 +37,7 @@ class TLS:
     """The authority's certificate."""
 
     def __post_init__(self) -> None:
-        self.context(server=True)
+        self.context(server=True)  # Check the files now, before a connection needs them.
 
     @classmethod
     def of_folder(cls, folder: Path) -> Self:
@@ -53,7 +53,7 @@ class TLS:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         if server:
-            context.num_tickets = 0
+            context.num_tickets = 0  # Sessions are never resumed.
         for name, path in (("cert", self.cert), ("key", self.key), ("ca", self.ca)):
             try:
                 path.read_bytes()
@@ -84,10 +84,10 @@ class TLSSocket(ssl.SSLSocket):
     _lock: threading.Lock
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
-        made = super().__new__(cls, *args, **options)
+        sock = super().__new__(cls, *args, **options)
         # OpenSSL connections are not thread-safe.
-        made._lock = threading.Lock()
-        return made
+        sock._lock = threading.Lock()
+        return sock
 
     def sendmsg(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, buffers: Iterable[memoryview], ancillary: Sequence[Any] = (), flags: int = 0
