@@ -18,11 +18,12 @@ def apportion(
     # finish it first.
     seconds = (total - least * len(speeds)) / sum(speeds)
     sizes = [int(min(max(least, seconds * speed), most)) for speed in speeds]
-    finishes = [((size + 1) / speeds[k], k) for k, size in enumerate(sizes) if size < most]
-    heapq.heapify(finishes)
+    # A heap of (finish time with one more sample, worker).
+    next_finish = [((size + 1) / speeds[k], k) for k, size in enumerate(sizes) if size < most]
+    heapq.heapify(next_finish)
     for _ in range(total - sum(sizes)):
-        _, worker = heapq.heappop(finishes)
+        _, worker = heapq.heappop(next_finish)
         sizes[worker] += 1
         if sizes[worker] < most:
-            heapq.heappush(finishes, ((sizes[worker] + 1) / speeds[worker], worker))
+            heapq.heappush(next_finish, ((sizes[worker] + 1) / speeds[worker], worker))
     return sizes

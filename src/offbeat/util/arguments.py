@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-_LONGEST = 60
+_MAX_REPR_LENGTH = 60
 """The maximum length of a value's repr in an error message."""
 
 
@@ -18,7 +18,7 @@ def require_instance(name: str, value: Any, kind: type, example: str) -> None:
             f"{name} is the class {class_name}; pass an instance, such as {name}={class_name}()"
         )
     description = repr(value)
-    if len(description) > _LONGEST or "\n" in description:
+    if len(description) > _MAX_REPR_LENGTH or "\n" in description:
         description = f"an instance of {type(value).__name__}"
     raise ValueError(
         f"{name} is {description}; pass a {kind.__name__.lower()}, such as {name}={example}"

@@ -1,4 +1,4 @@
-"""Parse command-line options: their names, and calls such as `my_file.py:Name(setting=value)`."""
+"""Parse command-line values such as `Name(setting=value)`, and normalize or suggest names."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def is_call(text: str) -> bool:
 def config_of(text: str) -> dict[str, Any]:
     """Convert a name or a call to the dictionary that a config file would contain.
 
-    For example, `TopK(k=3)` gives `{"class_path": "TopK", "init_args": {"k": 3}}`.
+    `TopK` gives `{"class_path": "TopK"}`, and `TopK(k=3)` adds `"init_args": {"k": 3}`. A name such
+    as `my_file.py:Name` is imported, and becomes `my_file.Name`.
 
     Raises:
         ValueError: if the text cannot be parsed.
@@ -38,32 +39,34 @@ def config_of(text: str) -> dict[str, Any]:
     # A quantity such as 50ms is not Python syntax, so quote it.
     settings = _STRING_OR_QUANTITY.sub(lambda m: repr(m[1]) if m[1] else m[0], settings)
     try:
-        spec = _spec(ast.parse(f"{dotted}{bracket}{settings}", mode="eval").body)
+        spec = _to_config(ast.parse(f"{dotted}{bracket}{settings}", mode="eval").body)
     except (SyntaxError, ValueError):
         raise ValueError(f"cannot parse {text!r}; expected Name or Name(setting=value)") from None
     return {"class_path": spec} if isinstance(spec, str) else spec
 
 
-def _spec(node: ast.expr) -> Any:
+def _to_config(node: ast.expr) -> Any:
     """Convert a keyword-only call, a name, a list or a literal to jsonargparse's format."""
     if isinstance(node, ast.Call):
         if node.args or any(keyword.arg is None for keyword in node.keywords):
             raise ValueError("only keyword arguments are supported")
-        settings = {str(keyword.arg): _spec(keyword.value) for keyword in node.keywords}
-        return {"class_path": _spec(node.func), "init_args": settings}
+        settings = {str(keyword.arg): _to_config(keyword.value) for keyword in node.keywords}
+        return {"class_path": _to_config(node.func), "init_args": settings}
     if isinstance(node, ast.Name | ast.Attribute):
         return ast.unparse(node)
     if isinstance(node, ast.List | ast.Tuple):
-        return [_spec(item) for item in node.elts]
+        return [_to_config(item) for item in node.elts]
     if isinstance(node, ast.Dict) and all(isinstance(key, ast.Name) for key in node.keys):
-        return {_spec(k): _spec(v) for k, v in zip(node.keys, node.values, strict=True) if k}
+        items = zip(node.keys, node.values, strict=True)
+        return {_to_config(key): _to_config(value) for key, value in items if key}
     return ast.literal_eval(node)
 
 
 def setting_name(name: str) -> str:
     """Return the name of an option or setting with underscores, however it was written.
 
-    Hyphens below a setting of the problem are kept, because they may be part of a column's name.
+    For example, `batch-size` becomes `batch_size`. In `problem.types.a-b`, the hyphen after the
+    problem's setting is kept, because it may be part of a column's name.
     """
     parts = name.split(".")
     end = len(parts)
@@ -80,7 +83,7 @@ def with_underscores(options: Sequence[str]) -> list[str]:
 
 
 def nearest(name: str, known: Iterable[str], otherwise: str = "") -> str:
-    """Suggest the known names that resemble `name`, to end a sentence, or return `otherwise`."""
+    """Return "; did you mean X?" with the known names that resemble `name`, or `otherwise`."""
     by_lower = {k.lower(): k for k in known}
     # Also match a name by its capitals, so that `lsgd` suggests `LocalSGD`.
     by_lower |= {"".join(c for c in k if c.isupper()).lower(): k for k in by_lower.values()}

@@ -68,7 +68,7 @@ def citations(described: type) -> list[Citation]:
         for authors, title, where, year in _WORK.findall(" ".join(paragraph.split())):
             papers.append(
                 Citation(
-                    authors=authors.strip().rpartition(": ")[2],
+                    authors=authors.strip().rpartition(": ")[2],  # Drop a leading "remark: ".
                     title=title,
                     where=where.strip().rstrip("."),
                     year=int(year),

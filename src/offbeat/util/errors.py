@@ -1,4 +1,4 @@
-"""Exceptions that end a run."""
+"""Exceptions that end a run, and helpers for reporting an exception."""
 
 from __future__ import annotations
 

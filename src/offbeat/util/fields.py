@@ -1,4 +1,4 @@
-"""Markers for the dataclass fields of serialized settings."""
+"""Markers for the dataclass fields of saved settings, as in `field(metadata=OMIT_DEFAULT)`."""
 
 OMIT_DEFAULT = {"omit_default": True}
 """Leaves a field out of saved configs while it has its default value.

@@ -7,14 +7,14 @@ import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
 PathName = str | os.PathLike[str]
 
 
 def files_in(path: PathName) -> Iterator[str]:
-    """Yield a file, or the non-hidden files below a directory in sorted order."""
+    """Yield `path` if it is a file, or else the non-hidden files below it in sorted order."""
     path = os.path.expanduser(path)
     if os.path.isfile(path):
         yield path
@@ -39,6 +39,13 @@ def stamp(paths: Iterable[PathName | None]) -> int:
     return result
 
 
+class _Result(NamedTuple, Generic[T]):
+    """A cached value, and the `stamp` of the files that it was read from."""
+
+    files_hash: int
+    value: T
+
+
 class FileCache(Generic[T]):
     """A function whose recent results are reused while the files that it reads are unchanged."""
 
@@ -48,22 +55,22 @@ class FileCache(Generic[T]):
         self._read, self._paths = read, paths
 
         # `lru_cache` only provides one mutable slot per argument tuple, and evicts old ones. A slot
-        # is empty or holds one pair of the files' `stamp` and the result.
-        def new_entry(*arguments: Any) -> list[tuple[int, T]]:
+        # is a list that is empty or holds the latest result.
+        def new_slot(*arguments: Any) -> list[_Result[T]]:
             return []
 
-        self._entry = functools.lru_cache(maxsize)(new_entry)
+        self._slot = functools.lru_cache(maxsize)(new_slot)
 
     def __call__(self, *arguments: Any) -> T:
-        entry, current = self._entry(*arguments), stamp(self._paths(*arguments))
-        if not entry or entry[0][0] != current:
-            entry[:] = [(current, self._read(*arguments))]
-        return entry[0][1]
+        slot, files_hash = self._slot(*arguments), stamp(self._paths(*arguments))
+        if not slot or slot[0].files_hash != files_hash:
+            slot[:] = [_Result(files_hash, self._read(*arguments))]
+        return slot[0].value
 
     def latest(self, *arguments: Any) -> T:
         """Return the last result without checking the files, so that a run sees one version."""
-        entry = self._entry(*arguments)
-        return entry[0][1] if entry else self(*arguments)
+        slot = self._slot(*arguments)
+        return slot[0].value if slot else self(*arguments)
 
 
 def file_cache(

@@ -1,4 +1,4 @@
-"""Atomic writes of files and directories, and file locks."""
+"""Atomic writes of files and directories, checksums of their content, and file locks."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from pathlib import Path
 
 PART = ".part-"
 """Name prefix of files and directories that are still being written."""
-_OLD = f"{PART}old-"
+_OLD_PREFIX = f"{PART}old-"
 """Name prefix of a directory that is being replaced."""
-_BLOCK = 16 << 20
+_BLOCK_BYTES = 16 << 20
 
 Content = bytes | memoryview
 """Data in memory, or a view of a whole, unmodified mapped file."""
@@ -55,8 +55,8 @@ if sys.platform == "win32":
     import msvcrt
 
     def _lock(file: int) -> None:
-        # Windows locks also block readers, so lock a byte far past the end of the file. filelock
-        # locks the first byte, which would make the manifest of a running sweep unreadable.
+        # Windows locks also block readers, so lock a byte far past the end of the file. The
+        # `filelock` package locks the first byte, which would make the file unreadable.
         position = os.lseek(file, 0, os.SEEK_CUR)
         os.lseek(file, 1 << 30, os.SEEK_SET)
         try:
@@ -89,25 +89,25 @@ def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
         _remove_partial(folder)
         draft.mkdir()
         for name, content in contents.items():
-            _write(draft / name, content)
-        _sync(draft)
+            _write_file(draft / name, content)
+        _sync_directory(draft)
         if path.exists():
             # A nonempty directory cannot be replaced in one atomic step.
-            old = folder / f"{_OLD}{path.name}"
+            old = folder / f"{_OLD_PREFIX}{path.name}"
             os.rename(path, old)
             os.rename(draft, path)
             shutil.rmtree(old, ignore_errors=True)
         else:
             os.rename(draft, path)
-        _sync(folder)
-        _sync(folder.parent)
+        _sync_directory(folder)
+        _sync_directory(folder.parent)
     except OSError:
         shutil.rmtree(draft, ignore_errors=True)
         raise
 
 
 def crc32(content: Content) -> int:
-    """Like `zlib.crc32`, but a mapped file does not stay in memory."""
+    """Like `zlib.crc32`, but release the pages of a mapped file after reading them."""
     result = 0
     for block in _blocks(content):
         result = zlib.crc32(block, result)
@@ -117,16 +117,16 @@ def crc32(content: Content) -> int:
 def _blocks(content: Content) -> Iterator[memoryview]:
     """Yield `content` in blocks. The pages of a mapped file are released after each block."""
     view = memoryview(content)
-    for start in range(0, len(view), _BLOCK):
-        yield view[start : start + _BLOCK]
+    for start in range(0, len(view), _BLOCK_BYTES):
+        yield view[start : start + _BLOCK_BYTES]
         if isinstance(view.obj, mmap.mmap) and sys.platform != "win32":
             view.obj.madvise(mmap.MADV_DONTNEED)
 
 
 def put_back(folder: Path) -> None:
     """Restore directories in `folder` whose replacement was interrupted between its renames."""
-    for old in folder.glob(f"{_OLD}*"):
-        path = folder / old.name.removeprefix(_OLD)
+    for old in folder.glob(f"{_OLD_PREFIX}*"):
+        path = folder / old.name.removeprefix(_OLD_PREFIX)
         if not path.exists():
             os.rename(old, path)
 
@@ -138,7 +138,7 @@ def _remove_partial(folder: Path) -> None:
         shutil.rmtree(leftover, ignore_errors=True)
 
 
-def _write(path: Path, content: Content) -> None:
+def _write_file(path: Path, content: Content) -> None:
     """Write a file and sync it to disk."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0), 0o644)
     try:
@@ -150,7 +150,7 @@ def _write(path: Path, content: Content) -> None:
         os.close(fd)
 
 
-def _sync(directory: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     if not hasattr(os, "O_DIRECTORY"):
         return  # Windows cannot open a directory.
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)

@@ -13,11 +13,11 @@ from torch.optim import Optimizer
 
 def label(value: Any) -> str:
     """Format a value as `Name(setting=value)` with its non-default settings, or as plain text."""
-    if isinstance(value, functools.partial):
+    if isinstance(value, functools.partial):  # An optimizer class with its settings.
         settings: Mapping[str, Any] = value.keywords
-        return _call(optimizer_class(value).__name__, dict(settings))
+        return _format_call(optimizer_class(value).__name__, dict(settings))
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _call(type(value).__name__, changed_settings(value))
+        return _format_call(type(value).__name__, changed_settings(value))
     if isinstance(value, type):
         return value.__name__
     if isinstance(value, float):
@@ -28,7 +28,7 @@ def label(value: Any) -> str:
         # Sorted, because set order differs between processes.
         return f"{{{', '.join(sorted(map(label, value)))}}}"
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{key}: {label(held)}' for key, held in value.items())}}}"
+        return f"{{{', '.join(f'{key}: {label(item)}' for key, item in value.items())}}}"
     return "null" if value is None else str(value)
 
 
@@ -46,10 +46,10 @@ def file_name(label: str) -> str:
     return re.sub(r"[^\w.=,-]+", "-", label).strip("-")
 
 
-def _call(name: str, settings: Mapping[str, Any]) -> str:
+def _format_call(name: str, settings: Mapping[str, Any]) -> str:
     if not settings:
         return name
-    return f"{name}({', '.join(f'{key}={label(held)}' for key, held in settings.items())})"
+    return f"{name}({', '.join(f'{key}={label(item)}' for key, item in settings.items())})"
 
 
 def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:

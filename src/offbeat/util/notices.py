@@ -27,14 +27,14 @@ def named(unit: str, numbers: Collection[int]) -> str:
 
 @contextmanager
 def noticed(waits: str | Callable[[], str]) -> Generator[None]:
-    """Print `waits` and the elapsed time every `NOTICE` seconds until the `with` block ends."""
+    """Print the message `waits` and the elapsed time periodically during the `with` block."""
     finished = threading.Event()
 
     def repeat() -> None:
-        for times in itertools.count(1):
+        for count in itertools.count(1):
             if finished.wait(NOTICE):
                 return
-            say(f"{waits() if callable(waits) else waits}, {times * NOTICE:.0f} s")
+            say(f"{waits() if callable(waits) else waits}, {count * NOTICE:.0f} s")
 
     thread = threading.Thread(target=repeat, daemon=True)
     thread.start()

@@ -1,5 +1,6 @@
 """The one mechanism by which offbeat replaces attributes of PyTorch, Python and other libraries.
 
+`replace` sets an attribute and `wrap` intercepts a function. Both return a `Patch` that undoes it.
 `docs/reference/patches.md` lists every patch, and a test compares that page with the source.
 """
 
@@ -31,10 +32,11 @@ class Patch:
 
     def __init__(self, owner: object, name: str, reason: str, hook: Any = None) -> None:
         self.owner, self.name, self.reason = owner, name, reason
+        # A patch from `wrap` has a hook, and counts the calls of `wrap` that share it.
         self._hook, self._users = hook, 1
         # `_previous` is the stored value to restore, and `_value` is our replacement. `_original`
         # is the function that a wrapper calls, which may be inherited.
-        self._previous, self._value = _stored(owner, name), _MISSING
+        self._previous, self._value = _stored_value(owner, name), _MISSING
         self._original: Any = getattr(owner, name) if hook else None
 
     def __enter__(self) -> Self:
@@ -57,12 +59,12 @@ class Patch:
             later = layers[layers.index(self) + 1 :]
             del _ACTIVE[self]
             self._hook = None
-            above = next((each for each in later if each._previous is self._value), None)
-            if above:
+            covering = next((patch for patch in later if patch._previous is self._value), None)
+            if covering:
                 # A later patch covers this one. Unlink this one, as from a linked list.
-                above._previous, above._original = self._previous, self._original
-            elif _stored(self.owner, self.name) is not self._value:
-                return
+                covering._previous, covering._original = self._previous, self._original
+            elif _stored_value(self.owner, self.name) is not self._value:
+                return  # Another library has replaced the attribute.
             elif self._previous is _MISSING:
                 delattr(self.owner, self.name)
             else:
@@ -76,7 +78,10 @@ class Patch:
 
 
 def replace(owner: object, name: str, value: object, reason: str) -> Patch:
-    """Set an attribute. If it never needs restoring, drop the result, which references `owner`."""
+    """Set an attribute until the returned patch is removed.
+
+    To keep the value for good, discard the patch, which would otherwise keep `owner` alive.
+    """
     with _LOCK:
         return Patch(owner, name, reason)._apply(value)
 
@@ -94,9 +99,10 @@ def wrap(
         decorator: Applied to the wrapper, for example to hide it from the compiler.
     """
     with _LOCK:
-        if shared := next((each for each in _patches_of(owner, name) if each._hook == hook), None):
-            shared._users += 1
-            return shared
+        for existing in _patches_of(owner, name):
+            if existing._hook == hook:
+                existing._users += 1
+                return existing
         patch = Patch(owner, name, reason, hook)
 
         @functools.wraps(patch._original)
@@ -115,18 +121,18 @@ def active() -> list[Patch]:
 
 
 def definers(base: type, name: str) -> list[type]:
-    """Return the classes, of `base` and all its subclasses, that define a method themselves."""
-    kinds = [base]
-    for kind in kinds:
-        kinds += [each for each in type.__subclasses__(kind) if each not in kinds]
-    return [kind for kind in kinds if inspect.isfunction(vars(kind).get(name))]
+    """Return the classes among `base` and its subclasses that define method `name` themselves."""
+    classes = [base]
+    for cls in classes:  # The list grows during the loop, until it has all descendants.
+        classes += [child for child in type.__subclasses__(cls) if child not in classes]
+    return [cls for cls in classes if inspect.isfunction(vars(cls).get(name))]
 
 
 def _patches_of(owner: object, name: str) -> list[Patch]:
     return [patch for patch in _ACTIVE if patch.owner is owner and patch.name == name]
 
 
-def _stored(owner: object, name: str) -> Any:
+def _stored_value(owner: object, name: str) -> Any:
     """Return what `setattr` would overwrite. An inherited attribute counts as missing."""
     if inspect.isdatadescriptor(inspect.getattr_static(type(owner), name, None)):
         return getattr(owner, name)

@@ -30,7 +30,8 @@ class Library:
 
     def declare(self, owner: str, *names: str) -> list[PrivateName]:
         """Declare attributes of a module, or of a class such as `torch.amp:GradScaler`."""
-        self.names.extend(declared := [PrivateName(self, owner, name) for name in names])
+        declared = [PrivateName(self, owner, name) for name in names]
+        self.names.extend(declared)
         return declared
 
     def missing(self) -> list[PrivateName]:
@@ -56,7 +57,7 @@ class PrivateName:
             raise self.error() from None
 
     def exists(self) -> bool:
-        """Check without an instance. Attributes of instances are looked up in the class's file."""
+        """Return whether the installed library has this attribute, without needing an instance."""
         try:
             owner = pkgutil.resolve_name(self.owner)
         except (ImportError, AttributeError):

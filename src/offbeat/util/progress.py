@@ -40,15 +40,15 @@ def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | Non
         return
     size: dict[str, int] = {}
     with suppress(AttributeError, OSError, ValueError):
-        if not all(os.get_terminal_size(sys.stderr.fileno())):  # tqdm would draw nothing.
+        if not all(os.get_terminal_size(sys.stderr.fileno())):  # At size 0, tqdm draws nothing.
             size = {"ncols": 79, "nrows": 24}
     with _bar_class()(
         desc=label, total=1000, bar_format=_FORMAT, miniters=0, leave=not transient, **size
     ) as bar:
 
-        def show(done: float, status: str) -> None:
+        def show(fraction: float, status: str) -> None:
             bar.set_postfix_str(status, refresh=False)
-            bar.update(int(min(done, 1) * bar.total) - bar.n)
+            bar.update(int(min(fraction, 1) * bar.total) - bar.n)
 
         yield show
 
@@ -61,18 +61,18 @@ def counting(
 
     If no bar is shown and `log` is set, a line is printed at most every `LOG_SECONDS`.
     """
-    counter, logged = itertools.count(1), time.monotonic()
+    counter, logged_at = itertools.count(1), time.monotonic()
     with progress_bar(label, transient=transient) as show:
 
         def advance(name: str) -> None:
-            nonlocal logged
+            nonlocal logged_at
             done = next(counter)
-            # Extending a tuning grid adds runs.
+            # `done` can exceed `total`, because extending a tuning grid adds runs.
             count = f"{done}/{total}" if done <= total else f"{total} + {done - total} added"
             if show is not None:
                 show(done / max(done, total), f"{unit} {count.replace('/', ' of ')}: {name}")
-            elif log and time.monotonic() - logged >= LOG_SECONDS:
-                logged = time.monotonic()
+            elif log and time.monotonic() - logged_at >= LOG_SECONDS:
+                logged_at = time.monotonic()
                 print(f"[{count}] {name}", file=sys.stderr, flush=True)
 
         yield advance

@@ -37,5 +37,5 @@ def keeping_random_state() -> Generator[None]:
 
 def global_random_state() -> tuple[object, ...]:
     """Return the three states, PyTorch's first, in a form that `==` can compare."""
-    tensor, (_, key, *position), python = get_random_state()
-    return tensor.numpy().tobytes(), (key.tobytes(), *position), python
+    torch_state, (_, numpy_key, *numpy_position), python_state = get_random_state()
+    return torch_state.numpy().tobytes(), (numpy_key.tobytes(), *numpy_position), python_state

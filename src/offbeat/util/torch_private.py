@@ -74,7 +74,7 @@ GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
 
 
 def _find(path: str, fallback: Any = ...) -> Any:
-    """Return a module's attribute. By default, a missing one raises when it is called."""
+    """Return the attribute at "module:name", or else `fallback` or a function that raises."""
     (name,) = TORCH.declare(*path.split(":"))
 
     def unsupported(*_: Any, **__: Any) -> NoReturn:
@@ -102,10 +102,12 @@ OPTIMIZER_HOOKS = tuple(
 )
 (_WRAP_STEP, *_) = TORCH.declare("torch.optim:Optimizer", "_patch_step_function", *OPTIMIZER_HOOKS)
 # If a name is missing, assume that hooks or interceptors are active, which disables fast paths.
-_GLOBAL_MODULE = [_find(f"torch.nn.modules.module:_global{name}", True) for name in _MODULE_HOOKS]
-_GLOBAL_PRE = _find("torch.optim.optimizer:_global_optimizer_pre_hooks", True)
-_GLOBAL_POST = _find("torch.optim.optimizer:_global_optimizer_post_hooks", True)
-_INTERCEPTORS = [
+_GLOBAL_MODULE_HOOKS = [
+    _find(f"torch.nn.modules.module:_global{name}", True) for name in _MODULE_HOOKS
+]
+_GLOBAL_STEP_PRE_HOOKS = _find("torch.optim.optimizer:_global_optimizer_pre_hooks", True)
+_GLOBAL_STEP_POST_HOOKS = _find("torch.optim.optimizer:_global_optimizer_post_hooks", True)
+_INTERCEPTION_CHECKS = [
     _find(f"torch._C:{name}", lambda: True)
     for name in ("_len_torch_dispatch_stack", "_are_functorch_transforms_active", "_is_tracing")
 ]
@@ -119,19 +121,20 @@ def has_module_hooks(module: nn.Module) -> bool:
 
 
 def has_gradient_hooks(owner: nn.Module | Tensor) -> bool:
+    """Return whether a module or a tensor has hooks that run in the backward pass."""
     return bool(GRADIENT_HOOKS.of(owner) or getattr(owner, "_backward_pre_hooks", None))
 
 
 def has_global_module_hooks() -> bool:
     """Return whether forward or backward hooks are registered for all modules."""
-    return any(_GLOBAL_MODULE)
+    return any(_GLOBAL_MODULE_HOOKS)
 
 
 def has_step_hooks(optimizer: Optimizer, ignored: int = 0) -> bool:
-    """Return whether hooks run around an optimizer's step, other than `ignored` pre-hooks."""
+    """Return whether hooks run around an optimizer's step, not counting `ignored` pre-hooks."""
     return bool(
-        _GLOBAL_PRE
-        or _GLOBAL_POST
+        _GLOBAL_STEP_PRE_HOOKS
+        or _GLOBAL_STEP_POST_HOOKS
         or getattr(optimizer, "_optimizer_step_post_hooks", True)
         or len(optimizer._optimizer_step_pre_hooks) > ignored
     )
@@ -179,9 +182,10 @@ def set_timeout(timeout: timedelta, group: Any) -> None:
 
 def are_unintercepted(*tensors: Tensor) -> bool:
     """Return whether tensors own memory, and no mode, transform or tracer sees their operators."""
-    return not (
+    is_intercepted = (
         torch.compiler.is_compiling()
         or torch.overrides.has_torch_function(tensors)
-        or any(is_active() for is_active in _INTERCEPTORS)
-        or getattr(forward_ad, "_current_level", 0) >= 0
-    ) and all(map(_has_storage, tensors))
+        or any(is_active() for is_active in _INTERCEPTION_CHECKS)
+        or getattr(forward_ad, "_current_level", 0) >= 0  # Forward-mode autograd is active.
+    )
+    return not is_intercepted and all(map(_has_storage, tensors))

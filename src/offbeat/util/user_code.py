@@ -18,10 +18,8 @@ from pathlib import Path
 
 from .file_cache import file_cache
 
-_LIBRARIES = (
-    os.path.join(sysconfig.get_path("stdlib"), ""),
-    os.path.join(os.path.dirname(os.path.dirname(__file__)), ""),
-)
+_STDLIB_DIRECTORY = os.path.join(sysconfig.get_path("stdlib"), "")
+_OFFBEAT_DIRECTORY = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 
 
 def is_user_file(file: str | None) -> bool:
@@ -29,7 +27,7 @@ def is_user_file(file: str | None) -> bool:
     return (
         file is not None
         and file.endswith(".py")
-        and not file.startswith(_LIBRARIES)
+        and not file.startswith((_STDLIB_DIRECTORY, _OFFBEAT_DIRECTORY))
         and "site-packages" not in file
         and "dist-packages" not in file
         and os.path.isfile(file)
@@ -44,15 +42,15 @@ def user_sources(module: str) -> dict[str, str]:
     sources: dict[str, str] = {}
     pending = [module]
     while pending:
-        for spec in _specs(pending.pop()):
+        for spec in _user_specs(pending.pop()):
             if spec.name not in sources and spec.origin and is_user_file(spec.origin):
                 sources[spec.name] = spec.origin
-                pending += _imports(spec.origin, spec.parent)
+                pending += _imported_names(spec.origin, spec.parent)
     return sources
 
 
-def _specs(module: str) -> Iterator[ModuleSpec]:
-    """Yield the specs of a module's packages and then its own, as far as they exist."""
+def _user_specs(module: str) -> Iterator[ModuleSpec]:
+    """For `a.b`, yield the specs of `a` and `a.b`. Stop at one that is missing or a library."""
     name, *parts = module.split(".")
     # Namespace packages raise KeyError if their parent has not been imported.
     with suppress(ImportError, ValueError, KeyError):
@@ -67,7 +65,7 @@ def _specs(module: str) -> Iterator[ModuleSpec]:
 
 
 @file_cache(lambda file, package: [file], maxsize=1024)
-def _imports(file: str, package: str) -> list[str]:
+def _imported_names(file: str, package: str) -> list[str]:
     """Return the dotted names that a file imports; some may be attributes instead of modules."""
     names: list[str] = []
     with suppress(SyntaxError, ValueError):

@@ -1,7 +1,8 @@
 """Import classes and functions from references such as `my_file.py:MyMethod`.
 
 The file is imported under its stem, with its folder on `sys.path`, so that a spawned process can
-unpickle its classes under the same names.
+unpickle its classes under the same names. `reference` converts in the other direction, for saved
+configs, and `forget_edited` makes the next import pick up changes to the file.
 """
 
 from __future__ import annotations
@@ -95,12 +96,13 @@ def import_path(reference: str) -> str:
 
 def forget_edited() -> None:
     """Unload the referenced modules whose files were edited, so that they are imported again."""
-    for (name, source), files in list(_IMPORTED.items()):
-        if any(checksum(file) != before for file, before in files.items()):
+    for (name, source), checksums in list(_IMPORTED.items()):
+        if any(checksum(file) != at_import for file, at_import in checksums.items()):
             del _IMPORTED[name, source]
             module = sys.modules.get(name)
             if getattr(module, "__file__", None) == source:
                 del sys.modules[name]
+                # Also remove it from its package, where `from package import name` would find it.
                 package, _, attribute = name.rpartition(".")
                 getattr(sys.modules.get(package), "__dict__", {}).pop(attribute, None)
                 # Delete the cached bytecode, which Python would reuse if the file's size and
@@ -111,7 +113,7 @@ def forget_edited() -> None:
 
 
 def imported_in(config: Any) -> Any:
-    """Import references such as `my_file.py:MyMethod` and replace them by dotted names."""
+    """Import the file references in nested dicts and lists, and replace them by dotted names."""
     if isinstance(config, dict):
         return {key: imported_in(value) for key, value in config.items()}
     if isinstance(config, list):
@@ -121,19 +123,21 @@ def imported_in(config: Any) -> Any:
     return config
 
 
-def reference(made: Any) -> str:
+def reference(target: Any) -> str:
     """Return the importable name of a class or function. This is the inverse of `import_path`.
 
     It is `package.module.Name` for installed code, and `/folder/my_file.py:Name` otherwise.
     """
     # Prefer `__name__`: the `__qualname__` of `torch.relu` names a class that does not exist.
-    return reference_to(made.__module__, made.__name__ if is_named(made) else made.__qualname__)
+    return reference_to(
+        target.__module__, target.__name__ if is_named(target) else target.__qualname__
+    )
 
 
-def is_named(made: Any) -> bool:
+def is_named(target: Any) -> bool:
     """Return whether an object is in its module under its `__name__`, unlike a lambda or method."""
-    name = getattr(made, "__name__", "")
-    return getattr(sys.modules.get(getattr(made, "__module__", "")), name, None) is made
+    name = getattr(target, "__name__", "")
+    return getattr(sys.modules.get(getattr(target, "__module__", "")), name, None) is target
 
 
 def reference_to(module_name: str, name: str) -> str:
