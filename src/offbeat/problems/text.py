@@ -1,4 +1,4 @@
-"""Character-level language modeling."""
+"""Character-level language modeling, and the corpus functions that `CausalLM` also uses."""
 
 import hashlib
 import re
@@ -104,18 +104,18 @@ class CharacterText(Classification):
             raise ValueError(f"corpus {self.corpus} conflicts with text: set only one of them")
 
     def model(self) -> nn.Module:
-        symbols = TINY_SHAKESPEARE_CHARACTERS
+        alphabet_size = TINY_SHAKESPEARE_CHARACTERS
         if self.text is not None or self.corpus == "sotu":
-            symbols = len(_read(self.text, None, self.corpus, self.shuffle)[0])
+            alphabet_size = len(_read(self.text, None, self.corpus, self.shuffle)[0])
         if self.network == "gru":
-            return CharacterGRU(symbols, width=self.width, layers=self.layers)
+            return CharacterGRU(alphabet_size, width=self.width, layers=self.layers)
         return CharacterTransformer(
-            symbols, length=self.length, width=self.width, layers=self.layers
+            alphabet_size, length=self.length, width=self.width, layers=self.layers
         )
 
     def data(self) -> Data:
         source = self.text, self.data_dir, self.corpus, self.shuffle
-        return _divide(*source, self.length, self.validation, self.evaluated)
+        return _load_splits(*source, self.length, self.validation, self.evaluated)
 
     def available(self) -> bool:
         if self.corpus == "sotu":
@@ -165,12 +165,12 @@ def _read(
     content = read_addresses() if corpus == "sotu" else read_corpus(text, data_dir, verbatim=True)
     content = shuffled(content) if shuffle else content
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
-    alphabet, numbers = np.unique(points, return_inverse=True)
-    return "".join(map(chr, alphabet.tolist())), torch.from_numpy(numbers.astype(np.int64))
+    alphabet, tokens = np.unique(points, return_inverse=True)
+    return "".join(map(chr, alphabet.tolist())), torch.from_numpy(tokens.astype(np.int64))
 
 
 @file_cache(lambda text, *_: [text], maxsize=4)
-def _divide(
+def _load_splits(
     text: str | None,
     data_dir: str | None,
     corpus: Corpus,
@@ -179,8 +179,8 @@ def _divide(
     validation: float,
     evaluated: int | None,
 ) -> Data:
-    numbers = _read(text, data_dir, corpus, shuffle)[1]
-    return Data(*split_corpus(numbers, length, validation, evaluated, text=text, unit="characters"))
+    tokens = _read(text, data_dir, corpus, shuffle)[1]
+    return Data(*split_corpus(tokens, length, validation, evaluated, text=text, unit="characters"))
 
 
 def split_corpus(
@@ -192,7 +192,7 @@ def split_corpus(
     text: str | None,
     unit: str,
 ) -> tuple[Split, Split, Split]:
-    """Cut tokens (n,) into training, validation and test sequences, in that order."""
+    """Cut tokens (n,) into training, validation and test sets. Errors quote `text` and `unit`."""
     test_size = round(TEST_FRACTION * len(numbers))
     validation_size = round(validation * (len(numbers) - test_size))
     parts = numbers.split([len(numbers) - test_size - validation_size, validation_size, test_size])
@@ -203,7 +203,7 @@ def split_corpus(
             f"{length} plus its target: use a shorter length or a longer text"
         )
     train, held_out, test_split = (windows(part, length) for part in parts)
-    return train, _thinned(held_out, evaluated), _thinned(test_split, evaluated)
+    return train, _subsample(held_out, evaluated), _subsample(test_split, evaluated)
 
 
 def windows(numbers: Tensor, length: int) -> Split:
@@ -213,8 +213,8 @@ def windows(numbers: Tensor, length: int) -> Split:
     return Split(inputs.view(count, length), targets.view(count, length))
 
 
-def _thinned(split: Split, most: int | None) -> Split:
-    """Return at most `most` evenly spaced samples."""
-    if most is None or len(split) <= most:
+def _subsample(split: Split, limit: int | None) -> Split:
+    """Return at most `limit` evenly spaced samples."""
+    if limit is None or len(split) <= limit:
         return split
-    return split.take(torch.arange(most) * len(split) // most)
+    return split.take(torch.arange(limit) * len(split) // limit)

@@ -1,8 +1,9 @@
 """Decide whether a column holds numbers, amounts, dates, times or categories, and read it.
 
 The `CSV` problem calls `infer` for each column, and then the result's `read` for each table. The
-checks run on the column's distinct values (`Cells.values`), which `k` indexes throughout. *Amounts*
-are numbers such as $1,200 or 5 kg, and *codes* are labels such as 12A.
+checks run on the column's distinct values (`Cells.values`), which `k` indexes throughout.
+`Cells.codes` holds the `k` of each row. *Amounts* are numbers such as $1,200 or 5 kg. Outside
+`Cells`, a *code* is a label such as 12A.
 """
 
 import re
@@ -22,8 +23,8 @@ FEW = 20
 """Up to this many distinct, repeated values are taken to be labels rather than measurements."""
 IDENTIFIER = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
 """Matches column names that suggest identifiers, such as id, user_id and HouseId."""
-_PREFIXED = re.compile(r"[A-Z][A-Za-z]{0,3}[-_/]?\d{3,}")
-_MISSING_TEXT = MISSING - {"-", "none"}
+_PREFIXED_ID = re.compile(r"[A-Z][A-Za-z]{0,3}[-_/]?\d{3,}")  # Such as C536379 or INV-001.
+_MISSING_TEXT = MISSING - {"-", "none"}  # These two may be real categories.
 _CURRENCY = r"(?:[A-Z]{0,2}[$€£¥₹₩₽₺]|USD|EUR|GBP|CHF|JPY|CNY|INR|Rs\.?)"
 # A capital letter or an ordinal suffix right after the digits makes a code, as in 12A and 3rd.
 _UNIT = r"%|(?<= )[A-Z]|(?!(?:[A-JLN-Z]|st|nd|rd|th)$)°?[^\W\d_]{1,10}(?:/[a-z]+)?"
@@ -33,8 +34,10 @@ _AMOUNT = re.compile(
     rf" ?({_CURRENCY}|{_UNIT})?(?(1)\))"
 )
 # Matches Indian digit grouping, as in 12,34,567.
-_INDIAN = re.compile(r"[-+]?\d\d?(,\d\d)+,\d{3}(\.\d+)?")
+_INDIAN_GROUPING = re.compile(r"[-+]?\d\d?(,\d\d)+,\d{3}(\.\d+)?")
 _MONTH = r"(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
+# Matches 2024-01-31, 31/01/2024, 1/31/24, 31.01.24, 2024-01, Jan 31, 2024 and 31-Jan-24, each with
+# an optional time and time zone.
 _DATE = re.compile(
     rf"(?:\d{{4}}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{{4}}|\d\d?[-/]\d\d?[-/]\d\d"
     rf"|\d\d\.\d\d\.\d\d|[12]\d{{3}}[-/](?:0[1-9]|1[0-2])"
@@ -43,16 +46,19 @@ _DATE = re.compile(
 )
 # Matches dates such as 01/02/2024. The groups are the first number, the separator and the second.
 _YEAR_LAST = re.compile(r"(\d\d?)([-/.])(\d\d?)[-/.]\d")
+# Matches dates such as 31-Jan-24. The groups are the text before the two-digit year, and the year.
 _SHORT_YEAR = re.compile(r"^(\d\d?[-/. ]\w+[-/. ])(\d\d)(?![\d:])")
 # The groups are the hours, minutes, seconds, and the A or P of AM or PM.
 _TIME = re.compile(r"([01]?\d|2[0-4]):([0-5]\d)(?::([0-5]\d(?:\.\d+)?))?(?: ?([AaPp])[Mm])?")
+# Matches 18.00.00 alone or after a date, and 18.00 only after a date.
 _DOTTED_TIME = re.compile(r"(?:^|(?<=\d[ T]))\d\d?\.\d\d\.\d\d$|(?<=\d[ T])\d\d?\.\d\d$")
 _DAYS_PER_YEAR = 365.2425
+_REMEDY = "correct it, add it to problem.missing, or add the column to problem.categorical"
 
 
 @dataclass(frozen=True)
 class Numbers:
-    """A column of numbers."""
+    """A column of numbers, and the base of the other types that are read as numeric inputs."""
 
     name: str
     kind: ClassVar[str] = "numbers"
@@ -73,13 +79,14 @@ class Amounts(Numbers):
     kind: ClassVar[str] = "amounts"
 
     def read(self, table: Table) -> NDArray[np.float64]:
-        def number(text: str) -> str:
+        def without_unit(text: str) -> str:
             amount = _split_amount(text)
             return amount[0] if amount and amount[1] in ("", self.unit) else text
 
         if table.is_plain(self.name):
             return super().read(table)
-        return table.convert(self.name, table.cells(self.name).map(number), missing=True)[:, None]
+        cells = table.cells(self.name).map(without_unit)
+        return table.convert(self.name, cells, missing=True)[:, None]
 
     def __str__(self) -> str:
         return f"{self.name} ({self.unit})" if self.unit else self.name
@@ -103,7 +110,7 @@ class Dates(Numbers):
         days = _parse_days(texts, bool(self.dayfirst))
         for k in np.flatnonzero(np.isnan(days)).tolist():
             if not is_missing(cells.values[k]):
-                raise _cell_error(table, self.name, k, "is not a valid date", _FIX)
+                raise _cell_error(table, self.name, k, "is not a valid date", _REMEDY)
         phases = [days / _DAYS_PER_YEAR % 1, days % 7 / 7]
         if self.has_time:
             phases.append(days % 1)
@@ -131,7 +138,7 @@ class Times(Numbers):
                     hours = hours % 12 + (12 if match[4] in "Pp" else 0)
                 days[k] = (3600 * hours + 60 * minutes + seconds) / 86400
             elif not is_missing(text):
-                raise _cell_error(table, self.name, k, "is not a valid time", _FIX)
+                raise _cell_error(table, self.name, k, "is not a valid time", _REMEDY)
         waves = [f(2 * np.pi * days).round(12) for f in (np.sin, np.cos)]
         return np.stack([days, *waves], 1)[cells.codes]
 
@@ -145,18 +152,17 @@ class Categories:
 
     def read(self, table: Table) -> Cells:
         """Return the cells, with "" for missing values and 1.0 written as 1."""
-        return table.cells(self.name).map(_category)
+        return table.cells(self.name).map(_normalize_category)
 
     def __str__(self) -> str:
         return self.name
 
 
 Column = Numbers | Categories
-_FIX = "correct it, add it to problem.missing, or add the column to problem.categorical"
 
 
 def by_majority(table: Table, name: str) -> Column:
-    """Return numbers if most cells are numeric, else categories. Data version 1 uses only this."""
+    """Return numbers if most cells are numeric, else categories, without further checks."""
     return Numbers(name) if table.is_numeric(name) else Categories(name)
 
 
@@ -164,12 +170,12 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
     """Return the type of a column.
 
     `times` enables times of day, and dates with a dotted time such as 18.00.00. Data version 2
-    has neither.
+    has neither, and version 1 uses `by_majority` instead; see `user_data`.
 
     Raises:
         DataError: if the type is ambiguous. The message gives an example and the option to set.
     """
-    if table.is_plain(name):
+    if table.is_plain(name):  # pandas has already parsed it as numbers.
         return Numbers(name)
     cells = table.cells(name)
     # Test the patterns on about 200 evenly spaced values.
@@ -184,8 +190,8 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
         return replace(_infer_dates(table, name, dayfirst), has_time=True, has_dotted_time=True)
     if not any(_split_amount(text) or is_number(text) for text in sample):
         return Categories(name)
-    texts = np.flatnonzero(~cells.where(is_number)).tolist()
-    non_numbers = [k for k in texts if not is_missing(cells.values[k])]
+    text_or_missing = np.flatnonzero(~cells.where(is_number)).tolist()
+    non_numbers = [k for k in text_or_missing if not is_missing(cells.values[k])]
     if not non_numbers:
         return Numbers(name)
     if _mostly(sample, _split_amount) and (amounts := _infer_amounts(table, name)):
@@ -194,15 +200,18 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
         return Categories(name)
     # Most cells are numbers, but some are not. Those are typos unless one of these cases applies.
     distinct = len(cells.values)
-    are_labels = distinct <= FEW and cells.counts()[non_numbers].min() > 1  # Such as 1, 2 and "3+".
+    # There are few values, such as 1, 2 and "3+", and each non-number occurs more than once.
+    are_labels = distinct <= FEW and cells.counts()[non_numbers].min() > 1
+    # There are too many non-numbers for typos, and nearly all values look like codes.
     are_codes = len(non_numbers) > max(3, distinct / 50) and _mostly(sample, _is_code, 0.95)
     # Identifiers may have only a few codes, such as the invoice C536379 among 536365 and others.
     is_id = IDENTIFIER.fullmatch(name) or all(
-        _PREFIXED.fullmatch(cells.values[k]) for k in non_numbers
+        _PREFIXED_ID.fullmatch(cells.values[k]) for k in non_numbers
     )
     if are_labels or are_codes or (is_id and all(map(_is_code, sample))):
         return Categories(name)
-    raise _cell_error(table, name, non_numbers[0], "is not a number like most of the others", _FIX)
+    reason = "is not a number like most of the others"
+    raise _cell_error(table, name, non_numbers[0], reason, _REMEDY)
 
 
 def _mostly(texts: list[str], test: Any, fraction: float = 0.5) -> bool:
@@ -226,7 +235,8 @@ def _are_times(sample: list[str], values: list[str]) -> bool:
         low, high = sorted(map(int, match.groups()[:2]))
         return not (1 <= low <= 12 and high <= 31)
 
-    if _mostly(sample, _DATE.fullmatch):  # 10.11.12 may be either.
+    # 10.11.12 may be a date or a time. Choose times if over a tenth of the values cannot be dates.
+    if _mostly(sample, _DATE.fullmatch):
         return _mostly(sample, _match_time, 0.9) and _mostly(sample, cannot_be_a_date, 0.1)
     return _mostly(sample, _match_time) and all(
         _match_time(text) or is_missing(text) for text in values
@@ -238,26 +248,26 @@ def _is_code(text: str) -> bool:
     return text.isdecimal() or not (is_number(text) or text[0] in "<>~≤≥")
 
 
-def _category(text: str) -> str:
+def _normalize_category(text: str) -> str:
     if text.endswith((".0", ",0")) and text[:-2].removeprefix("-").isdecimal():
         return text[:-2]
     return "" if text.lower() in _MISSING_TEXT else text
 
 
-def _cell_error(table: Table, name: str, value: int, reason: str, remedy: str) -> DataError:
-    """Return an error that quotes distinct value number `value`, with its first line."""
+def _cell_error(table: Table, name: str, k: int, reason: str, remedy: str) -> DataError:
+    """Return an error that quotes the k-th distinct value, and the first line that has it."""
     cells = table.cells(name)
-    message = f"{cells.values[value][:40]!r} in {table.describe(name)} {reason}; {remedy}"
-    return table.error(cells.first_row(value), message)
+    message = f"{cells.values[k][:40]!r} in {table.describe(name)} {reason}; {remedy}"
+    return table.error(cells.first_row(k), message)
 
 
 def _split_amount(text: str) -> tuple[str, str] | None:
-    """Split an amount into its number and its unit."""
+    """Split an amount such as "5 kg" into ("5", "kg"). Brackets, as in ($5), mean negative."""
     if (match := _AMOUNT.fullmatch(plain(text))) is None:
         return None
     bracket, sign, before, number, after = match.groups("")
     number = ("-" if bracket else sign) + number
-    if _INDIAN.fullmatch(number):
+    if _INDIAN_GROUPING.fullmatch(number):
         number = number.replace(",", "")
     return (number, before + after) if is_number(number) else None
 
@@ -265,9 +275,9 @@ def _split_amount(text: str) -> tuple[str, str] | None:
 def _infer_amounts(table: Table, name: str) -> Amounts | None:
     """Return the column as `Amounts`, or None unless it has amounts other than plain numbers."""
     cells = table.cells(name)
-    # Map each unit to its first value, with "" for no unit and None for any other text.
+    # Map each unit to the first `k` that has it. "" means no unit, and None is not an amount.
     by_unit: dict[str | None, int] = {}
-    formatted = invalid = 0
+    formatted = invalid = 0  # Amounts that are not plain numbers, and values that are not amounts.
     for k, text in enumerate(cells.values):
         if not is_missing(text):
             amount = _split_amount(text)
@@ -278,6 +288,8 @@ def _infer_amounts(table: Table, name: str) -> Amounts | None:
     is_money = bool(units) and all(re.match(f"%|{_CURRENCY}", unit) for unit in units)
     has_many_values = len(cells.values) > FEW
     mostly_formatted = 2 * formatted > len(cells.values) - invalid
+    lacks_some_units = "" in by_unit and bool(units) and not is_money
+    # The suffixes are not units if there are many kinds, or if few values have one, except money.
     if not formatted or len(units) > 4 or (units and not (is_money or mostly_formatted)):
         return None
     # Inconsistent values are errors in money or among many values. Otherwise they are categories.
@@ -289,11 +301,11 @@ def _infer_amounts(table: Table, name: str) -> Amounts | None:
         )
     if invalid and mostly_formatted and (is_money or has_many_values):
         raise _cell_error(
-            table, name, by_unit[None], "is not an amount like most of the others", _FIX
+            table, name, by_unit[None], "is not an amount like most of the others", _REMEDY
         )
-    if "" in by_unit and units and not is_money and has_many_values:
-        raise _cell_error(table, name, by_unit[""], f"lacks the unit {units[0]!r}", _FIX)
-    if invalid or len(units) > 1 or ("" in by_unit and units and not is_money):
+    if lacks_some_units and has_many_values:
+        raise _cell_error(table, name, by_unit[""], f"lacks the unit {units[0]!r}", _REMEDY)
+    if invalid or len(units) > 1 or lacks_some_units:
         return None
     return Amounts(name, "".join(units))
 
@@ -307,11 +319,14 @@ def _infer_dates(table: Table, name: str, dayfirst: bool | None) -> Dates:
     elif dayfirst is None:
         # A number above 12 must be the day, which settles the order. Dots only suggest day first.
         for match in matches.values():
-            if match[2] == "." or max(int(match[1]), int(match[3])) > 12:
-                dayfirst = int(match[3]) <= 12
-                if max(int(match[1]), int(match[3])) > 12:
-                    break
+            first, separator, second = int(match[1]), match[2], int(match[3])
+            if max(first, second) > 12:
+                dayfirst = second <= 12
+                break
+            if separator == ".":
+                dayfirst = True
         if dayfirst is None:
+            # Prefer to quote a date whose meaning depends on the order, unlike 01/01/2024.
             k = next((k for k, m in matches.items() if int(m[1]) != int(m[3])), min(matches))
             remedy = "set problem.dayfirst to true or false"
             raise _cell_error(table, name, k, "may start with the day or the month", remedy)
@@ -346,9 +361,9 @@ def _parse_days(texts: list[str], dayfirst: bool) -> NDArray[np.float64]:
             valid[k] = False
     with warnings.catch_warnings(action="ignore", category=UserWarning):
         rest = valid & ~year_first
-        if form := guess_datetime_format(next(compress(texts, rest), ""), dayfirst):
-            parse(rest, form)
+        if guessed_format := guess_datetime_format(next(compress(texts, rest), ""), dayfirst):
+            parse(rest, guessed_format)
         parse(rest & np.isnan(days), "mixed")  # Much slower than one format.
-        dayfirst = False
+        dayfirst = False  # `parse` reads this. A leading year is always followed by the month.
         parse(valid & year_first & np.isnan(days), "mixed")
     return days

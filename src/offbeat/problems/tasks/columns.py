@@ -1,4 +1,8 @@
-"""Encode the columns of a table as the inputs and targets of the `CSV` problem."""
+"""Encode the columns of a table as the inputs and targets of the `CSV` problem.
+
+A text column is read as `Cells`: `values` has its distinct values, and `codes` has each row's index
+into them. The value "" is a missing cell, so `cells.where(bool)` selects the other values.
+"""
 
 import re
 from collections.abc import Sequence
@@ -27,7 +31,7 @@ from offbeat.textio.tables import Cells, Table
 
 Task = Literal["auto", "classification", "regression"]
 _OneHotPositions = tuple[int, list[NDArray[np.int32]]]
-_SERIAL_NUMBER = re.compile(r"(.*[ _.-])?[Nn][or]\.?")
+_SERIAL_NUMBER = re.compile(r"(.*[ _.-])?[Nn][or]\.?")  # Names such as "No." and "order_nr".
 
 
 def is_identifier(table: Table, name: str, version: int) -> bool:
@@ -62,16 +66,16 @@ def note_free_text(table: Table, name: str, rows: NDArray[Any]) -> None:
     """Print a notice if most values of a categorical column are unique."""
     cells = Categories(name).read(table)
     counts = np.bincount(cells.codes[rows], minlength=len(cells.values))[cells.where(bool)]
-    single = (counts == 1).sum()
-    if single > max(FEW, counts.sum() / 2):
+    num_unique = (counts == 1).sum()
+    if num_unique > max(FEW, counts.sum() / 2):
         note(
-            f"{table.source}: {table.describe(name)} looks like free text or IDs: {single:,} of "
-            f"{counts.sum():,} values are unique. Each is a category, so the model cannot learn "
+            f"{table.source}: {table.describe(name)} looks like free text or IDs: {num_unique:,} "
+            f"of {counts.sum():,} values are unique. Each is a category, so the model cannot learn "
             "from its words; add it to problem.ignore, or encode it yourself"
         )
 
 
-def _indices(cells: Cells, known: dict[Any, int]) -> NDArray[np.int64]:
+def _indices_in(cells: Cells, known: dict[Any, int]) -> NDArray[np.int64]:
     """Return each value's index in `known`, or -1."""
     return np.array([known.get(value, -1) for value in cells.values], np.int64)
 
@@ -101,7 +105,7 @@ class Features:
         self._one_hot: list[tuple[dict[str, int], Any]] = []
         """For each categorical column, the index of each value and the encoder of those indices."""
         self._max_categories, self._clip = max_categories, clip
-        self._bounds: tuple[Any, Any] | None = None
+        self._bounds: tuple[Any, Any] | None = None  # The (low, high) limits for `clip`.
         self._input_columns: list[str] = []
         """The name of the column that each numeric input comes from."""
 
@@ -114,11 +118,11 @@ class Features:
         filled = numbers.take(train, 0)
         if self._numeric:
             filled = self._imputer.fit_transform(filled)
-            seen = filled[:, : numbers.shape[1]]  # Without the missing-value indicators.
-            self._scaler.fit(seen)
+            train_numbers = filled[:, : numbers.shape[1]]  # Without the missing-value indicators.
+            self._scaler.fit(train_numbers)
             if self._clip:
                 margin = np.sqrt(self._scaler.var_)
-                self._bounds = seen.min(0) - margin, seen.max(0) + margin
+                self._bounds = train_numbers.min(0) - margin, train_numbers.max(0) + margin
                 self._clip_outliers(table, numbers, np.concatenate(others))
         for column, column_cells in zip(self._categorical, cells, strict=True):
             known = {value: k for k, value in enumerate(sorted(column_cells.values))}
@@ -126,12 +130,12 @@ class Features:
             encoder = OneHotEncoder(
                 max_categories=self._max_categories, handle_unknown="infrequent_if_exist"
             )
-            encoder.fit(_indices(column_cells, known)[column_cells.codes[train], None])
+            encoder.fit(_indices_in(column_cells, known)[column_cells.codes[train], None])
             self._one_hot.append((known, encoder))
         positions = self._hot_positions(table, cells, filled.shape[1])
-        inputs = [self._encode(filled, positions, train)]
+        inputs = [self._assemble(filled, positions, train)]
         return inputs + [
-            self._encode(self._impute(numbers.take(rows, 0)), positions, rows) for rows in others
+            self._assemble(self._impute(numbers.take(rows, 0)), positions, rows) for rows in others
         ]
 
     def encode(self, table: Table) -> Tensor:
@@ -139,11 +143,13 @@ class Features:
         numbers, cells = self._read(table)
         self._clip_outliers(table, numbers, slice(None))
         filled = self._impute(numbers)
-        return self._encode(filled, self._hot_positions(table, cells, filled.shape[1]), slice(None))
+        positions = self._hot_positions(table, cells, filled.shape[1])
+        return self._assemble(filled, positions, slice(None))
 
     def _read(self, table: Table) -> tuple[NDArray[np.float64], list[Cells]]:
         """Return the numeric inputs (rows, n), and the cells of each categorical column."""
         table.load_text(column.name for column in self._categorical)
+        # Each part has shape (inputs, rows). The empty one allows a table without numeric columns.
         parts = [np.empty((0, len(table))), *(column.read(table).T for column in self._numeric)]
         pairs = zip(self._numeric, parts[1:], strict=True)
         self._input_columns = [column.name for column, part in pairs for _ in part]
@@ -168,23 +174,27 @@ class Features:
         return self._imputer.transform(numbers) if self._numeric else numbers
 
     def _hot_positions(self, table: Table, cells: list[Cells], start: int) -> _OneHotPositions:
-        """Return the input width, and each row's one-hot position (or -1) in each column."""
+        """Return the total number of inputs, and an array (rows,) for each categorical column.
+
+        The array has the index of the input that is 1 in each row, or -1 if none is. The first
+        column's inputs begin at index `start`, after the numeric inputs.
+        """
         positions: list[NDArray[np.int32]] = []
         for column_cells, (known, encoder) in zip(cells, self._one_hot, strict=True):
             # One sparse row per distinct value, which is empty if the value is unknown.
-            block = encoder.transform(_indices(column_cells, known)[:, None])
+            block = encoder.transform(_indices_in(column_cells, known)[:, None])
             by_value = np.full(len(column_cells.values), -1, np.int32)
             by_value[np.diff(block.indptr) > 0] = start + block.indices
             positions.append(by_value[column_cells.codes])
             start += block.shape[1]
-        if 4 * len(table) * start > memory_capacity():
+        if 4 * len(table) * start > memory_capacity():  # float32 has 4 bytes.
             raise DataError(
                 f"{table.source} does not fit in memory as {len(table):,} rows of {start:,} "
                 "inputs; use fewer rows, set problem.ignore or lower problem.max_categories"
             )
         return start, positions
 
-    def _encode(
+    def _assemble(
         self, filled: NDArray[np.float64], positions: _OneHotPositions, rows: NDArray[Any] | slice
     ) -> Tensor:
         """Assemble the inputs of `rows`. `filled` has the imputed numbers of only those rows."""
@@ -194,7 +204,7 @@ class Features:
         for hot in (column[rows] for column in columns):
             inputs.ravel()[(row_starts + hot)[hot >= 0]] = 1
         if self._numeric:
-            count = self._scaler.n_features_in_
+            count = self._scaler.n_features_in_  # The indicators that follow are not scaled.
             inputs[:, :count] = self._scaler.transform(filled[:, :count], copy=False)
             inputs[:, count : filled.shape[1]] = filled[:, count:]
         return torch.from_numpy(inputs)
@@ -207,7 +217,7 @@ class Target:
         self.name = name = column.name
         self._column = self._target_type(table, column, task)
         is_text = isinstance(self._column, Categories)
-        rows, values, _ = self._values(table)
+        rows, values, _ = self._read_targets(table)
         where = f"column {name!r} of {table.source}"
         if len(values) < 2:
             raise DataError(f"{where} has fewer than two distinct values; choose another target")
@@ -220,15 +230,15 @@ class Target:
                 "to classification"
             )
         if task == "auto" and not is_text:
-            few = repeated and len(values) <= FEW
-            task = "classification" if few and not (values % 1).any() else "regression"
+            are_few_integers = repeated and len(values) <= FEW and not (values % 1).any()
+            task = "classification" if are_few_integers else "regression"
         self.classes: list[Any] = [] if task == "regression" else values.tolist()
         if is_text:
             _note_spellings(table, name, self.classes)
 
     def encode(self, table: Table) -> tuple[Tensor, Tensor]:
         """Return the rows that have a target, and their class indices or float64 values."""
-        rows, values, codes = self._values(table)
+        rows, values, codes = self._read_targets(table)
         if not len(rows):
             raise DataError(f"column {self.name!r} of {table.source} is empty")
         if self.classes:
@@ -252,10 +262,10 @@ class Target:
         if task == "regression":
             return column if isinstance(column, Amounts) else Numbers(name)
         if isinstance(column, Amounts):
-            few = min(FEW, len(table) // 2)
-            is_label = task == "classification" or len(table.cells(name).values) <= few
+            max_classes = min(FEW, len(table) // 2)
+            is_label = task == "classification" or len(table.cells(name).values) <= max_classes
             return Categories(name) if is_label else column
-        if type(column) is Numbers:
+        if type(column) is Numbers:  # Dates and times, which are subclasses, become categories.
             if task == "auto":
                 return column
             with suppress(DataError):  # Labels such as 1, 2 and "3+" are text.
@@ -263,13 +273,15 @@ class Target:
                 return column
         return Categories(name)
 
-    def _values(self, table: Table) -> tuple[NDArray[np.intp], NDArray[Any], NDArray[np.intp]]:
-        """Return the rows with a target, the sorted distinct targets, and each row's index."""
+    def _read_targets(
+        self, table: Table
+    ) -> tuple[NDArray[np.intp], NDArray[Any], NDArray[np.intp]]:
+        """Return the rows with a target, the sorted distinct targets, and indices into those."""
         if isinstance(self._column, Numbers):
             numbers = self._column.read(table)[:, 0]
             rows = np.flatnonzero(~np.isnan(numbers))
             return rows, *np.unique(numbers[rows], return_inverse=True)
         cells = self._column.read(table)
         known = {value: k for k, value in enumerate(sorted(filter(None, cells.values)))}
-        codes = _indices(cells, known)[cells.codes]
+        codes = _indices_in(cells, known)[cells.codes]
         return np.flatnonzero(codes >= 0), np.array(list(known), dtype=object), codes[codes >= 0]

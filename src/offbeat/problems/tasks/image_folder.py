@@ -116,6 +116,7 @@ class ImageFolder(UserData, Classification):
 
 
 def _decode(path: str, size: int) -> Any:
+    """Return the upright PIL image. `size` is the side that it will be resized to."""
     from PIL import Image, ImageOps
 
     with Image.open(path) as file:
@@ -139,7 +140,8 @@ def read_image(path: str, size: int, inspection: "_Inspection | None" = None) ->
     try:
         image = _decode(path, size)
         if image.mode.startswith("I"):  # `convert` would clip 16-bit pixels at 255.
-            pixels = np.asarray(image) >> ((inspection.bits if inspection else 16) - 8)
+            bits = inspection.bits if inspection else 16
+            pixels = np.asarray(image) >> (bits - 8)
             image = Image.fromarray(pixels.clip(0, 255).astype(np.uint8))
         if image.mode.endswith("A") or "transparency" in image.info:
             white = Image.new("RGBA", image.size, "white")
@@ -151,7 +153,10 @@ def read_image(path: str, size: int, inspection: "_Inspection | None" = None) ->
 
 
 class _LabeledImages:
-    """A map-style dataset of the images below `root`, in sorted order."""
+    """A map-style dataset of the images below `root`, in sorted order.
+
+    Validation and test sets are given the `classes` of the training set, so that labels agree.
+    """
 
     def __init__(
         self, root: Path, size: int, inspection: "_Inspection", classes: list[str] | None = None
@@ -180,7 +185,10 @@ class _LabeledImages:
 
 
 class _Inspection:
-    """Decodes every file once, to find damaged ones and the bit depth."""
+    """Finds damaged files and the bit depth, by decoding every file when `bits` is first read.
+
+    All splits share one instance. `_scan` sets `files` after it has listed them.
+    """
 
     def __init__(self) -> None:
         self.files: list[str] = []
@@ -197,7 +205,7 @@ class _Inspection:
             noticed(f"checking {len(self.files):,} images"),
             ThreadPoolExecutor(available_cores()) as pool,
         ):
-            by_chunk = pool.map(lambda files: [*map(_peak, files)], chunks)
+            by_chunk = pool.map(lambda files: [*map(_peak_or_error, files)], chunks)
             results = [result for part in by_chunk for result in part]
         if errors := [error for error in results if isinstance(error, str)]:
             raise DataError(
@@ -211,7 +219,7 @@ class _Inspection:
         return bits
 
 
-def _peak(path: str) -> int | str:
+def _peak_or_error(path: str) -> int | str:
     """Return the largest value of a 16-bit image, 0 for other images, or an error message."""
     try:
         image = _decode(path, 1)
@@ -234,19 +242,21 @@ def _scan(
     else:
         train, *others = find_splits(root) if version > 1 else named_splits(root)
     if version == 1:
-        inspection.bits = 16
-    first = _LabeledImages(unwrapped(train) if version > 1 else train, size, inspection)
-    datasets = [first]
+        inspection.bits = 16  # Filling the cached property skips the inspection.
+    train_images = _LabeledImages(unwrapped(train) if version > 1 else train, size, inspection)
+    datasets, classes = [train_images], train_images.classes
     for folder in others:
         # If no subdirectory is a class, the classes may be inside a wrapper directory.
-        if version > 1 and not {child.name for child in folders(folder)} & set(first.classes):
+        if version > 1 and not {child.name for child in folders(folder)} & set(classes):
             folder = unwrapped(folder)
         if folders(folder):
-            datasets.append(_LabeledImages(folder, size, inspection, first.classes))
+            datasets.append(_LabeledImages(folder, size, inspection, classes))
         else:
             note(f"ignoring {folder}, which has no class directories")
     inspection.files = [file for dataset in datasets for file in dataset.files]
-    if multiprocessing.parent_process() is None:  # Workers compute the bit depth only on demand.
+    # Inspect now in the main process, to report damaged files before training starts. Workers do so
+    # only if they read a 16-bit image.
+    if multiprocessing.parent_process() is None:
         _ = inspection.bits
     return datasets
 
@@ -255,9 +265,10 @@ def _scan(
 def _load(problem: ImageFolder) -> Data:
     """Return the three splits. Missing ones are held out from training: test, then validation."""
     datasets = problem._datasets()
-    train, *held = (DatasetSplit(part, num_workers=problem.num_workers) for part in datasets)
-    for fraction in (TEST_FRACTION, problem.validation)[len(held) :]:
+    train, *held_out = (DatasetSplit(part, num_workers=problem.num_workers) for part in datasets)
+    # `held_out` is [], [test] or [validation, test]. Complete it from right to left.
+    for fraction in (TEST_FRACTION, problem.validation)[len(held_out) :]:
         train, part = problem._hold_out(train, fraction)
-        held.insert(0, part)
-    validation, test = (part.sample(problem.evaluated or len(part)) for part in held)
+        held_out.insert(0, part)
+    validation, test = (part.sample(problem.evaluated or len(part)) for part in held_out)
     return Data(train, validation, test, crop_and_flip if problem.augment else None)

@@ -28,13 +28,16 @@ EXTENSIONS = (
 )
 _SPLIT_NAMES = (("train", "training"), ("val", "valid", "validation"), ("test", "testing"))
 _SPLIT_WORDS = ("train(ing)?", "val|valid|validation|dev", "test(ing)?|eval|evaluation")
-_SET_SPLITS = "set problem.splits to the training, validation and test directories, or to []"
+_SPLITS_REMEDY = "set problem.splits to the training, validation and test directories, or to []"
 
 
 def named_splits(root: Path) -> list[Path]:
     """Return the training, validation and test directories that exist, by their exact names."""
-    train, *others = ([f for f in folders(root) if f.name.lower() in n] for n in _SPLIT_NAMES)
-    # "train" may also be a class, next to "bus" and "car".
+    train, *others = (
+        [folder for folder in folders(root) if folder.name.lower() in names]
+        for names in _SPLIT_NAMES
+    )
+    # "train" may be a class, next to "bus". As a split, it has other splits or subdirectories.
     if not (train and (any(others) or folders(train[0]))):
         return [root]
     return [matches[0] for matches in (train, *others) if matches]
@@ -50,8 +53,9 @@ def find_splits(root: Path) -> list[Path]:
     children = folders(root)
     if (exact := named_splits(root)) != [root]:
         # If only `train` has an exact name, look for others with names such as `test_set`.
-        chosen = exact if len(exact) > 1 else _by_words(children, exact) or exact
+        chosen = exact if len(exact) > 1 else _splits_by_words(children, exact) or exact
     else:
+        # No name is exact. Splits such as seg_train and seg_test still contain the same classes.
         classes = {
             f: {c.name for c in folders(unwrapped(f))} for f in children if not _has_images(f)
         }
@@ -62,33 +66,34 @@ def find_splits(root: Path) -> list[Path]:
             for folder, names in classes.items()
             if len(largest) > 1 and 2 * len(names & largest) > len(largest)
         ]
-        # Require at least two such directories, which make up at least half of all.
+        # The children are classes if one holds images, or if fewer than two (or half) are alike.
         if len(alike) < 2 or any(map(_has_images, children)) or 2 * len(alike) < len(children):
             return [root]
-        if not (chosen := _by_words(children, alike)):
+        if not (chosen := _splits_by_words(children, alike)):
             raise DataError(
                 f"{alike[0]} and {alike[1]} both contain {', '.join(sorted(largest)[:3])}, so they "
-                f"may be splits or classes; {_SET_SPLITS} if they are classes"
+                f"may be splits or classes; {_SPLITS_REMEDY} if they are classes"
             )
     if others := [folder.name for folder in children if folder not in chosen]:
         note(f"ignoring {', '.join(others)} in {root}; set problem.splits to choose directories")
     return chosen
 
 
-def _by_words(children: Sequence[Path], trainable: Sequence[Path]) -> list[Path]:
+def _splits_by_words(children: Sequence[Path], train_candidates: Sequence[Path]) -> list[Path]:
     """Order splits by words in their names, as in seg_train, or return [] if that is ambiguous.
 
-    The training directory must be one of `trainable`.
+    The training directory must be one of `train_candidates`.
     """
 
-    def has(folder: Path, word: str) -> bool:
-        words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", folder.name)
-        return any(re.fullmatch(f"({word})(s|set|data)?", part.lower()) for part in words)
+    def has_word(folder: Path, pattern: str) -> bool:
+        words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", folder.name)  # Also splits TrainSet.
+        return any(re.fullmatch(f"({pattern})(s|set|data)?", word.lower()) for word in words)
 
-    train, *others = ([f for f in children if has(f, word)] for word in _SPLIT_WORDS)
+    train, *others = ([f for f in children if has_word(f, pattern)] for pattern in _SPLIT_WORDS)
     chosen = [folder for matches in (train, *others) for folder in matches]
+    # Require one training directory, at most one for each other split, and none in two splits.
     is_clear = len(train) == 1 and max(map(len, others)) <= 1 and len(set(chosen)) == len(chosen)
-    return chosen if is_clear and train[0] in trainable else []
+    return chosen if is_clear and train[0] in train_candidates else []
 
 
 def unwrapped(root: Path) -> Path:

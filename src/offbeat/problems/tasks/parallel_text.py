@@ -18,7 +18,7 @@ from offbeat.textio.text import read_lines
 
 MIN_VOCABULARY = 256 + 3
 """The smallest vocabulary has one token for every byte, plus PAD, BOS and EOS."""
-_SUFFIXES = ("", ".gz", ".bz2", ".xz", ".txt")
+_FILE_SUFFIXES = ("", ".gz", ".bz2", ".xz", ".txt")
 
 
 class Subwords:
@@ -83,7 +83,7 @@ class SentencePairs(Samples):
 
 def find_side(prefix: str, language: str) -> Path | None:
     """Return the file PREFIX.LANGUAGE, which may be compressed, or None."""
-    paths = (Path(f"{prefix}.{language}{suffix}").expanduser() for suffix in _SUFFIXES)
+    paths = (Path(f"{prefix}.{language}{suffix}").expanduser() for suffix in _FILE_SUFFIXES)
     return next((path for path in paths if path.is_file()), None)
 
 
@@ -91,6 +91,7 @@ def read_pairs(source: Path, target: Path) -> list[tuple[str, str]]:
     """Read two line-aligned files, skipping pairs in which either line is blank."""
     sides = [read_lines(path, "text") for path in (source, target)]
     sources, targets = ([normalize("NFC", line.strip()) for line in side] for side in sides)
+    # The longer file may have extra lines only if they are blank.
     if any(sources[len(targets) :]) or any(targets[len(sources) :]):
         raise DataError(
             f"{source} has {len(sources):,} lines but {target} has {len(targets):,}; "

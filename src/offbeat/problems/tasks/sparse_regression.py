@@ -14,7 +14,7 @@ from offbeat.problems.problem import Data, Problem, Summary
 from offbeat.problems.samples import Samples, Split
 from offbeat.problems.tasks.common import check_at_least
 
-HELD_OUT = 1000
+HELD_OUT_SAMPLES = 1000
 """The size of the validation split, and of the test split."""
 
 
@@ -116,7 +116,7 @@ def _generate(problem: SparseRegression) -> _Instance:
     rng = np.random.Generator(np.random.PCG64(problem.seed))
     truth = np.zeros(problem.dimension)
     truth[: problem.nonzero] = rng.choice([-1, 1], problem.nonzero) / math.sqrt(problem.nonzero)
-    sizes = problem.samples, HELD_OUT, HELD_OUT
+    sizes = problem.samples, HELD_OUT_SAMPLES, HELD_OUT_SAMPLES
     inputs = [rng.standard_normal((size, problem.dimension)) for size in sizes]
     minimum_norm = np.linalg.lstsq(inputs[0], inputs[0] @ truth, rcond=None)[0]
     train, validation, test = (

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 else:
     Source = str
 
-_BYTES_PER_BYTE = 5
+_MEMORY_PER_FILE_BYTE = 5
 """A lower bound on the memory that parsing takes per byte of a file."""
 
 
@@ -56,6 +56,7 @@ def is_header_data(table: Table) -> bool:
     """
     # Remove the suffixes, such as `.1`, that were added to repeated names.
     names = {k: re.sub(r"\.\d+$", "", n) for k, n in enumerate(table.names) if not is_missing(n)}
+    # Check only files without numeric columns, since a name above numbers is clearly a header.
     if isinstance(table, FrameTable) or not names or any(map(table.is_numeric, names)):
         return False
     columns = [(table.cells(k), name) for k, name in names.items()]
@@ -66,10 +67,10 @@ def is_header_data(table: Table) -> bool:
     if name_recurs.mean() > 0.5:
         return True
     if equals_name.any():
+        _, example = columns[equals_name.any(1).argmax()]
         note(
             f"{table.source}: reading the first row as column names, although "
-            f"{columns[equals_name.any(1).argmax()][1]!r} is also a value; if it is data, set "
-            "problem.header to false"
+            f"{example!r} is also a value; if it is data, set problem.header to false"
         )
     return False
 
@@ -80,14 +81,14 @@ def open_table(
     """Read a path or a `FrameName`. See `read_table` for the other arguments."""
     if isinstance(source, FrameName):
         return FrameTable(source.frame, "the DataFrame", decimal)
-    if source.startswith("<DataFrame "):
+    if source.startswith("<DataFrame "):  # A `FrameName` from a saved config has no frame.
         raise DataError(
             f"the table {source} was not saved with the run; pass the DataFrame to CSV again, or "
             "write it to a file and set problem.path"
         )
     path = os.path.expanduser(source)
     size = os.path.getsize(path) if os.path.isfile(path) else 0
-    if _BYTES_PER_BYTE * size > (capacity := memory_capacity()):
+    if _MEMORY_PER_FILE_BYTE * size > (capacity := memory_capacity()):
         raise DataError(
             f"table {source} has {size / 1e9:.3g} GB, too much to read in {capacity / 1e9:.3g} GB "
             "of memory; use a sample of its rows, or stream it with Supervised"

@@ -1,8 +1,8 @@
 """Classification and regression on a table.
 
-`CSV` gets its data from `_fit`, through a cache. `_fit` reads the table, splits its rows, infers
-the column types (`column_types`) and encodes them (`columns`). Tests of `_version` keep the
-behavior of earlier releases for saved runs; see `user_data`.
+`CSV` gets its data from `_fit`, through the cache `_load`. `_fit` reads the table, splits its rows,
+infers the column types (`column_types`) and encodes them (`columns`). Branches on `_version` keep
+the behavior of earlier releases for saved runs; see `user_data`.
 """
 
 import copy
@@ -48,7 +48,7 @@ from offbeat.util.fields import OMIT_DEFAULT, Default
 from offbeat.util.file_cache import file_cache
 
 Columns = tuple[str | int, ...] | str
-_LISTED = 50
+_MAX_LISTED = 50
 """The most columns of one type that are listed by name."""
 
 
@@ -115,13 +115,13 @@ class CSV(UserData, Problem):
         super().__post_init__()
         store_paths_as_text(self)
         vars(self).update(path=named(self.path), test=named(self.test))
-        for name, kinds, wanted in (
+        for name, types, expected in (
             ("path", str, "a file name or a pandas DataFrame"),
             ("test", str | None, "a file name or a pandas DataFrame"),
             ("target", str | Integral, "the name or position of one column"),
         ):
-            if not isinstance(given := getattr(self, name), kinds):
-                raise ValueError(f"{name} must be {wanted}, not {type(given).__name__}")
+            if not isinstance(value := getattr(self, name), types):
+                raise ValueError(f"{name} must be {expected}, not {type(value).__name__}")
         check_fraction(self.validation)
         check_at_least(0, layers=self.layers)
         check_at_least(1, hidden=self.hidden)
@@ -129,8 +129,8 @@ class CSV(UserData, Problem):
         if self.task not in get_args(Task):
             raise ValueError(f"task must be one of {', '.join(get_args(Task))}, not {self.task!r}")
         for name in ("features", "ignore", "categorical", "missing"):
-            given = getattr(self, name)
-            columns = filter(None, given.split(",")) if isinstance(given, str) else given
+            value = getattr(self, name)
+            columns = filter(None, value.split(",")) if isinstance(value, str) else value
             object.__setattr__(self, name, tuple(columns))
 
     @property
@@ -216,6 +216,7 @@ def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
     header = True if problem.header is None and not _is_position(problem.target) else problem.header
     options = problem.delimiter, problem.decimal, problem._version > 1
     table = open_table(source, header, *options)
+    # If the header was only guessed, reread without one when there is evidence against the guess.
     is_guessed = header is None and table.has_header and problem._version > 2
     if is_guessed and (not has_header or is_header_data(table)):
         table = open_table(source, False, *options)
@@ -240,14 +241,15 @@ def _column_type(problem: CSV, table: Table, name: str) -> Column:
     return infer(table, name, problem.dayfirst, times=problem._version > 2)
 
 
-def _categorical(problem: CSV, table: Table) -> set[str]:
+def _declared_categorical(problem: CSV, table: Table) -> set[str]:
+    """Return the columns that the user, or a DataFrame's dtypes, declare to be categorical."""
     return {_column_name(table, column) for column in problem.categorical} | table.codes
 
 
-def _target(problem: CSV, table: Table) -> Target:
+def _make_target(problem: CSV, table: Table) -> Target:
     """Return the target. Declaring it categorical selects classification if `task` is auto."""
     name = _column_name(table, problem.target)
-    is_labels = name in _categorical(problem, table)
+    is_labels = name in _declared_categorical(problem, table)
     task = "classification" if is_labels and problem._version > 1 else "auto"
     task = task if problem.task == "auto" else problem.task
     column = (
@@ -258,11 +260,12 @@ def _target(problem: CSV, table: Table) -> Target:
 
 def _select_inputs(problem: CSV, table: Table, target: str) -> tuple[list[Column], list[str]]:
     """Return the input columns, and the names of those that are left out as uninformative."""
+    # "" is the name of an unnamed column, such as the index that pandas writes.
     excluded = {"", target, *(_column_name(table, column) for column in problem.ignore)}
     chosen = [_column_name(table, column) for column in problem.features]
     if problem.group is not None and not chosen:
         excluded.add(_column_name(table, problem.group))
-    categorical = _categorical(problem, table)
+    categorical = _declared_categorical(problem, table)
     table.load_text(categorical)
     columns: list[Column] = []
     unused: list[str] = []
@@ -286,7 +289,7 @@ def _select_inputs(problem: CSV, table: Table, target: str) -> tuple[list[Column
     return columns, unused
 
 
-def _describe(
+def _describe_columns(
     table: Table, rows: int, target: Target, columns: list[Column], unused: list[str]
 ) -> str:
     """Return the notice that tells the user how each column was interpreted."""
@@ -296,8 +299,8 @@ def _describe(
     for column in columns:
         groups.setdefault(column.kind, []).append(str(column))
     for kind, names in (groups | {"ignored (empty, ID or unique text)": unused}).items():
-        more = f" and {len(names) - _LISTED:,} more" if len(names) > _LISTED else ""
-        lines += [f"  {kind}: {', '.join(names[:_LISTED])}{more}"] if names else []
+        more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
+        lines += [f"  {kind}: {', '.join(names[:_MAX_LISTED])}{more}"] if names else []
     return "\n".join(lines)
 
 
@@ -309,7 +312,7 @@ def _labeled_rows(table: Table, target: Target) -> Split:
     return rows
 
 
-def _groups(problem: CSV, table: Table, rows: Tensor) -> Tensor | None:
+def _group_numbers(problem: CSV, table: Table, rows: Tensor) -> Tensor | None:
     """Return the group number of each training row, or None without a `group` column."""
     if problem.group is None:
         return None
@@ -318,6 +321,7 @@ def _groups(problem: CSV, table: Table, rows: Tensor) -> Tensor | None:
         raise table.error(empty[0], f"group column {name!r} is empty; every row needs a group")
     distinct = {ids[row] for row in rows.tolist()}
     note(f"{table.source}: {name!r} has {len(distinct):,} training groups for partition ByGroup")
+    # Point out IDs that differ only in case. `folded` keeps one spelling of each.
     folded = {id.casefold(): id for id in sorted(distinct)}
     if alike := sorted(distinct - {*folded.values()}):
         note(f"{table.source}: {alike[0]!r} and {folded[alike[0].casefold()]!r} are two groups")
@@ -354,7 +358,7 @@ def _load_shared(problem: CSV) -> _Fitted:
 def _fit(problem: CSV) -> _Fitted:
     # Until they are encoded, the splits hold row numbers as their `inputs`.
     table = _read(problem, problem.path)
-    target = _target(problem, table)
+    target = _make_target(problem, table)
     train = labeled = _labeled_rows(table, target)
     if len(train) < 3:
         raise DataError(f"{table.source} has {len(train)} labeled rows; at least 3 are required")
@@ -376,16 +380,16 @@ def _fit(problem: CSV) -> _Fitted:
     if not target.classes:
         mean, scale = train.targets.mean().item(), train.targets.std(correction=0).item() or 1.0
 
-    def split(source: Tensor, rows: Split) -> Split:
+    def split(encoded: Tensor, rows: Split) -> Split:
         if target.classes:
-            return Split(source, rows.targets)
-        return Split(source, ((rows.targets[:, None] - mean) / scale).float())
+            return Split(encoded, rows.targets)
+        return Split(encoded, ((rows.targets[:, None] - mean) / scale).float())
 
-    note(_describe(table, len(labeled), target, columns, unused))
-    declared = _categorical(problem, table)
+    note(_describe_columns(table, len(labeled), target, columns, unused))
+    declared = _declared_categorical(problem, table)
     for column in columns:
         if isinstance(column, Categories) and column.name not in declared:
             note_free_text(table, column.name, labeled.inputs.numpy())
     data = Data(split(inputs[0], train), split(inputs[1], validation), split(inputs[2], test))
-    data = replace(data, indices=train.inputs, groups=_groups(problem, table, train.inputs))
+    data = replace(data, indices=train.inputs, groups=_group_numbers(problem, table, train.inputs))
     return _Fitted(data, features, target, mean, scale, table.has_header)

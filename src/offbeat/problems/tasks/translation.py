@@ -33,7 +33,7 @@ from offbeat.problems.tasks.parallel_text import (
 from offbeat.util.file_cache import file_cache
 
 HELD_OUT_FRACTION = 0.1
-_DECODING_BATCH = 64
+_DECODING_BATCH_SIZE = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +130,7 @@ class Translation(Problem):
         return _user_files(*self._data_settings())
 
     def _data_settings(self) -> tuple[Any, ...]:
+        """Return the arguments of `_load`, which are also its cache key."""
         prefixes, languages = (self.train, self.validation, self.test), (self.source, self.target)
         sizes = self.vocabulary, self.length, self.limit, self.evaluated
         return prefixes, languages, self.data_dir, *sizes
@@ -169,7 +170,7 @@ class Translation(Problem):
         samples = SentencePairs([(text, "") for text in sentences], subwords, self.length, device)
         return [
             subwords.decode(tokens)
-            for (source, _), _ in samples.batches(_DECODING_BATCH)
+            for (source, _), _ in samples.batches(_DECODING_BATCH_SIZE)
             for tokens in cast(TranslationTransformer, model).translate(source)
         ]
 

@@ -30,8 +30,9 @@ class UserData:
         """Return this problem, or a copy that follows the rules of an earlier `version`."""
         if self._version <= version:
             return self
-        old = copy.copy(self)  # Unlike `replace`, this keeps `made_by`.
-        if version == 1:  # Version 1 never lowered a default batch size, so unmark the defaults.
+        old = copy.copy(self)  # `dataclasses.replace` would lose `Problem.made_by`.
+        # A batch size of type `Default` may be lowered for small data, which version 1 never did.
+        if version == 1:
             vars(old).update({k: int(v) for k, v in vars(self).items() if isinstance(v, Default)})
         vars(old).update(_version=version)
         return old
