@@ -40,13 +40,14 @@ class ReplicaEvaluation(Evaluation):
         self._fuse = model.fuse
         is_standard = model.is_cross_entropy and _has_standard_metrics(setup.problem)
         self._layers = model.layers if is_standard and self._optimum is None else None
-        self._sample_bytes = -(-model.working_bytes // setup.batch_size)
+        """The layers to run as a batch, or None to evaluate one replica at a time."""
+        self._sample_bytes = -(-model.working_bytes // setup.batch_size)  # Rounds up.
 
     def all_columns(self, models: Tensor) -> list[dict[str, float]]:
-        """Return `columns` for each row of `models` (R, d)."""
+        """Return the metrics of each row of `models` (R, d), as `Evaluation.columns` would."""
         if len(models) > 1 and torch.equal(models[1:], models[:-1]):  # All equal, as initially.
             return self.all_columns(models[:1]) * len(models)
-        split, sample = self._split, self._train_sample
+        split, sample = self._split, self._train_sample  # The held-out set, and some training data.
         if not (self._layers and _has_classes(split) and (sample is None or _has_classes(sample))):
             return [self.columns(model) for model in models]
         columns = {
@@ -56,6 +57,7 @@ class ReplicaEvaluation(Evaluation):
         parts = zip(
             models.split_with_sizes(self._layout.sizes, 1), self._layout.shapes, strict=True
         )
+        # `forward` takes parameters (minibatches, R, ...), and there is one minibatch at a time.
         parameters = [part.contiguous().view(1, -1, *shape) for part, shape in parts]
         columns["loss"], columns["accuracy"] = self._means(parameters, split)
         if sample is not None:
@@ -66,9 +68,9 @@ class ReplicaEvaluation(Evaluation):
         """Return each replica's loss and accuracy."""
         assert self._layers is not None
         replicas = parameters[0].shape[1]
-        size = max(self._problem.batch_size, BATCH_BYTES // (self._sample_bytes * replicas))
+        batch_size = max(self._problem.batch_size, BATCH_BYTES // (self._sample_bytes * replicas))
         totals = torch.zeros(2, replicas, dtype=torch.float64)
-        for inputs, targets in split.batches(size):
+        for inputs, targets in split.batches(batch_size):
             logits = forward(self._layers, parameters, inputs[None], fuse=self._fuse)[0].mT
             losses = F.cross_entropy(logits, targets.expand(replicas, -1), reduction="none")
             totals[0] += losses.sum(dim=1).cpu()

@@ -54,7 +54,7 @@ def simulate_group(
             raise _RuleFailed(error) from None
 
     def folder(name: object) -> Path | None:
-        return checkpoints and checkpoints / str(name)
+        return None if checkpoints is None else checkpoints / str(name)
 
     try:
         if len(experiments) > 1 and can_share(experiments):
@@ -77,7 +77,7 @@ class _RuleFailed(BaseException):
 
 
 class _Stopped(Exception):
-    """Leaves the event loop at an evaluation."""
+    """Leaves the event loop at an evaluation. Its argument is the run so far."""
 
 
 class _Stoppable(Simulation):
@@ -88,9 +88,9 @@ class _Stoppable(Simulation):
         self._rule = rule
 
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
-        rows = len(self.metrics)
+        rows_before = len(self.metrics)
         super()._evaluate(now, final=final)
-        is_new = not final and len(self.metrics) > rows
+        is_new = not final and len(self.metrics) > rows_before
         if is_new and self._rule(self.metrics) and self.stop is None:
             self.stop = "early"
             raise _Stopped(self._recorded(None))

@@ -29,8 +29,9 @@ from .stack import Stack
 class ReplicaEvaluator(Evaluator):
     """Computes the gradients of the running replicas. Those of the others are zero.
 
-    Small jobs are batched when the first of them is due. Large ones start at once on a thread pool,
-    whose size does not affect the result.
+    A job is one gradient: the simulator submits it with `ask`, and calls `answer` when it is due.
+    Small jobs wait, and are batched when the first of them is due. Large ones may start at once on
+    a thread pool, whose size does not affect the result.
     """
 
     def __init__(
@@ -42,12 +43,12 @@ class ReplicaEvaluator(Evaluator):
         self._train = setup.data.train
         self._stack = stack
         self._running = running
-        self._batch_jobs = max(1, BATCH_BYTES // (self._model.working_bytes * stack.replicas))
-        self._waiting: dict[PendingGradient, None] = {}
+        self._max_batched_jobs = max(1, BATCH_BYTES // (self._model.working_bytes * stack.replicas))
+        self._waiting: dict[PendingGradient, None] = {}  # An ordered set.
         self._started: dict[PendingGradient, Future[None]] = {}
         self._pool = None
         # `vmap` swaps a module's parameters, which is not thread-safe.
-        if self._batch_jobs == 1 and self._model.layers and setup.evaluator_name() == "pool":
+        if self._max_batched_jobs == 1 and self._model.layers and setup.evaluator_name() == "pool":
             self._pool = ThreadPoolExecutor(
                 available_cores(),
                 "offbeat-gradient",
@@ -62,20 +63,21 @@ class ReplicaEvaluator(Evaluator):
             self._started[job] = self._pool.submit(self._compute, [job], list(self._running))
 
     def drop(self, job: PendingGradient) -> None:
-        if job in self._started and not (future := self._started.pop(job)).cancel():
-            future.result()
+        future = self._started.pop(job, None)
+        if future is not None and not future.cancel():
+            future.result()  # It cannot be canceled, so let it finish before removing its losses.
         self._waiting.pop(job, None)
         self.losses.pop(job, None)
 
     def answer(self, job: PendingGradient) -> None:
         if job in self._started:
             self._started.pop(job).result()
-        elif job.vector is None:
+        elif job.vector is None:  # Otherwise, it was computed along with an earlier job.
             shape = job.indices.shape
-            alike = (j for j in self._waiting if j is not job and j.indices.shape == shape)
-            jobs = [job, *islice(alike, self._batch_jobs - 1)]
-            for each in jobs:
-                del self._waiting[each]
+            same_shape = (j for j in self._waiting if j is not job and j.indices.shape == shape)
+            jobs = [job, *islice(same_shape, self._max_batched_jobs - 1)]
+            for batched_job in jobs:
+                del self._waiting[batched_job]
             self._compute(jobs, list(self._running))
 
     def wait(self) -> None:
@@ -97,23 +99,24 @@ class ReplicaEvaluator(Evaluator):
             selected = torch.tensor(running, device=snapshots.device)
             tensors = [tensor.index_select(1, selected) for tensor in tensors]
         parameters = [torch.nn.Parameter(tensor) for tensor in tensors]
-        losses = self._model.losses(parameters, *self._batch(jobs))
+        losses = self._model.losses(parameters, *self._stack_batches(jobs))
         grads, losses = gradients(losses.sum(), parameters), losses.detach()
         if selected is not None:
-            losses, *grads = (self._padded(values, selected) for values in (losses, *grads))
+            losses, *grads = (self._pad_replicas(values, selected) for values in (losses, *grads))
         flat = torch.cat([gradient.reshape(count, -1) for gradient in grads], dim=1)
         finite = are_finite(losses) and are_finite(flat)
         for job, vector, row in zip(jobs, flat.unbind(), losses.tolist(), strict=True):
             job.vector, job.known_finite, self.losses[job] = vector, finite, row
 
-    def _batch(self, jobs: Sequence[PendingGradient]) -> tuple[Tensor, Tensor]:
+    def _stack_batches(self, jobs: Sequence[PendingGradient]) -> tuple[Tensor, Tensor]:
+        """Return inputs and targets (jobs, b, ...). Only augmented jobs carry their own batch."""
         augmented = [job.batch for job in jobs if job.batch is not None]
         if not augmented:
             return self._train.batch(torch.stack([job.indices for job in jobs]))
         inputs, targets = zip(*augmented, strict=True)
         return torch.stack(inputs), torch.stack(targets)
 
-    def _padded(self, values: Tensor, selected: Tensor) -> Tensor:
+    def _pad_replicas(self, values: Tensor, selected: Tensor) -> Tensor:
         """Expand dimension 1 from the `selected` replicas to all of them, filling in zeros."""
         whole = values.new_zeros(len(values), self._stack.replicas, *values.shape[2:])
         return whole.index_copy_(1, selected, values)

@@ -27,7 +27,7 @@ from ..tensors.parameters import trained_parameters
 from ..util.labels import optimizer_class
 from .model import StackedModel
 
-VARYING = ("lr", "momentum", "betas", "weight_decay")
+MAY_DIFFER = ("lr", "momentum", "betas", "weight_decay")
 """The optimizer settings in which replicas may differ."""
 MAX_REPLICAS = 32
 MAX_VECTOR_BYTES = 2 << 20
@@ -46,19 +46,20 @@ def group_experiments(experiments: Sequence[Experiment]) -> list[list[int]]:
     An experiment that cannot be a replica forms a group of one. The result does not depend on the
     machine. Loads the problems of the experiments that might share a simulation.
     """
+    # Collect experiments with equal shared settings. An ineligible one gets its index as its key.
     candidates: dict[Hashable, list[int]] = {}
     for index, experiment in enumerate(experiments):
         key = _shared_settings(experiment) if _is_eligible(experiment) else index
         candidates.setdefault(key, []).append(index)
-    sizes: dict[Hashable, tuple[int, int] | None] = {}
+    bytes_by_problem: dict[Hashable, tuple[int, int] | None] = {}
     groups: list[list[int]] = []
     for members in candidates.values():
         first, limit = experiments[members[0]], 1
         if len(members) > 1:
-            if (problem := _key(first.problem)) not in sizes:
-                sizes[problem] = _replica_bytes(first)
-            if (size := sizes[problem]) is not None:
-                limit = _replica_limit(*size, first.cluster.workers)
+            if (problem := _hashable(first.problem)) not in bytes_by_problem:
+                bytes_by_problem[problem] = _replica_bytes(first)
+            if (sizes := bytes_by_problem[problem]) is not None:
+                limit = _replica_limit(*sizes, first.cluster.workers)
         # Split them evenly into the fewest groups of at most `limit`.
         groups += [part.tolist() for part in np.array_split(members, -(-len(members) // limit))]
     return sorted(groups)
@@ -82,8 +83,8 @@ def method_supports_replicas(method: Method) -> bool:
 def optimizer_supports_replicas(optimizer: OptimizerClass) -> bool:
     """Return whether an optimizer is from `torch.optim` or its own class declares support."""
     kind = optimizer_class(optimizer)
-    is_torchs = getattr(torch.optim, getattr(kind, "__name__", ""), None) is kind
-    return is_torchs or bool(getattr(kind, "__dict__", {}).get("supports_replicas"))
+    is_from_torch = getattr(torch.optim, getattr(kind, "__name__", ""), None) is kind
+    return is_from_torch or bool(getattr(kind, "__dict__", {}).get("supports_replicas"))
 
 
 def _is_eligible(experiment: Experiment) -> bool:
@@ -99,36 +100,36 @@ def _is_eligible(experiment: Experiment) -> bool:
 
 def _shared_settings(experiment: Experiment) -> Hashable:
     settings = {field.name: getattr(experiment, field.name) for field in fields(experiment)}
-    optimizer = partial(experiment.optimizer)
-    fixed = {name: value for name, value in optimizer.keywords.items() if name not in VARYING}
-    return _key(settings | {"optimizer": (optimizer.func, optimizer.args, fixed)})
+    optimizer = partial(experiment.optimizer)  # Gives a class and a `partial` the same form.
+    fixed = {name: value for name, value in optimizer.keywords.items() if name not in MAY_DIFFER}
+    return _hashable(settings | {"optimizer": (optimizer.func, optimizer.args, fixed)})
 
 
-def _key(value: Any) -> Hashable:
+def _hashable(value: Any) -> Hashable:
     """Return a key that is equal only for equal values. Tensors and arrays compare by identity."""
     if isinstance(value, Problem) and value.made_by is not None:
-        return _key(value.made_by)  # Each sweep cell builds its own copy with the same function.
+        return _hashable(value.made_by)  # Each sweep cell calls this function for its own copy.
     if isinstance(value, Mapping):
-        return frozenset((name, _key(item)) for name, item in value.items())
+        return frozenset((name, _hashable(item)) for name, item in value.items())
     if isinstance(value, list | tuple):
-        return tuple(map(_key, value))
+        return tuple(map(_hashable, value))
     try:
         hash(value)
     except TypeError:
         if is_dataclass(value):
-            return type(value), _key([getattr(value, field.name) for field in fields(value)])
+            return type(value), _hashable([getattr(value, field.name) for field in fields(value)])
         return type(value), id(value)
     return value
 
 
 def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
-    """Return the size of one model and of its working set, or None if it should not be stacked."""
+    """Return one model's bytes without and with its activations, or None to use no replicas."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # Start no OpenMP threads, which would break a later fork.
     try:
         with GlobalRandomState(experiment.seed).active():
             size = sum(p.nbytes for _, p in trained_parameters(experiment.problem.model()))
-            if 2 * size > MAX_VECTOR_BYTES:
+            if 2 * size > MAX_VECTOR_BYTES:  # Not even two replicas would fit.
                 raise ValueError(f"the model has {size:,} bytes, too many to gain from replicas")
             alone = replace(
                 experiment, method=SGD(), cluster=Cluster(workers=1), partition=IID(), device="cpu"

@@ -2,9 +2,9 @@
 
 The copies are R replicas of a model, each with its own parameters, applied to k minibatches.
 
-With b samples and G groups, features have shape (G, features, b) and images (b, G * channels, ...).
-There is one group per minibatch up to the first layer with parameters, because replicas share their
-inputs, and one per minibatch and replica after it.
+Activations are divided into G independent groups, as in a grouped convolution. With b samples,
+flat features have shape (G, features, b) and images (b, G * channels, ...). G is k up to the first
+layer with parameters, because replicas share their inputs, and k * R after it.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ def stackable_layers(module: nn.Module, dimensions: int) -> list[nn.Module] | No
     if dimensions < 2 or any(map(is_customized, module.modules())):
         return None
     layers = list(_leaves(module))
-    used: list[Tensor | None] = []
+    layer_parameters: list[Tensor | None] = []
     for layer in layers:
         if type(layer) is nn.Flatten and (layer.start_dim, layer.end_dim) == (1, -1):
             dimensions = 2
         elif not _is_supported(layer, dimensions):
             return None
         if isinstance(layer, nn.Linear | nn.Conv2d):
-            used += [layer.weight, layer.bias]
+            layer_parameters += [layer.weight, layer.bias]
     # `forward` consumes the parameters in order, so they must be exactly those of these layers.
     trained = [id(parameter) for _, parameter in trained_parameters(module)]
-    if dimensions != 2 or trained != [id(p) for p in used if p is not None]:
+    if dimensions != 2 or trained != [id(p) for p in layer_parameters if p is not None]:
         return None
     for i in range(len(layers) - 1):
         if type(layers[i]) is nn.ReLU and type(layers[i + 1]) is nn.MaxPool2d:
@@ -54,30 +54,31 @@ def forward(
     layers: Sequence[nn.Module], parameters: Sequence[Tensor], inputs: Tensor, *, fuse: bool = False
 ) -> Tensor:
     """Return outputs (k, R, b, features) for parameters (k, R, ...) and inputs (k, b, ...)."""
-    groups, samples = inputs.shape[:2]
-    batches, replicas = parameters[0].shape[:2]
+    groups, batch_size = inputs.shape[:2]
+    num_batches, replicas = parameters[0].shape[:2]
     is_flat = inputs.ndim == 3
     x = inputs.mT if is_flat else inputs.transpose(0, 1).flatten(1, 2)
     remaining_parameters, pending_layers = iter(parameters), list(layers)
     while pending_layers:
+        # `padding` is None unless the next three layers can run as one `conv_relu_pool`.
         padding = fusable_padding(pending_layers[:3]) if fuse else None
         layer = pending_layers.pop(0)
         if isinstance(layer, nn.Linear | nn.Conv2d):
             weight = next(remaining_parameters)
             bias = next(remaining_parameters).flatten() if isinstance(layer.bias, Tensor) else None
             if isinstance(layer, nn.Linear):
-                x = _linear(x, weight, bias).view(batches * replicas, -1, samples)
+                x = _linear(x, weight, bias).view(num_batches * replicas, -1, batch_size)
             elif padding is None:
                 x = _convolve(layer, x, weight, bias, groups)
             else:
                 x = conv_relu_pool(x.contiguous(), weight.flatten(0, 2), bias, padding, groups)
                 del pending_layers[:2]  # The fused operation also covered the ReLU and the pooling.
-            groups = batches * replicas
+            groups = num_batches * replicas
         elif not isinstance(layer, nn.Flatten):
-            x = layer.forward(x)
-        elif not is_flat:
-            x, is_flat = x.reshape(samples, groups, -1).permute(1, 2, 0), True
-    return x.unflatten(0, (batches, replicas)).mT
+            x = layer.forward(x)  # Activation functions and pooling never mix groups.
+        elif not is_flat:  # `Flatten` converts images to the layout of flat features.
+            x, is_flat = x.reshape(batch_size, groups, -1).permute(1, 2, 0), True
+    return x.unflatten(0, (num_batches, replicas)).mT
 
 
 def _linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -90,7 +91,8 @@ def _linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
 def _convolve(
     layer: nn.Conv2d, x: Tensor, weight: Tensor, bias: Tensor | None, groups: int
 ) -> Tensor:
-    # Unlike `contiguous`, `to` also sets the strides of a single channel, which select the kernel.
+    # PyTorch selects the kernel by the strides. Unlike `contiguous`, `to` sets them even
+    # if there is only one channel.
     x = x.to(memory_format=torch.channels_last)
     weight = weight.flatten(0, 2).to(memory_format=torch.channels_last)
     return F.conv2d(x, weight, bias, layer.stride, layer.padding, layer.dilation, groups)

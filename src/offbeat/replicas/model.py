@@ -57,6 +57,7 @@ class StackedModel:
         ):
             raise ValueError("vmap cannot batch this model's layers efficiently")
         self.fuse = setup.fused_conv
+        """Whether to run a convolution, ReLU and pooling as one operation."""
         self._module = module
         self._names = setup.layout.names
         self._loss = setup.problem.loss
@@ -65,7 +66,7 @@ class StackedModel:
         with torch.no_grad():
             self.working_bytes = setup.initial.nbytes + _activation_bytes(module, inputs.clone())
             """The size of one replica's parameters and its activations for one minibatch."""
-        if self.layers is None or not self.is_cross_entropy:
+        if self.layers is None or not self.is_cross_entropy:  # In these cases, `losses` uses vmap.
             self._check_gradient(setup, inputs, targets)
 
     def _check_gradient(self, setup: ExperimentSetup, inputs: Tensor, targets: Tensor) -> None:
@@ -73,7 +74,7 @@ class StackedModel:
         trained = [parameter for _, parameter in trained_parameters(self._module)]
         loss = self._loss(self._module(inputs.clone()), targets.clone())
         expected = setup.layout.flatten(gradients(loss, trained))
-        # Do this only after a forward pass, because that may freeze some batch norm layers.
+        # Drop the statistics only after a forward pass, which may freeze some batch norm layers.
         drop_running_statistics(self._module)
         single_replica = [nn.Parameter(parameter.detach()[None, None]) for parameter in trained]
         losses = self.losses(single_replica, inputs[None], targets[None])
@@ -89,13 +90,14 @@ class StackedModel:
             with warnings.catch_warnings():
                 # vmap loops over operators that have no batching rule, such as fused attention.
                 warnings.filterwarnings("ignore", "There is a performance drop")
-                return vmap(vmap(self._single, (0, None, 0)))(parameters, inputs, repeated)
+                # Map over minibatches, and within each over replicas, which share the inputs.
+                return vmap(vmap(self._loss_of, (0, None, 0)))(parameters, inputs, repeated)
         outputs = forward(self.layers, parameters, inputs, fuse=self.fuse)
         if self.is_cross_entropy and targets.dtype == torch.int64:
             return _cross_entropy(outputs, targets)
         return vmap(vmap(self._scalar_loss))(outputs.contiguous(), repeated)
 
-    def _single(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
+    def _loss_of(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         named = dict(zip(self._names, parameters, strict=True))
         return self._scalar_loss(functional_call(self._module, named, (inputs,)), targets)
 

@@ -2,7 +2,7 @@
 
 The vector holds several copies of the model, or *replicas* (see `Stack`). For plain SGD, Adam and
 AdamW, `Batched` applies PyTorch's update rule with each hyperparameter as a vector that has one
-value per coordinate. Any other optimizer runs once per replica, in `Separate`.
+value per coordinate. Any other optimizer runs once per replica, in `SeparateOptimizers`.
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ class Settings:
             return stack.spread(values, like) if any(values) else None
 
         self.common = groups[0]
+        """The first replica's parameter group, for the settings in which replicas do not differ."""
         self.lr = stack.spread([float(group["lr"]) for group in groups], like)
         self.weight_decay = unless_zero([group["weight_decay"] for group in groups])
         self.momentum = unless_zero([group.get("momentum", 0) for group in groups])
@@ -91,6 +92,7 @@ class Batched(ReplicaOptimizer):
         super().__init__(parameters)
         self._settings = settings
         self._buffers: list[Tensor] = []
+        """Empty before the first step; then SGD's velocity, if any, or Adam's two moments."""
         self._steps = 0
 
     @property
@@ -117,7 +119,8 @@ class BatchedSGD(Batched):
                 if settings.dampening is not None:
                     velocity.addcmul_(settings.dampening, gradient, value=-1)
             else:
-                self._buffers = [velocity := gradient.clone()]
+                velocity = gradient.clone()
+                self._buffers = [velocity]
             nesterov = settings.common["nesterov"]
             gradient = gradient.addcmul(settings.momentum, velocity) if nesterov else velocity
         x.addcmul_(settings.lr, gradient, value=-self._scale)
@@ -137,13 +140,18 @@ class BatchedAdam(Batched):
         mean.lerp_(gradient, 1 - beta1)
         square.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
         correction1, correction2 = 1 - beta1**self._steps, math.sqrt(1 - beta2**self._steps)
+        # This is Adam's step, with both bias corrections moved into scalar factors.
         root = square.sqrt().add_(common["eps"] * correction2)
         direction = torch.div(mean, root, out=root)
         x.addcmul_(settings.lr, direction, value=-self._scale * correction2 / correction1)
 
 
-class Separate(ReplicaOptimizer):
-    """Steps one ordinary optimizer per replica, so that norms never span replicas."""
+class SeparateOptimizers(ReplicaOptimizer):
+    """Steps one ordinary optimizer per replica, so that norms, as in LARS, never span replicas.
+
+    A replica's coordinates are not contiguous in the stacked vector. The optimizers therefore work
+    on `_rows`, a copy of shape (R, d), which each step refreshes and then copies back.
+    """
 
     def __init__(
         self,
@@ -176,7 +184,7 @@ class Separate(ReplicaOptimizer):
 
     @property
     def delay(self) -> int:
-        return max((self._optimizers[replica].delay for replica in self._running[:1]), default=0)
+        return self._optimizers[self._running[0]].delay if self._running else 0
 
     @property
     def step_scales_with_gradient(self) -> bool:
@@ -222,6 +230,7 @@ def optimizer_factory(
         groups = [probe.param_groups[0] for probe in probes]
         first = groups[0]
         first.setdefault("decoupled_weight_decay", kind is AdamW)  # Absent in PyTorch 2.6.
+        # The batched rules apply only to an unmodified optimizer, with equal betas in all replicas.
         if (
             type(probes[0]) is kind
             and is_untouched(probes[0])
@@ -229,13 +238,13 @@ def optimizer_factory(
             and all(group.get("betas") == first.get("betas") for group in groups)
         ):
             return partial(_BATCHED[kind], Settings(groups, stack, like))
-    return partial(Separate, factories, stack, running)
+    return partial(SeparateOptimizers, factories, stack, running)
 
 
 def save_optimizer(optimizer: ReplicaOptimizer) -> bytes:
     if isinstance(optimizer, Batched):
         return encode((optimizer._scale, (optimizer._buffers, optimizer._steps)))
-    assert isinstance(optimizer, Separate)
+    assert isinstance(optimizer, SeparateOptimizers)
     optimizers = vars(optimizer).get("_optimizers", ())  # They are created on first use.
     return encode((optimizer._scale, [OptimizerState.of(single) for single in optimizers]))
 
@@ -244,6 +253,6 @@ def load_optimizer(optimizer: ReplicaOptimizer, data: bytes) -> None:
     optimizer._scale, saved = decode(data, device=optimizer._parameters.device)
     if isinstance(optimizer, Batched):
         optimizer._buffers, optimizer._steps = saved
-    elif isinstance(optimizer, Separate) and saved:
+    elif isinstance(optimizer, SeparateOptimizers) and saved:
         for state, single in zip(saved, optimizer._optimizers, strict=True):
             state.restore(single)

@@ -25,7 +25,7 @@ from .stack import Stack
 
 
 class ReplicaSetup(ExperimentSetup):
-    """Shares the data of `single`, but has stacked parameters, shards and optimizers."""
+    """Shares the data of one experiment's setup, `single`, but stacks parameters and optimizers."""
 
     def __init__(
         self, single: ExperimentSetup, experiments: Sequence[Experiment], running: Sequence[int]
@@ -44,14 +44,14 @@ class ReplicaSetup(ExperimentSetup):
             replace(shard, span=slice(shard.span.start * count, shard.span.stop * count))
             for shard in single.shards
         )
-        self._optimizers = {
+        self._optimizer_factories = {
             layout: optimizer_factory(experiments, single.layout, stack, self.initial, running)
             for layout, stack in {stack.layout: stack for stack in stacks}.items()
         }
 
     def node(self, *arguments: Any, **keywords: Any) -> Node:
         node = super().node(*arguments, **keywords)
-        optimizer: Any = self._optimizers[node.layout](node.parameters)
+        optimizer: Any = self._optimizer_factories[node.layout](node.parameters)
         optimizer.scale(self.schedule.factor(0))
         node.take_optimizer(optimizer)
         return node
@@ -64,7 +64,7 @@ class ReplicaSetup(ExperimentSetup):
     ) -> list[tuple[Metrics, Tensor]]:
         """Return each given replica's metrics and model (d,), like `ExperimentSetup.measure`."""
         models = self.stack.rows(self.experiment.method.model(nodes))[replicas]
-        distances = self._consensus(nodes)[replicas].tolist()
+        distances = self._consensus_distances(nodes)[replicas].tolist()
         progress = progress | {"epoch": progress["samples"] / self.epoch_size}
         columns = self._replica_evaluation.all_columns(models)
         return [
@@ -72,7 +72,7 @@ class ReplicaSetup(ExperimentSetup):
             for distance, model_columns, model in zip(distances, columns, models, strict=True)
         ]
 
-    def _consensus(self, nodes: Sequence[Holder]) -> Tensor:
+    def _consensus_distances(self, nodes: Sequence[Holder]) -> Tensor:
         """Return, for each replica, the RMS distance of the workers' models from their mean."""
         workers = self._worker_models(nodes)
         if not workers:

@@ -63,20 +63,23 @@ class ReplicaSimulation(Simulation):
         self._running = list(range(self.replicas))
         """The replicas that have not ended. The optimizers and the backend share this list."""
         self._endings: dict[int, dict[str, Any]] = {}
-        """For each replica that has ended, the lengths of its trace and fields of its run."""
+        """For each replica that has ended, the keyword arguments of `_run_of`; see `_finish`."""
         self._histories: list[list[Metrics]] = [[] for _ in experiments]
         self._models = [single.initial] * self.replicas
+        """Each replica's parameters (d,) at its last evaluation."""
         self._losses = array("d")
         """Minibatch losses, (gradients, R) flattened."""
+        # The base class was set up for one model. Replace the parts that depend on its size.
         self.setup = self._stacked = ReplicaSetup(single, experiments, self._running)
         if self.matrix.nbytes * self.replicas >= LARGE_BYTES // 4:
             gc.collect()  # Earlier simulations hold their tensors in reference cycles.
+        # `matrix` stores the parameters of the nodes, one per row.
         self.matrix = self.matrix.new_empty(len(self.matrix), self.setup.layout.size)
         if self.method.shares_parameters:
             self._shared = CommonParameters(self.matrix[0])
         backend = ReplicaEvaluator(single, self._stacked.model, self._stacked.stack, self._running)
-        self.gradients = ReplicaGradients(single, backend, self._inspect)
-        if self.costs is None:  # The timing model accounts for replicas itself.
+        self.gradients = ReplicaGradients(single, backend, self._check_divergence)
+        if self.costs is None:  # With `cluster.timed`, `costs` accounts for replicas itself.
             self.post.size_of = partial(message_size, self.replicas)
         self._reductions = Reductions(self.replicas, super().all_reduce, self.read)
 
@@ -92,6 +95,7 @@ class ReplicaSimulation(Simulation):
         with self._configured():
             return [self._run_of(k, **self._endings[k]) for k in range(self.replicas)]
 
+    # The methods from here to `load_optimizer_state` tell checkpoints what to save and restore.
     def parts(self) -> dict[str, object]:
         return super().parts() | {"reductions": self._reductions}
 
@@ -107,8 +111,9 @@ class ReplicaSimulation(Simulation):
         return super().shared_state(), list(self._running)
 
     def load_shared_state(self, state: Any) -> None:
-        super().load_shared_state(state[0])
-        self._running[:] = state[1]
+        base_state, running = state
+        super().load_shared_state(base_state)
+        self._running[:] = running
 
     def optimizer_state(self, node: Node) -> bytes:
         return save_optimizer(cast(ReplicaOptimizer, node.optimizer))
@@ -148,13 +153,16 @@ class ReplicaSimulation(Simulation):
         changed: list[int] = []
         for replica, (row, model) in zip(replicas, measured, strict=True):
             self._models[replica], history = model, self._histories[replica]
+            # Skip a row that only repeats the previous evaluation.
             if not history or _judged(history[-1]) != _judged(row):
                 history.append(row)
                 changed.append(replica)
         return changed
 
-    def _inspect(self, request: GradientRequest, job: PendingGradient, losses: list[float]) -> None:
-        """Record a gradient's losses, and end the replicas whose single runs would fail on it."""
+    def _check_divergence(
+        self, request: GradientRequest, job: PendingGradient, losses: list[float]
+    ) -> None:
+        """Record a gradient's losses, and end each replica whose loss or gradient is not finite."""
         if not job.known_finite:
             assert isinstance(job.vector, Tensor)
             rows = self._stacked.stack.rows(job.vector)

@@ -16,8 +16,8 @@ from ..tensors.parameters import Layout
 class Stack:
     """Stores each tensor of `single` with shape (R, *shape) in a vector of shape (R * d,).
 
-    Server shards and fragments are cut at tensor boundaries, so each holds the same coordinates of
-    every replica.
+    For two replicas of a weight and a bias, the order is weight 0, weight 1, bias 0, bias 1. A part
+    that is cut at tensor boundaries, such as a server's shard, thus covers every replica equally.
     """
 
     def __init__(self, single: Layout, replicas: int) -> None:

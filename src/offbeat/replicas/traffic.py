@@ -36,6 +36,9 @@ class Reductions:
 
     The placeholder has one replica's length. A ring would cut the stacked vector at other places,
     and its chunks would differ in size from those of a single run.
+
+    `all_reduce` and `read` are the base simulation's methods. Each mean is passed through `read`,
+    which records it so that a run can resume from a checkpoint.
     """
 
     def __init__(self, replicas: int, all_reduce: AllReduce, read: Callable[..., Tensor]) -> None:
@@ -48,13 +51,15 @@ class Reductions:
         """Each mean, once for every member that has not received it yet."""
 
     def start(self, node: Node, values: Tensor, group: Group, tag: Tag) -> Awaitable[Tensor]:
-        if tag[0] == hash_of((group, -1)):  # `Node.barrier`, whose tensor is not stacked.
+        """Contribute `values` to an all-reduce, and return an awaitable of the group's mean."""
+        # A tag starts with a hash of the group and a key. `Node.barrier` uses the key -1.
+        if tag[0] == hash_of((group, -1)):  # A barrier's tensor is not stacked.
             return self._all_reduce(node, values, group, tag)
-        entered = self._open.setdefault((group, tag), {})
-        entered[node.rank] = values.clone()
-        if len(entered) == len(group):
+        contributions = self._open.setdefault((group, tag), {})
+        contributions[node.rank] = values.clone()
+        if len(contributions) == len(group):
             del self._open[group, tag]
-            mean = mean_in_order([entered.pop(rank) for rank in group])
+            mean = mean_in_order([contributions.pop(rank) for rank in group])
             self._means[group, tag] = [mean] * len(group)
         placeholder = values.new_zeros(values.numel() // self._replicas)
         return self._finish((group, tag), self._all_reduce(node, placeholder, group, tag))
