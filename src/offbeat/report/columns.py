@@ -32,27 +32,28 @@ class Column:
 
 
 def fitted(head: Sequence[Column], columns: Sequence[Column], width: int) -> list[Table]:
-    """Split `columns` into as few tables as fit in `width`. Each starts with `head`."""
-    begin = sum(min(column.width, LABEL_WIDTH) + GAP for column in head)
+    """Split `columns` into as few tables as fit in `width`. Each repeats the `head` columns."""
+    head_width = sum(min(column.width, LABEL_WIDTH) + GAP for column in head)
     blocks: list[list[Column]] = [[]]
-    used = begin
+    used = head_width
     for column in columns:
         if blocks[-1] and used + column.width > width:
             blocks.append([])
-            used = begin
+            used = head_width
         blocks[-1].append(column)
         used += column.width + GAP
     return [_table(head, block) for block in blocks]
 
 
 def _table(head: Sequence[Column], columns: Sequence[Column]) -> Table:
-    lines = max(column.title.count("\n") for column in (*head, *columns))
+    # Pad the titles with newlines at the top, so that their last lines align.
+    newlines = max(column.title.count("\n") for column in (*head, *columns))
     table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
     for column in head:
-        title = "\n" * (lines - column.title.count("\n")) + column.title
+        title = "\n" * (newlines - column.title.count("\n")) + column.title
         table.add_column(title, max_width=LABEL_WIDTH, overflow="fold")
     for column in columns:
-        title = "\n" * (lines - column.title.count("\n")) + column.title
+        title = "\n" * (newlines - column.title.count("\n")) + column.title
         table.add_column(title, justify=column.justify, no_wrap=True)
     for row in zip(*(column.cells for column in (*head, *columns)), strict=True):
         table.add_row(*row)

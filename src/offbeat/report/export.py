@@ -1,4 +1,9 @@
-"""Export a run's trace to Perfetto, chrome://tracing or CSV."""
+"""Export a run's trace to Perfetto, chrome://tracing or CSV.
+
+In Perfetto's format, "ph" is an event's type: X is a slice (a time interval), i an instant, C a
+counter and M metadata, while s and f start and finish a flow (an arrow). Its times are in
+microseconds, whereas the `start`, `end` and `at` of a run's trace are in nanoseconds.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +20,10 @@ from ..textio.csv_output import write_rows
 from ..util.files import atomic_write
 from .html.progress import node_names
 
-PROCESS = 1
+PID = 1
 """The process ID of all events. Nodes are threads of one process, so viewers stack them."""
+_COMPUTE, _SENDS, _RECEIVES = "", " sends", " receives"
+"""The tracks of a node, as the suffixes of their names."""
 
 
 def write_perfetto(run: Run, path: Path | str) -> Path:
@@ -51,11 +58,12 @@ def trace_events(run: Run) -> Iterator[dict[str, Any]]:
     for start, end, rank, what, loss in sorted(work, key=lambda slice: slice[:4]):
         # JSON has no NaN or infinity, so such a loss is omitted.
         args = {"loss": loss} if math.isfinite(loss) else {}
-        yield _slice(what, threads.at(rank, "", start, end), start, end, args)
-    for k, row in enumerate(sorted(_rows(run, "messages"), key=lambda row: row[5])):
-        yield from _message(k, row, trace.kinds, threads, names)
+        yield _slice(what, threads.reserve(rank, _COMPUTE, start, end), start, end, args)
+    start_column = [column for column, _ in TABLES["messages"]].index("start_ns")
+    for k, row in enumerate(sorted(_rows(run, "messages"), key=lambda row: row[start_column])):
+        yield from _message_events(k, row, trace.kinds, threads, names)
     for rank, at, version, staleness, mixes in _rows(run, "steps"):
-        counter = {"ph": "C", "name": f"staleness at {names[rank]}", "pid": PROCESS, "ts": at / 1e3}
+        counter = {"ph": "C", "name": f"staleness at {names[rank]}", "pid": PID, "ts": at / 1e3}
         yield counter | {"args": {"staleness": staleness}}
         step = {"version": version, "staleness": staleness, "mixes": mixes}
         yield _instant("step", threads.first(rank), at, step)
@@ -73,32 +81,33 @@ class _Threads:
 
     def __init__(self, names: list[str]) -> None:
         self._names = names
-        self._numbers: dict[tuple[int, str, int], int] = {}
-        self._free: dict[tuple[int, str], list[int]] = {}
+        self._thread_ids: dict[tuple[int, str, int], int] = {}  # By (rank, track, lane).
+        self._busy_until: dict[tuple[int, str], list[int]] = {}
+        """For each (rank, track), the end of the last slice in each lane."""
         for rank in range(len(names)):
-            self._number(rank, "", 0)
+            self._thread_id(rank, _COMPUTE, 0)
 
     def first(self, rank: int) -> int:
         """Return the ID of the node's first compute thread."""
-        return self._number(rank, "", 0)
+        return self._thread_id(rank, _COMPUTE, 0)
 
-    def at(self, rank: int, track: str, start: int, end: int) -> int:
-        """Return a thread that is free for a slice. Add slices of each kind in order of start."""
-        busy_until = self._free.setdefault((rank, track), [])
+    def reserve(self, rank: int, track: str, start: int, end: int) -> int:
+        """Return a thread that is free for a slice. Add each track's slices by start time."""
+        busy_until = self._busy_until.setdefault((rank, track), [])
         lane = next((k for k, until in enumerate(busy_until) if until <= start), len(busy_until))
         busy_until[lane : lane + 1] = [end]  # Appends a lane if all are busy.
-        return self._number(rank, track, lane)
+        return self._thread_id(rank, track, lane)
 
     def metadata(self) -> Iterator[dict[str, Any]]:
         """Yield the events that name the threads and sort them by node."""
-        ordered = sorted(self._numbers.items())
+        ordered = sorted(self._thread_ids.items())
         for place, ((rank, track, lane), thread) in enumerate(ordered):
             more = f" ({lane + 1})" if lane else ""
             yield _metadata("thread_name", thread, f"{self._names[rank]}{track}{more}")
             yield _metadata("thread_sort_index", thread, place)
 
-    def _number(self, rank: int, track: str, lane: int) -> int:
-        return self._numbers.setdefault((rank, track, lane), len(self._numbers) + 1)
+    def _thread_id(self, rank: int, track: str, lane: int) -> int:
+        return self._thread_ids.setdefault((rank, track, lane), len(self._thread_ids) + 1)
 
 
 def write_csv_tables(run: Run, directory: Path | str) -> list[Path]:
@@ -113,12 +122,12 @@ def write_csv_tables(run: Run, directory: Path | str) -> list[Path]:
         path = directory / f"{name}.csv"
         names = [column for column, _ in columns]
         rows = (dict(zip(names, row, strict=True)) for row in run.trace.table(name).tolist())
-        write_rows(path, names, (_worded(name, row, run).values() for row in rows))
+        write_rows(path, names, (_name_codes(name, row, run).values() for row in rows))
         written.append(path)
     return written
 
 
-def _worded(table: str, row: dict[str, Any], run: Run) -> dict[str, Any]:
+def _name_codes(table: str, row: dict[str, Any], run: Run) -> dict[str, Any]:
     """Replace the integer codes in a row of a trace table with their names."""
     if table == "messages":
         outcome = "lost" if row["outcome"] == LOST else "delivered"
@@ -132,35 +141,35 @@ def _rows(run: Run, table: str) -> list[Any]:
     return run.trace.table(table).tolist()
 
 
-def _message(
+def _message_events(
     k: int, row: tuple[Any, ...], kinds: list[str], threads: _Threads, names: list[str]
 ) -> Iterator[dict[str, Any]]:
     """Yield a message's slices at the sender and the receiver, and a flow event between them."""
     source, to, kind, size, sent, start, end, outcome = row
     lost = outcome == LOST
     args = {"from": names[source], "to": names[to], "bytes": size, "sent_us": sent / 1e3}
-    leaves = threads.at(source, " sends", start, end)
-    yield _slice(kinds[kind], leaves, start, end, args | {"lost": lost})
+    send_thread = threads.reserve(source, _SENDS, start, end)
+    yield _slice(kinds[kind], send_thread, start, end, args | {"lost": lost})
     if lost:
         return
-    arrives = threads.at(to, " receives", start, end)
-    yield _slice(kinds[kind], arrives, start, end, args)
-    flow = {"name": kinds[kind], "cat": "message", "id": k, "pid": PROCESS}
-    yield {"ph": "s", **flow, "tid": leaves, "ts": start / 1e3}
+    receive_thread = threads.reserve(to, _RECEIVES, start, end)
+    yield _slice(kinds[kind], receive_thread, start, end, args)
+    flow = {"name": kinds[kind], "cat": "message", "id": k, "pid": PID}
+    yield {"ph": "s", **flow, "tid": send_thread, "ts": start / 1e3}
     # A flow's end binds to its enclosing slice, so it is placed 1 ns before the slice ends.
-    yield {"ph": "f", "bp": "e", **flow, "tid": arrives, "ts": max(start, end - 1) / 1e3}
+    yield {"ph": "f", "bp": "e", **flow, "tid": receive_thread, "ts": max(start, end - 1) / 1e3}
 
 
 def _slice(name: str, thread: int, start: int, end: int, args: dict[str, Any]) -> dict[str, Any]:
-    where = {"ph": "X", "name": name, "cat": "offbeat", "pid": PROCESS, "tid": thread}
-    return where | {"ts": start / 1e3, "dur": (end - start) / 1e3, "args": args}
+    event = {"ph": "X", "name": name, "cat": "offbeat", "pid": PID, "tid": thread}
+    return event | {"ts": start / 1e3, "dur": (end - start) / 1e3, "args": args}
 
 
 def _instant(name: str, thread: int, at: int, args: dict[str, Any]) -> dict[str, Any]:
-    where = {"ph": "i", "s": "t", "name": name, "cat": "offbeat", "pid": PROCESS, "tid": thread}
-    return where | {"ts": at / 1e3, "args": args}
+    event = {"ph": "i", "s": "t", "name": name, "cat": "offbeat", "pid": PID, "tid": thread}
+    return event | {"ts": at / 1e3, "args": args}
 
 
 def _metadata(what: str, thread: int, value: object) -> dict[str, Any]:
     key = "sort_index" if what.endswith("sort_index") else "name"
-    return {"ph": "M", "name": what, "pid": PROCESS, "tid": thread, "args": {key: value}}
+    return {"ph": "M", "name": what, "pid": PID, "tid": thread, "args": {key: value}}

@@ -80,15 +80,17 @@ def _sharpness(results: Results) -> Figures:
             extra = {title: analysis.eigenvalues[0]}
             rows.append(Row(cell=group, values=values, shortfall=shortfall, extra=extra))
     if len({row.cell for row in rows}) > 1:
+        # Unless the groups form a grid, treat the group's name as the only setting.
         sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
         chart = sweep.chart(title)
-        if len(chart.panels) == 1:  # Plotly charts have one panel.
+        if len(chart.panels) == 1:  # The page's interactive charts support only one panel.
             yield replace(chart, title="Top Hessian eigenvalue", caption="")
 
 
 def _ball(results: Results) -> Figures:
+    """Plot how the loss and gradient change at random points, against their distance."""
     balls = {name: a.ball for name, a in results.analyses.items() if a.ball}
-    for field, caption, axis, limit in (
+    for field, title, y, limit in (
         ("loss_change", "Mean loss change", "loss change", None),
         ("gradient_change", "Mean gradient change", "norm of the change", None),
         ("spread", "Spread over random directions", "standard deviation / mean", MAX_SPREAD),
@@ -96,7 +98,7 @@ def _ball(results: Results) -> Figures:
     ):
         curves = {name: (ball.radii, getattr(ball, field)) for name, ball in balls.items()}
         x = f"radius ({float(results.settings.p):g}-norm)"
-        chart = _lines(results, caption, curves, x, axis, log=limit is None, limit=limit)
+        chart = _lines(results, title, curves, x, y, log=limit is None, limit=limit)
         yield replace(chart, log=True, discrete=True)
 
 
@@ -127,7 +129,8 @@ def _slices(results: Results) -> Figures:
     lines = {
         name: (a.slice.steps, a.slice.losses) for name, a in results.analyses.items() if a.slice
     }
-    kind = "curve" if results.seeds_note else "line"
+    has_several_seeds = bool(results.seeds_note)
+    kind = "curve" if has_several_seeds else "line"
     chart = _lines(results, "Filter-normalized random direction", lines, "step", "loss")
     yield replace(chart, kind=kind)
     paths: dict[str, dict[str, tuple[Any, Any]]] = {}
@@ -144,6 +147,7 @@ def _surfaces(results: Results) -> Figures:
     for name, runs in results.groups.items():
         if not (seeds := [surfaces[run] for run in runs if run in surfaces]):
             continue
+        # A contour chart takes one series for each column of the grid.
         series = [
             _series(float(step), [(each.steps, each.losses[:, k]) for each in seeds])
             for k, step in enumerate(seeds[0].steps)
@@ -169,7 +173,11 @@ def _lines(
     log: bool = False,
     limit: float | None = None,
 ) -> Chart:
-    """Return a chart with a line per group. Groups without data stay, so styles are consistent."""
+    """Return a chart with a line per group, from each run's (x values, y values) in `curves`.
+
+    `x` and `y` label the axes, and `limit` adds a horizontal line. Groups without data keep an
+    empty series, so that each group has the same style in every chart.
+    """
     series = [
         replace(
             _series(name, [curves[run] for run in runs if run in curves]),
@@ -186,6 +194,7 @@ def _series(name: Position, seeds: Sequence[tuple[Any, Any]]) -> Series:
     """Collect the seeds' values at each position, by interpolation if their positions differ."""
     xs = list(seeds[0][0]) if seeds else []
     if any(list(seed_xs) != xs for seed_xs, _ in seeds):
+        # Merge all positions, and thin them to about as many as one seed has.
         xs = np.unique(np.concatenate([seed_xs for seed_xs, _ in seeds]))[:: len(seeds)]
         seeds = [(xs, np.interp(xs, seed_xs, ys)) for seed_xs, ys in seeds]
     points = zip(xs, *(ys for _, ys in seeds), strict=True)

@@ -65,7 +65,11 @@ class Member(NamedTuple):
 
 @dataclass
 class Results:
-    """The analysis and directory of each run by name, and the loss paths between pairs of runs."""
+    """The analysis, directory and group (`members`) of each run, by the run's name.
+
+    `paths[start, end]` is the loss along the line between two runs' final parameters. A run has a
+    path from the first run of its problem, and then one from the first that also has its seed.
+    """
 
     settings: Settings
     analyses: dict[str, Analysis] = field(default_factory=dict[str, Analysis])
@@ -95,8 +99,8 @@ class Results:
 
     @property
     def paired_paths(self) -> dict[tuple[str, str], LossPath]:
-        """The last path to each run, which starts at a run with the same seed if there is one."""
-        starts = {end: start for start, end in self.paths}
+        """One path to each run, from the same seed if possible, and from another group if any."""
+        starts = {end: start for start, end in self.paths}  # The later path replaces the earlier.
         return {
             (start, end): self.paths[start, end]
             for end, start in starts.items()
@@ -104,7 +108,10 @@ class Results:
         }
 
     def columns(self, *, paired: bool = False) -> dict[str, list[Any]]:
-        """Return each scalar result for all runs, with None where it is missing."""
+        """Return each scalar result for all runs, with None where it is missing.
+
+        Distances and barriers come from a run's first path, or with `paired` from `paired_paths`.
+        """
         rows = {name: analysis.summary() for name, analysis in self.analyses.items()}
         for (_, name), path in (self.paired_paths if paired else self.paths).items():
             rows[name] = {"distance": path.distance, "barrier": path.barrier} | rows[name]
@@ -118,7 +125,9 @@ class Results:
             by_run = dict(zip(self.analyses, values, strict=True))
             table[TITLES[key]] = [_cell([by_run[n] for n in runs]) for runs in self.groups.values()]
         short = [tally([self.member(n).shortfall for n in runs]) for runs in self.groups.values()]
-        return table | ({"runs that fell short": [s or "-" for s in short]} if any(short) else {})
+        if any(short):
+            table["runs that fell short"] = [text or "-" for text in short]
+        return table
 
     def save(self, directory: Path) -> None:
         """Write the scalars to analysis.csv, and all results to analysis.json."""
@@ -143,7 +152,7 @@ class Results:
             "setup": self.setup,
         }
         with atomic_write(directory / "analysis.json") as path:
-            path.write_text(json.dumps(_plain(document), indent=1) + "\n", encoding="utf-8")
+            path.write_text(json.dumps(_to_json(document), indent=1) + "\n", encoding="utf-8")
 
     @staticmethod
     def load(directory: Path) -> Results:
@@ -154,8 +163,8 @@ class Results:
             take_format("analysis", saved := json.loads(text), path)
             return Results(
                 Settings(**saved["settings"]),
-                {str(run["run"]): _restored(Analysis, run) for run in saved["runs"]},
-                {(p["from"], p["to"]): _restored(LossPath, p) for p in saved["paths"]},
+                {str(run["run"]): _from_json(Analysis, run) for run in saved["runs"]},
+                {(p["from"], p["to"]): _from_json(LossPath, p) for p in saved["paths"]},
                 {run["run"]: run["directory"] for run in saved["runs"]},
                 saved["notes"],
                 {name: Member(**member) for name, member in saved.get("members", {}).items()},
@@ -167,7 +176,7 @@ class Results:
             raise ValueError(f"{path} is not a valid analysis; run `offbeat analyze`") from error
 
 
-_PARTS: dict[str, type] = {
+_NESTED_TYPES: dict[str, type] = {
     "trace": Estimate,
     "density": SpectralDensity,
     "ball": BallSharpness,
@@ -177,16 +186,16 @@ _PARTS: dict[str, type] = {
 }
 
 
-def _restored(kind: Any, saved: dict[str, Any]) -> Any:
-    """Invert `_plain(asdict(...))` for an analysis or one of its parts."""
+def _from_json(kind: Any, saved: dict[str, Any]) -> Any:
+    """Invert `_to_json(asdict(...))` for an analysis or one of its parts."""
 
     def restore(name: str, value: Any) -> Any:
         if value is None or name == "notes" or isinstance(value, int):
             return value
         if not isinstance(value, dict):
             return np.array(value, dtype=float) if isinstance(value, list) else float(value)
-        if name in _PARTS:
-            return _restored(_PARTS[name], value)
+        if name in _NESTED_TYPES:
+            return _from_json(_NESTED_TYPES[name], value)
         return {key: float(item) for key, item in value.items()}
 
     return kind(**{f.name: restore(f.name, saved.get(f.name)) for f in fields(kind)})
@@ -200,15 +209,17 @@ def _cell(seeds: list[Any]) -> str:
         return f"{text} ({count} of {len(values)})" if count < len(values) else text
     summary = Summary(values if len({*values}) > 1 else values[:1])
     size = abs(summary.mean)
+    # Avoid ".3g" where it may print an exponent, or more decimals for the deviation than the mean.
     if 100 <= size < 1e6 or (1e-4 <= size < 100 and summary.deviation > 0):
-        return summary.text(f",.{max(0, 2 - math.floor(math.log10(size)))}f")
+        decimals = max(0, 2 - math.floor(math.log10(size)))  # Three significant digits.
+        return summary.text(f",.{decimals}f")
     return summary.text(".3g")
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     """Convert to standard JSON, which needs the strings "inf" and "nan" for those numbers."""
     if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
+        return {key: _to_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple | np.ndarray):
-        return [_plain(item) for item in value]
+        return [_to_json(item) for item in value]
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,6 +1,7 @@
 """The charts of `offbeat hogwild`: training progress, speedups and collision rates.
 
-A write collides if another worker wrote the same parameter after it was read.
+A `Row` is one run. Its *scheme* is how workers update the shared parameters, such as "hogwild"
+(without locks). A write collides if another worker wrote the same parameter after it was read.
 """
 
 from __future__ import annotations
@@ -17,17 +18,18 @@ from .table import Row, about, by_problem, columns, key, rows
 
 PERCENTILES = (1, 2, 5, 10, 20, 50, 100)
 """The shares of the most often written parameters for which collisions are plotted."""
-WRITES, GRADIENTS = "collided writes (%)", "collided gradients (%)"
+WRITES_AXIS, GRADIENTS_AXIS = "collided writes (%)", "collided gradients (%)"
 
 
 def hogwild_exhibits(outcomes: Sequence[Outcome]) -> Exhibits:
     """Return the charts, and a table for each problem."""
-    tables = {
-        f"results-{k}": Table(
-            problem, *columns(group), " ".join([f"{about(group[0].outcome)}.", *key(group)]), stub=2
-        )
-        for k, (problem, group) in enumerate(by_problem(outcomes).items(), 1)
-    }
+    tables: dict[str, Table] = {}
+    for k, (problem, group) in enumerate(by_problem(outcomes).items(), 1):
+        titles, cells = columns(group)
+        caption = " ".join([f"{about(group[0].outcome)}.", *key(group)])
+        tables[f"results-{k}"] = Table(
+            problem, titles, cells, caption, stub=2
+        )  # Two label columns.
     return Exhibits(charts(rows(outcomes)), tables, "Hogwild!")
 
 
@@ -53,13 +55,15 @@ def _collisions_by_parameter(rows: Sequence[Row]) -> Chart:
     for row in _with_collisions(rows):
         if row.outcome.settings.scheme == "hogwild":
             name = row.outcome.label.removeprefix("hogwild, ")
-            lines.setdefault(row.outcome.problem, []).append(_line(name, _by_frequency(row)))
+            lines.setdefault(row.outcome.problem, []).append(_line(name, _by_percentile(row)))
     return Chart(
         title="Collisions by parameter",
         caption="Each point shows how often writes to that share of the most often written "
         "parameters collide. Parameters that were never written are left out.",
         x="most often written parameters (%)",
-        panels=[Panel(title=name, y=WRITES, series=each, log=True) for name, each in lines.items()],
+        panels=[
+            Panel(title=name, y=WRITES_AXIS, series=each, log=True) for name, each in lines.items()
+        ],
         log=True,
         discrete=True,
     )
@@ -76,7 +80,7 @@ def _progress(rows: Sequence[Row]) -> Chart:
 
 def _speedup_by_delay(rows: Sequence[Row]) -> Chart:
     """Plot the speedup against the delay per gradient, as in figure 5 of the Hogwild! paper."""
-    lines = _grouped(
+    lines = _group_into_lines(
         [row for row in rows if not math.isnan(row.speed_up) and _workers_of(row) > 1],
         lambda row: (
             row.outcome.problem,
@@ -91,7 +95,7 @@ def _speedup_by_delay(rows: Sequence[Row]) -> Chart:
 
 
 def _speedup_by_workers(rows: Sequence[Row]) -> Chart:
-    lines = _grouped(
+    lines = _group_into_lines(
         [row for row in rows if not math.isnan(row.speed_up)],
         _series_key,
         _workers_of,
@@ -101,30 +105,31 @@ def _speedup_by_workers(rows: Sequence[Row]) -> Chart:
 
 
 def _collisions_by_workers(rows: Sequence[Row]) -> Chart:
+    """Return a panel for writes, after one for gradients if their collisions were counted."""
     title, counted = "Collision rate vs. workers", _with_collisions(rows)
-    write_lines = _grouped(counted, _series_key, _workers_of, _write_percent)
-    writes = _chart(title, "workers", WRITES, write_lines)
+    write_lines = _group_into_lines(counted, _series_key, _workers_of, _write_percent)
+    writes = _chart(title, "workers", WRITES_AXIS, write_lines)
     known = [row for row in counted if not math.isnan(_gradient_percent(row))]
-    lines = _grouped(known, _series_key, _workers_of, _gradient_percent)
-    gradients = _chart(title, "workers", GRADIENTS, lines).panels if lines else []
+    lines = _group_into_lines(known, _series_key, _workers_of, _gradient_percent)
+    gradients = _chart(title, "workers", GRADIENTS_AXIS, lines).panels if lines else []
     return replace(writes, panels=[*gradients, *writes.panels], discrete=True)
 
 
 def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
-    lines = _grouped(
+    lines = _group_into_lines(
         _with_collisions(rows),
         lambda row: (
             row.outcome.settings.scheme,
             _workers_of(row),
             row.outcome.simulated,
-            _delay_of(row),
+            _delay_label(row),
         ),
         lambda row: row.outcome.sparsity.rho,
         _write_percent,
     )
     axis = "rho: largest share of samples that overlap one sample"
     title = "Collision rate vs. rho"
-    return _chart(title, axis, WRITES, lines)
+    return _chart(title, axis, WRITES_AXIS, lines)
 
 
 def _chart(title: str, x: str, y: str, lines: list[Series], *, log: bool = True) -> Chart:
@@ -146,10 +151,10 @@ def _with_collisions(rows: Sequence[Row]) -> list[Row]:
 
 def _series_key(row: Row) -> tuple[object, ...]:
     outcome = row.outcome
-    return outcome.problem, outcome.settings.scheme, outcome.simulated, _delay_of(row)
+    return outcome.problem, outcome.settings.scheme, outcome.simulated, _delay_label(row)
 
 
-def _delay_of(row: Row) -> str:
+def _delay_label(row: Row) -> str:
     delay = row.outcome.settings.delay
     return f"{delay * 1e6:g} us" if delay else ""
 
@@ -165,13 +170,16 @@ def _gradient_percent(row: Row) -> float:
     return math.nan if rate is None else 100 * rate
 
 
-def _grouped(
+def _group_into_lines(
     rows: Sequence[Row],
     line_of: Callable[[Row], tuple[object, ...]],
     x: Callable[[Row], float],
     y: Callable[[Row], float],
 ) -> list[Series]:
-    """Return a line per value of `line_of`, sorted by x. Lines with a single x are dropped."""
+    """Return a line through the rows that have the same key, `line_of(row)`, sorted by x.
+
+    The key's items form the line's name (see `_key_text`). Lines with a single x are dropped.
+    """
     groups: dict[tuple[object, ...], list[Row]] = {}
     for row in rows:
         groups.setdefault(line_of(row), []).append(row)
@@ -191,10 +199,11 @@ def _key_text(part: object) -> str:
     return f"{part} workers" if isinstance(part, int) else str(part)
 
 
-def _by_frequency(row: Row) -> Iterable[tuple[float, float]]:
+def _by_percentile(row: Row) -> Iterable[tuple[float, float]]:
     """Yield each percentile, and the percentage of the writes to its parameters that collided."""
     counts = row.outcome.collisions
     assert counts is not None
+    # The parameters that were written, from the most to the least often.
     order = np.argsort(-counts.updates, kind="stable")[: np.count_nonzero(counts.updates)]
     for percentile in PERCENTILES:
         if len(group := order[: len(order) * percentile // 100]):

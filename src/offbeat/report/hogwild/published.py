@@ -18,7 +18,8 @@ NOTE = (
 class Published(NamedTuple):
     """A row of the published table. A value that the paper does not give is None.
 
-    `hogwild` and `round_robin` are training times in seconds; `train` and `test` are errors.
+    `rho` and `delta` measure sparsity; see `Sparsity`. `hogwild` and `round_robin` are training
+    times in seconds; `train` and `test` are errors.
     """
 
     kind: str

@@ -1,4 +1,8 @@
-"""The table of Hogwild! results and its footnotes."""
+"""The table of Hogwild! results and its footnotes, for the terminal, the report and export.
+
+An `Outcome` is one run of `offbeat hogwild`, on real threads or simulated workers. Its *scheme* is
+how the workers update the shared parameters. A `group` is the rows of one problem.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,8 @@ class Row:
     def cells(self) -> dict[str, str]:
         """Return the text of each column, with "" for a missing value."""
         outcome, settings = self.outcome, self.outcome.settings
-        kind = "simulated" if outcome.simulated else f"thread{'s' * (settings.workers != 1)}"
+        threads = "thread" if settings.workers == 1 else "threads"
+        kind = "simulated" if outcome.simulated else threads
         cells = {
             "scheme": settings.scheme,
             "workers": f"{settings.workers} {kind}",
@@ -60,8 +65,8 @@ def rows(outcomes: Sequence[Outcome]) -> list[Row]:
     for outcome in outcomes:
         serial_run = serial.get(_baseline_key(outcome))
         # Averaging gets no speedup value, because each of its workers makes a full pass.
-        compared = outcome.settings.scheme != "averaging" and outcome.seconds > 0
-        ratio = serial_run.seconds / outcome.seconds if serial_run and compared else math.nan
+        has_speedup = outcome.settings.scheme != "averaging" and outcome.seconds > 0
+        ratio = serial_run.seconds / outcome.seconds if serial_run and has_speedup else math.nan
         result.append(Row(outcome=outcome, speed_up=ratio))
     return result
 

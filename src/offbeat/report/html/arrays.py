@@ -35,18 +35,18 @@ def binned(
     """
     begins = np.asarray(starts, dtype=float)
     # An interval of zero length gets a tiny duration, so that its rate is finite.
-    least = (edges[-1] - edges[0]) * 1e-9
-    lasts = np.maximum(np.asarray(ends, dtype=float), begins + least)
-    rates = np.broadcast_to(np.asarray(amounts, dtype=float), begins.shape) / (lasts - begins)
+    min_duration = (edges[-1] - edges[0]) * 1e-9
+    finishes = np.maximum(np.asarray(ends, dtype=float), begins + min_duration)
+    rates = np.broadcast_to(np.asarray(amounts, dtype=float), begins.shape) / (finishes - begins)
     # The running total is piecewise linear, and its slope changes at every start and end.
-    times = np.concatenate([begins, lasts])
+    times = np.concatenate([begins, finishes])
     order = np.argsort(times, kind="stable")
     times = times[order]
     slopes = np.cumsum(np.concatenate([rates, -rates])[order])
     if not len(times):
         return np.zeros(len(edges) - 1)
-    so_far = np.concatenate([[0.0], np.cumsum(slopes[:-1] * np.diff(times))])
-    return np.maximum(np.diff(np.interp(edges, times, so_far)), 0.0)
+    running_total = np.concatenate([[0.0], np.cumsum(slopes[:-1] * np.diff(times))])
+    return np.maximum(np.diff(np.interp(edges, times, running_total)), 0.0)
 
 
 def binned_by(
@@ -58,6 +58,6 @@ def binned_by(
     edges: NDArray[np.float64],
 ) -> NDArray[np.float64]:
     """Apply `binned` to the rows whose key equals each group. Returns shape (groups, bins)."""
-    each = np.broadcast_to(np.asarray(amounts, dtype=float), keys.shape)
-    rows = [binned(starts[keys == g], ends[keys == g], each[keys == g], edges) for g in groups]
+    sizes = np.broadcast_to(np.asarray(amounts, dtype=float), keys.shape)
+    rows = [binned(starts[keys == g], ends[keys == g], sizes[keys == g], edges) for g in groups]
     return np.stack(rows)

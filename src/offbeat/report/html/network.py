@@ -25,18 +25,18 @@ def network_data(run: Run) -> dict[str, Any] | None:
         return None
     starts, ends = messages["start_ns"] / 1e9, messages["end_ns"] / 1e9
     edges = np.linspace(0.0, max(run.traced, float(ends.max())), BINS + 1)
-    width = edges[1]
+    bin_seconds = edges[1]
     nodes = range(len(hosts))
     columns = {"out": messages["source"], "in": messages["to"]}
     rates = {
-        way: binned_by(nodes, column, starts, ends, messages["bytes"], edges) / width
-        for way, column in columns.items()
+        direction: binned_by(nodes, column, starts, ends, messages["bytes"], edges) / bin_seconds
+        for direction, column in columns.items()
     }
     return {
         "nodes": node_names(run),
         "seconds": packed((edges[:-1] + edges[1:]) / 2),
-        "width": float(width),
-        "total": packed(binned(starts, ends, messages["bytes"], edges) / width),
+        "width": float(bin_seconds),
+        "total": packed(binned(starts, ends, messages["bytes"], edges) / bin_seconds),
         "out": packed(rates["out"], "f4"),
         "in": packed(rates["in"], "f4"),
     }
@@ -45,5 +45,5 @@ def network_data(run: Run) -> dict[str, Any] | None:
 def _hosts(run: Run) -> list[int]:
     """Return the host of each node. Colocated server k shares the host of worker k."""
     description, workers = run.description, run.description.workers
-    first = 0 if description.colocated else workers
-    return [*range(workers), *(first + k for k in range(description.servers))]
+    first_server_host = 0 if description.colocated else workers
+    return [*range(workers), *(first_server_host + k for k in range(description.servers))]

@@ -1,7 +1,9 @@
 """Assemble the report's sections, scripts and styles into one HTML file.
 
 There is one section per problem, described by a `Ranking`. The `*_view` functions supply the
-template's variables, and the `*_data` functions the JSON that the page's scripts plot.
+template's variables, and the `*_data` functions the JSON that the page's scripts plot. The template
+and scripts are in assets/, and call the sections "groups". A *series* is a set of runs that differ
+only in their seed, and `Named` is a run with its display name.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ def write_report(
     """
     by_problem = rankings(runs, target, baseline)
     all_runs = [entry for ranking in by_problem for entry in ranking.named]
-    data = {"groups": [_group_data(ranking, EVENTS // len(all_runs)) for ranking in by_problem]}
+    data = {"groups": [_section_data(ranking, EVENTS // len(all_runs)) for ranking in by_problem]}
     page = render_template(
         "offbeat.report.html",
         "page.html.jinja",
@@ -64,7 +66,7 @@ def write_report(
         title=_title(by_problem),
         subtitle=_subtitle(all_runs),
         style_of=style_of,
-        groups=list(map(_group_view, by_problem)),
+        groups=list(map(_section_view, by_problem)),
         scripts=SCRIPTS,
         data=json_in_html(data),
     )
@@ -84,7 +86,7 @@ def _with_series(ranking: Ranking) -> list[tuple[Named, int]]:
     return list(zip(ranking.named, indices, strict=True))
 
 
-def _group_data(ranking: Ranking, max_events: int) -> dict[str, Any]:
+def _section_data(ranking: Ranking, max_events: int) -> dict[str, Any]:
     """Return the data that the page's scripts plot, with up to `max_events` events per run."""
     return {
         "metric": ranking.target.metric,
@@ -103,7 +105,7 @@ def _group_data(ranking: Ranking, max_events: int) -> dict[str, Any]:
     }
 
 
-def _group_view(ranking: Ranking) -> dict[str, Any]:
+def _section_view(ranking: Ranking) -> dict[str, Any]:
     """Return the template variables for one problem's section."""
     description = ranking.table.runs[0].description
     summary = ranking.table.runs[0].summary if len(ranking.named) == 1 else ""
@@ -167,9 +169,10 @@ def _title(by_problem: Sequence[Ranking]) -> str:
 def _subtitle(named: Sequence[Named]) -> str:
     modes = sorted({MODES.get(entry.run.mode, entry.run.mode) for entry in named})
     seeds = sorted({entry.run.description.seed for entry in named})
+    noun = "seed" if len(seeds) == 1 else "seeds"
     parts = [
         "; ".join(modes),
-        f"seed{'s' * (len(seeds) != 1)} {', '.join(map(str, seeds[:8]))}",
+        f"{noun} {', '.join(map(str, seeds[:8]))}",
         f"offbeat {versions()['offbeat']}",
     ]
     return " · ".join(parts)

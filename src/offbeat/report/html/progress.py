@@ -1,4 +1,8 @@
-"""Data for the report's training curves."""
+"""Data for the report's training curves, and the node names and faults that other plots share.
+
+A `Ranking` holds the runs of one problem. `progress_view` supplies the template's variables, and
+`progress_data` the JSON that assets/progress.js plots.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,8 @@ DIAGNOSTICS = (
 
 def progress_view(ranking: Ranking) -> dict[str, Any]:
     """Return the axes and metrics that these runs can be plotted with, the main metric first."""
-    rows, main = [row for run in ranking.table.runs for row in run.metrics], ranking.target.metric
+    rows = [row for run in ranking.table.runs for row in run.metrics]
+    main = ranking.target.metric
     names = recorded(rows)
     # Hide the consensus distance if it is only rounding error, as with identical parameters.
     if not any(row.consensus > 1e-5 for row in rows):
@@ -63,7 +68,8 @@ def progress_data(ranking: Ranking) -> dict[str, Any]:
         for x in view["axes"]:
             chart = curve_chart(groups, [name], x, targets=targets)
             (panel,) = chart.panels
-            series = [_with_faults(one, groups[str(one.name)][0], x) for one in panel.series]
+            # Each line shows the faults of its first seed.
+            series = [_with_faults(line, groups[str(line.name)][0], x) for line in panel.series]
             figure = plotly_figure(replace(chart, panels=[replace(panel, series=series)]))
             # Replace coordinates by indices into `arrays`, so that equal ones are stored once.
             for trace in figure["data"]:
@@ -77,6 +83,7 @@ def _with_faults(series: Series, run: Run, x: str) -> Series:
     if not (faults := fault_list(run)) or not series.marks:
         return series
     seconds, xs = ([row.get(name) for row in run.metrics] for name in ("seconds", x))
+    # Convert each fault's time to the unit of the x-axis, and find the curve's height there.
     at = np.interp([fault["at"] for fault in faults], seconds, xs)
     heights = np.interp(at, [float(m.x) for m in series.marks], [m.mean for m in series.marks])
     marks = [Mark(x, [y], f["text"]) for x, y, f in zip(at, heights, faults, strict=True)]
@@ -92,13 +99,12 @@ def fault_list(run: Run) -> list[dict[str, Any]]:
         where = node_names(run)[node]
         if word == "slow":
             word = f"{factor:g} times slower" if factor != 1 else "back to normal speed"
-        what = f"{where}: {word}"
         listed.append(
             {
                 "node": node,
                 "at": at_ns / 1e9,
                 "kind": FAULT_KINDS[kind],
-                "text": f"{what} at {at_ns / 1e9:.3f} s",
+                "text": f"{where}: {word} at {at_ns / 1e9:.3f} s",
             }
         )
     return listed

@@ -17,7 +17,10 @@ BINS = 60
 
 
 def staleness_data(run: Run) -> dict[str, Any] | None:
-    """Return the total and per-worker staleness histograms, or None if the run has no steps."""
+    """Return the total and per-worker staleness histograms, or None if the run has no steps.
+
+    "counts" has shape (nodes, bins). Each bin starts at "from" and covers "width" staleness values.
+    """
     steps = run.trace.steps
     if not len(steps):
         return None
@@ -37,7 +40,7 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
         "total": packed(counts.sum(axis=0), "i4"),
         "nodes": [names[node] for node in nodes.tolist()],
         "means": [round(float(steps["staleness"][owners == n].mean()), 3) for n in nodes],
-        "averaging": run.description.family == "decentralized",
+        "averaging": run.description.family == "decentralized",  # Adds a note to the plot.
         "by_worker": bool((nodes < run.description.workers).all()),
     }
 
@@ -51,8 +54,8 @@ def gradient_owners(run: Run) -> NDArray[np.int64]:
     """
     steps, messages = run.trace.steps, run.trace.messages
     owners = steps["node"].astype(np.int64)
-    first = run.description.workers
-    for server in range(first, first + run.description.servers):
+    workers = run.description.workers
+    for server in range(workers, workers + run.description.servers):
         server_steps = np.flatnonzero(steps["node"] == server)
         server_steps = server_steps[np.argsort(steps["version"][server_steps], kind="stable")]
         pushed = messages[(messages["to"] == server) & (messages["outcome"] == DELIVERED)]
@@ -63,6 +66,7 @@ def gradient_owners(run: Run) -> NDArray[np.int64]:
             # Require distinct arrival times, since ties may have been processed in either order.
             is_ordered = len(ends) < 2 or bool((np.diff(ends) > 0).all())
             one_per_step = len(of_kind) == len(server_steps)
+            # No step may precede the arrival of its message.
             if one_per_step and is_ordered and bool((steps["at_ns"][server_steps] >= ends).all()):
                 owners[server_steps] = of_kind["source"]
                 break

@@ -1,4 +1,10 @@
-"""Template data for the HTML report's ranking table, table of runs, and notes."""
+"""Template data for the HTML report's ranking table, table of runs, and notes.
+
+A `Ranking` holds the runs of one problem. Its `table` has an entry for each *series*, which is a
+set of runs that differ only in their seed. A cell is a pair of its text and its value for sorting.
+Among the columns, `measure` is the main metric, `own` lists the custom metrics, and
+`varying` the settings that differ between entries. `filled` drops the empty columns.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +17,7 @@ from ...compare.target import incomplete
 from ...experiments.outcome import stop_text
 from ..runs.ranking import CHOSEN, Ranking
 
-BEST = 4
+SHOWN_METHODS = 4
 """The number of top methods whose curves are shown initially, in addition to the baseline."""
 
 MODES = {
@@ -40,9 +46,9 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
     timed = ("seconds_to_target", "speedup", "samples_to_target")
     names = table.filled(*timed, table.measure, *table.own, *table.varying, "lr", "sent")
     columns = [table.columns[name] for name in names]
-    chosen = [f"{CHOSEN} Use --target to choose another."] if ranking.is_chosen else []
+    target_note = [f"{CHOSEN} Use --target to choose another."] if ranking.is_chosen else []
     return {
-        "notes": list(filter(None, [table.seeds_note, *ranking.notes, *chosen])),
+        "notes": list(filter(None, [table.seeds_note, *ranking.notes, *target_note])),
         "columns": ["rank", *(column.title for column in columns)],
         "rows": [
             {
@@ -50,7 +56,7 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
                 "series": k,
                 "baseline": entry is table.baseline and len(ranking.groups) > 1,
                 "unfinished": sum(bool(incomplete(run)) for run in entry.runs),
-                "shown": place <= BEST or entry is table.baseline,
+                "shown": place <= SHOWN_METHODS or entry is table.baseline,
                 "cells": [(str(place), place), *(column.cells[k] for column in columns)],
             }
             for place, k in enumerate(ranking.order, 1)
@@ -96,7 +102,7 @@ def grouped_notes(ranking: Ranking, *, errors: bool) -> list[tuple[str, str]]:
             by_wording.setdefault(wording, {})[k] = text
     notes: list[tuple[str, str]] = []
     for texts in by_wording.values():
-        (first, text), *_ = texts.items()
+        first, text = next(iter(texts.items()))
         if len(set(texts.values())) > 1:
             text += f" (the numbers are those of {ranking.named[first].name})"
         notes.append((_run_names(ranking, list(texts)), text))

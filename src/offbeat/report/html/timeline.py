@@ -16,11 +16,12 @@ BINS = 240
 """The number of time bins in the overview of the whole run."""
 EVENTS = 400_000
 """The maximum number of individual gradients, waits and messages over all runs of a report."""
-GRADIENTS = (80, 5, 36)
-"""The number of gradients in the initial view: the total, and the limits per worker."""
-DRAWN = 1200
+VIEW_GRADIENTS = 80
+"""The number of gradients that the initial view aims to show, over all workers."""
+MIN_VIEW_GRADIENTS_PER_WORKER, MAX_VIEW_GRADIENTS_PER_WORKER = 5, 36
+MAX_VIEW_BARS = 1200
 """The maximum number of computations and waits in the initial view."""
-SPAN = np.dtype([("node", "i4"), ("start_ns", "i8"), ("end_ns", "i8")])
+SPAN_DTYPE = np.dtype([("node", "i4"), ("start_ns", "i8"), ("end_ns", "i8")])
 
 
 def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
@@ -28,6 +29,9 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
 
     If there are more events, one contiguous window is kept. It starts at the beginning of a
     simulated run, and in the middle of a real run, when all processes have warmed up.
+
+    assets/timeline.js draws the result. "computing" and "waiting" have shape (nodes, BINS). "kept"
+    is the window that has events, and "view" the part shown at first, both as [start, end] seconds.
     """
     trace = run.trace
     nodes = range(len(node_names(run)))
@@ -41,18 +45,6 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
     ends = [table["end_ns"].max() for table in tables.values() if len(table)]
     total = max([run.traced, *(int(end) / 1e9 for end in ends)])
     edges = np.linspace(0.0, max(total, 1e-9), BINS + 1)
-    shares = {
-        name: binned_by(
-            nodes,
-            tables[name]["node"],
-            tables[name]["start_ns"] / 1e9,
-            tables[name]["end_ns"] / 1e9,
-            tables[name]["end_ns"] / 1e9 - tables[name]["start_ns"] / 1e9,
-            edges,
-        )
-        / (edges[1] - edges[0])
-        for name in ("gradients", "waits")
-    }
     begin = 0.0 if run.mode == "simulated" else total / 2
     start, end = _kept_window(tables, begin, total, most)
     kept = {
@@ -60,15 +52,15 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
         for name, table in tables.items()
     }
     messages = kept["messages"]
-    view = min(_initial_view_seconds(run, tables, begin), end - start)
+    view_seconds = min(_initial_view_seconds(run, tables, begin), end - start)
     return {
         "nodes": node_names(run),
         "workers": run.description.workers,
         "seconds": total,
-        "computing": packed(np.clip(shares["gradients"], 0, 1), "f4"),
-        "waiting": packed(np.clip(shares["waits"], 0, 1), "f4"),
+        "computing": packed(_busy_fractions(tables["gradients"], nodes, edges), "f4"),
+        "waiting": packed(_busy_fractions(tables["waits"], nodes, edges), "f4"),
         "kept": [start, end],
-        "view": [begin, begin + view],
+        "view": [begin, begin + view_seconds],
         "events": sum(map(len, tables.values())),
         "events_kept": sum(map(len, kept.values())),
         "gradients": _bars(kept["gradients"]),
@@ -85,6 +77,15 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
         "kinds": trace.kinds,
         "faults": fault_list(run),
     }
+
+
+def _busy_fractions(
+    spans: NDArray[Any], nodes: range, edges: NDArray[np.float64]
+) -> NDArray[np.float64]:
+    """Return the fraction of each bin that each node's spans cover, with shape (nodes, bins)."""
+    starts, ends = spans["start_ns"] / 1e9, spans["end_ns"] / 1e9
+    seconds = binned_by(nodes, spans["node"], starts, ends, ends - starts, edges)
+    return np.clip(seconds / (edges[1] - edges[0]), 0, 1)
 
 
 def _bars(table: NDArray[Any]) -> dict[str, Any]:
@@ -108,7 +109,7 @@ def _kept_window(
 
 
 def _spans(table: NDArray[Any]) -> NDArray[Any]:
-    return table[["node", "start_ns", "end_ns"]].astype(SPAN)
+    return table[["node", "start_ns", "end_ns"]].astype(SPAN_DTYPE)
 
 
 def _initial_view_seconds(run: Run, tables: dict[str, NDArray[Any]], begin: float) -> float:
@@ -117,8 +118,8 @@ def _initial_view_seconds(run: Run, tables: dict[str, NDArray[Any]], begin: floa
     if not len(gradients):
         return max(run.traced, 1e-9)
     workers = run.description.workers
-    total, min_per_worker, max_per_worker = GRADIENTS
-    per_worker = min(max(total // workers, min_per_worker), max_per_worker)
+    per_worker = max(VIEW_GRADIENTS // workers, MIN_VIEW_GRADIENTS_PER_WORKER)
+    per_worker = min(per_worker, MAX_VIEW_GRADIENTS_PER_WORKER)
     # Start with the time that the median worker needs for `per_worker` gradients.
     ended = [gradients["end_ns"][gradients["node"] == worker] / 1e9 for worker in range(workers)]
     ended = [np.sort(ends[ends >= begin])[:per_worker] for ends in ended]
@@ -128,8 +129,8 @@ def _initial_view_seconds(run: Run, tables: dict[str, NDArray[Any]], begin: floa
     sent = messages["end_ns"][messages["start_ns"] / 1e9 >= begin] / 1e9
     if len(sent):
         span = max(span, 1.2 * (float(sent.min()) - begin))
-    # Limit it to `DRAWN` bars.
+    # Limit it to `MAX_VIEW_BARS` bars.
     bars = np.concatenate([tables["gradients"]["start_ns"], tables["waits"]["start_ns"]]) / 1e9
     later = np.sort(bars[bars >= begin]) - begin
-    longest = float(later[DRAWN]) if len(later) > DRAWN else run.traced
+    longest = float(later[MAX_VIEW_BARS]) if len(later) > MAX_VIEW_BARS else run.traced
     return max(min(span, longest, run.traced), 1e-9)

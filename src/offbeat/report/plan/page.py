@@ -32,10 +32,12 @@ def write_page(plan: Plan, path: Path | str, command: str | None = None) -> Path
     """
     styles = {row.name: palette.style_of(k) for k, row in enumerate(plan.rows)}
     titles = {row.name: row.title for row in plan.rows}
+    # The map of winners has a row for each straggler slowdown, and a column for each bandwidth.
     grid = [
         (straggler, [_cell(cell, styles, titles) for cell in cells])
         for straggler, cells in groupby(plan.cells, lambda cell: cell.straggler)
     ]
+    time_to_loss = _time_to_loss_chart(plan) if grid else None
     return write_document(
         "offbeat.report.plan",
         Path(path),
@@ -44,8 +46,8 @@ def write_page(plan: Plan, path: Path | str, command: str | None = None) -> Path
         margin=f"{MARGIN:.0%}",
         causes=_CAUSE_COLORS,
         grid=grid,
-        curves=embed(_curves(plan)) if grid else None,
-        to_loss=embed(chart) if grid and (chart := _time_to_loss(plan)) else None,
+        curves=embed(_utilization_chart(plan)) if grid else None,
+        to_loss=embed(time_to_loss) if time_to_loss else None,
         command=command,
     )
 
@@ -75,8 +77,8 @@ class _Estimate(Mark):
         return self.span
 
 
-def _time_to_loss(plan: Plan) -> Chart | None:
-    """Plot DDP and its best alternative, if that has a loss estimate."""
+def _time_to_loss_chart(plan: Plan) -> Chart | None:
+    """Plot the time to match one DDP step, for DDP and its best alternative, if that is known."""
     if plan.alternative is None or plan.alternative.loss is None:
         return None
 
@@ -94,7 +96,7 @@ def _time_to_loss(plan: Plan) -> Chart | None:
     return Chart(x="bandwidth of the slowest link", panels=[panel])
 
 
-def _curves(plan: Plan) -> Chart:
+def _utilization_chart(plan: Plan) -> Chart:
     """Plot each method's utilization against the bandwidth, without an added straggler."""
     cells = [cell for cell in plan.cells if cell.straggler == 1]
     series = [

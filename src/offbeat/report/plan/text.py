@@ -1,7 +1,9 @@
 """The table and advice that `offbeat plan` shows in the terminal and in its HTML report.
 
 A plan has one row per method, with its predicted speed on the user's cluster. DDP is the baseline.
-`deployment.keeps` names the PyTorch wrapper ("DDP" or "FSDP") if a row needs no other method.
+A row's `deployment` says how to run it. If plain PyTorch suffices, `deployment.keeps` is "DDP" or
+"FSDP". `row.loss` estimates how many times as many steps as DDP the method needs for the same loss.
+`plan.target` is set only if the methods also trained a small *proxy* problem.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ def number(value: float) -> str:
 
 
 def _scaled(value: float, units: Sequence[str]) -> str:
+    """Format a value given in `units[0]`. Each later unit is 1000 times the previous one."""
     if value >= 999.5 and len(units) > 1:
         return _scaled(value / 1000, units[1:])
     return f"{float(f'{value:.3g}'):g}{units[0]}"
@@ -63,7 +66,8 @@ def duration(seconds: float) -> str:
 def title(plan: Plan) -> str:
     cluster = plan.cluster
     count = _scaled(parameter_count(cluster), ("", "K", "M", "B", "T"))
-    gpus, plural = plan.rows[0].deployment.gpus, "s" * (cluster.workers != 1)
+    gpus = plan.rows[0].deployment.gpus
+    plural = "" if cluster.workers == 1 else "s"
     workers = f"{cluster.workers} " + (
         f"machine{plural} of {gpus} GPUs" if gpus > 1 else f"worker{plural}"
     )
@@ -119,11 +123,12 @@ def table(plan: Plan) -> list[dict[str, str]]:
 
 
 def _range_text(row: Row) -> str:
+    """Return the step time's range as "1.20 to 1.50", or one number if both ends are equal."""
     return " to ".join(dict.fromkeys(map(number, row.step_range or ())))
 
 
-def _speed(row: Row) -> str:
-    span = f" (range {_range_text(row)})" if " " in _range_text(row) else ""
+def _speed_text(row: Row) -> str:
+    span = f" (range {_range_text(row)})" if " to " in _range_text(row) else ""
     prediction = row.prediction
     seconds = number(prediction.step_seconds)
     return f"{seconds} s per step{span} at {prediction.utilization:.0%} utilization"
@@ -136,7 +141,7 @@ def recommendation(plan: Plan) -> str:
         verdict = f"{best.name} reaches {plan.target} first, in {number(best.seconds_to_target)} s."
         return " ".join([*_balancing(plan), verdict, *_trade_off(plan)])
     verdict = f"Keep {_name(best)}" if best.deployment.keeps else f"Use {best.name}"
-    sentences = [*_balancing(plan), f"{verdict}: {_speed(best)}.", *_trade_off(plan)]
+    sentences = [*_balancing(plan), f"{verdict}: {_speed_text(best)}.", *_trade_off(plan)]
     if best.is_tuned and plan.utilization and best.prediction.utilization < plan.utilization:
         sentences.append(
             f"No published setting reaches {plan.utilization:.0%}; the limit is {best.bottleneck}."
@@ -232,20 +237,20 @@ def instructions(row: Row) -> list[tuple[str, str]]:
     """Return how to run a method, as pairs of a sentence and code."""
     deployment = row.deployment
     command, code = deployment.command, deployment.code
-    if command is None:
+    if command is None:  # There is no launch command to show, at most a change to the code.
         if deployment.keeps is None:
             return [("Run it from Python:", code)]
         return [("Shard the model:", code)] if deployment.sharding else []
-    each = f"On each machine, with NODE_RANK from 0 to {deployment.cluster.workers - 1} and"
-    first = f"{each} MASTER_ADDR naming machine 0, run"
+    everywhere = f"On each machine, with NODE_RANK from 0 to {deployment.cluster.workers - 1} and"
+    command_intro = f"{everywhere} MASTER_ADDR naming machine 0, run"
     if deployment.is_launchable:
         script = "script that shards within the machine" if deployment.sharding else "DDP script"
-        return [(f"{first} your {script}:", command), ("Or, in your own loop:", code)]
-    second = "In train.py:"
+        return [(f"{command_intro} your {script}:", command), ("Or, in your own loop:", code)]
+    code_intro = "In train.py:"
     if min_workers_of(deployment.method) is not None:
-        second = "In train.py, with a loop that starts at optimizer.completed_steps:"
-        first = f"Start `offbeat store HOST:PORT`. {each} STORE=HOST:PORT, run"
-    return [(f"{first}:", command), (second, code)]
+        code_intro = "In train.py, with a loop that starts at optimizer.completed_steps:"
+        command_intro = f"Start `offbeat store HOST:PORT`. {everywhere} STORE=HOST:PORT, run"
+    return [(f"{command_intro}:", command), (code_intro, code)]
 
 
 def failures(plan: Plan) -> list[str]:
@@ -273,7 +278,10 @@ def caveat(plan: Plan) -> str:
 
 
 def suggestions(plan: Plan) -> list[tuple[str, str]]:
-    """Return pairs of a method's name and a suggestion. After a search, only DDP has any."""
+    """Return pairs of a method's name and a setting that would reach the target utilization.
+
+    If the planner has already searched for the best settings, only DDP gets suggestions.
+    """
     has_searched = any(row.is_tuned for row in plan.rows)
     rows = [row for row in plan.rows if not has_searched or row.is_baseline]
     return [(row.name, _suggestion(row, each)) for row in rows for each in row.suggestions]
