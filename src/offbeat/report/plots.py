@@ -1,4 +1,4 @@
-"""Matplotlib plots of training curves and worker timelines."""
+"""The PNG plots that a run or a comparison saves: training curves and worker timelines."""
 
 from __future__ import annotations
 
@@ -27,9 +27,8 @@ from .runs.curves import chart_of, final_exhibits
 from .runs.ranking import Ranking, rankings
 
 COMPUTING, WAITING, TRANSFERRING = "#56A0D3", "#E4E4E4", VERMILION
-ROWS = 32
-"""The maximum number of nodes in a timeline."""
-GRADIENTS = 36
+MAX_TIMELINE_NODES = 32
+TIMELINE_GRADIENTS = 36
 """The length of a timeline, in multiples of the median gradient time."""
 
 
@@ -40,12 +39,12 @@ def plot_run(run: Run, directory: Path | str) -> list[Path]:
 
 
 def plot_comparison(comparison: Comparison, directory: Path | str) -> list[Path]:
-    """Write the metric plot and timeline.png for all methods that have a result."""
-    firsts = {label: several[0] for label, several in comparison.runs.items()}
+    """Write METRIC.png, timeline.png and, if a numeric setting was varied, final-METRIC.png."""
+    first_runs = {label: seed_runs[0] for label, seed_runs in comparison.runs.items()}
     ranking = rankings(comparison)[0]
     paths = [
         _save_metric(ranking, directory, comparison.measure),
-        plot_timelines(firsts, directory),
+        plot_timelines(first_runs, directory),
     ]
     for name, chart in final_exhibits(ranking, [comparison.measure]).charts.items():
         paths.append(save_figure(draw(chart), Path(directory, f"{file_name(name)}.png")))
@@ -56,7 +55,7 @@ def plot_metric(
     runs: Mapping[str, Sequence[Run]], directory: Path | str, target: float | str | None = None
 ) -> Path:
     """Write METRIC.png: the target's metric (by default accuracy, or else loss) against time."""
-    rows = [row for several in runs.values() for run in several for row in run.metrics]
+    rows = [row for seed_runs in runs.values() for run in seed_runs for row in run.metrics]
     if target is None or Target.parse(target).metric not in recorded(rows):
         target = next((name for name in ("accuracy", "loss") if name in recorded(rows)), None)
     ranking = rankings(runs, target)[0]
@@ -77,14 +76,14 @@ def timeline_figure(runs: Mapping[str, Run]) -> Figure:
     """Return a figure with the timeline of each run."""
     columns = min(2 if len(runs) <= 6 else 3, len(runs))
     rows = math.ceil(len(runs) / columns)
-    node_rows = max(min(_nodes(run), ROWS) for run in runs.values())
+    node_rows = max(min(_node_count(run), MAX_TIMELINE_NODES) for run in runs.values())
     height = rows * (0.55 + 0.09 * max(node_rows, 8)) + 0.45
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(PAGE_WIDTH, height), layout="constrained")
         panels = figure.subplots(rows, columns, squeeze=False)
-        span = max(_span(run) for run in runs.values())
+        span = max(_window_length(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):
-            _timeline(axes, run, span)
+            _draw_timeline(axes, run, span)
             axes.set_title(literal(textwrap.fill(label, 90 // columns)))
             axes.set_xlabel(f"{'simulated' if run.mode == 'simulated' else 'wall-clock'} time (ms)")
         for axes in panels.flat[len(runs) :]:
@@ -101,10 +100,10 @@ def timeline_figure(runs: Mapping[str, Run]) -> Figure:
         return figure
 
 
-def _timeline(axes: Axes, run: Run, span: float) -> None:
-    workers = run.description.workers
-    node_rows = min(_nodes(run), ROWS)
-    trace, start = run.trace, _begin(run)
+def _draw_timeline(axes: Axes, run: Run, span: float) -> None:
+    """Draw `span` seconds of a run, with a row for each worker and then for each server."""
+    node_rows = min(_node_count(run), MAX_TIMELINE_NODES)
+    trace, start = run.trace, _window_start(run)
     tables = (trace.waits, WAITING), (trace.work, COMPUTING), (trace.gradients, COMPUTING)
     for table, colour in tables:
         for rank in range(node_rows):
@@ -122,13 +121,14 @@ def _timeline(axes: Axes, run: Run, span: float) -> None:
         )
     axes.set_xlim(start * 1e3, (start + span) * 1e3)
     axes.set_ylim(node_rows - 0.4, -0.6)
+    workers = run.description.workers
     label_every = 1 if workers <= 8 else 5
     names = {rank: str(rank) for rank in range(0, min(workers, node_rows), label_every)}
     if node_rows > workers and label_every > 1:  # Leave room for the first server's label.
         names = {rank: name for rank, name in names.items() if rank < workers - 1}
-    is_single = run.description.servers == 1
+    one_server = run.description.servers == 1
     names |= {
-        k: "server" if is_single else f"server {k - workers}" for k in range(workers, node_rows)
+        k: "server" if one_server else f"server {k - workers}" for k in range(workers, node_rows)
     }
     axes.set_yticks(list(names), list(names.values()))
     axes.set_ylabel("worker")
@@ -140,7 +140,10 @@ def _timeline(axes: Axes, run: Run, span: float) -> None:
 def _bars(
     table: np.ndarray[Any, Any], column: str, rank: int, start: float, span: float
 ) -> list[tuple[float, float]]:
-    """Return a node's intervals as (start, length) in milliseconds, clipped to the window."""
+    """Return the intervals whose `column` is `rank`, as (start, length) in milliseconds.
+
+    They are clipped to the window that `start` and `span` give in seconds.
+    """
     rows = table[table[column] == rank]
     starts = np.maximum(rows["start_ns"] / 1e6, start * 1e3)
     ends = np.minimum(rows["end_ns"] / 1e6, (start + span) * 1e3)
@@ -148,7 +151,7 @@ def _bars(
     return list(zip(starts[is_visible].tolist(), (ends - starts)[is_visible].tolist(), strict=True))
 
 
-def _begin(run: Run) -> float:
+def _window_start(run: Run) -> float:
     """Return the time in seconds at which a run's timeline begins.
 
     Real runs are shown from their middle, when all processes have warmed up.
@@ -156,14 +159,14 @@ def _begin(run: Run) -> float:
     return 0.0 if run.mode == "simulated" else run.traced / 2
 
 
-def _span(run: Run) -> float:
+def _window_length(run: Run) -> float:
     """Return the length of a run's timeline in seconds."""
     table = run.trace.gradients
     if not len(table):
         return max(run.traced, 1e-6)
     median = float(np.median(table["end_ns"] - table["start_ns"])) / 1e9
-    return max(min(GRADIENTS * median, run.traced), 1e-6)
+    return max(min(TIMELINE_GRADIENTS * median, run.traced), 1e-6)
 
 
-def _nodes(run: Run) -> int:
+def _node_count(run: Run) -> int:
     return run.description.workers + run.description.servers

@@ -28,8 +28,8 @@ from .runs.ranking import CHOSEN, MISSED, Ranking, rankings
 from .sweep import sweep_exhibits
 
 Format = Literal["pdf", "svg", "png", "latex", "document"]
-TIMELINE = "What each node does during part of the first run of each method."
-_RENAMED = {"collided": "writes_collided", "lost": "writes_lost", "lag": "staleness"}
+TIMELINE_CAPTION = "What each node does during part of the first run of each method."
+_RENAMED_COLUMNS = {"collided": "writes_collided", "lost": "writes_lost", "lag": "staleness"}
 """Maps the column names of earlier releases to the current ones."""
 
 
@@ -75,10 +75,11 @@ def export_results(
     if format not in get_args(Format):
         raise ValueError(f"format is {format!r}; choose from {', '.join(get_args(Format))}")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
-    metrics, columns = ([v] if isinstance(v, str) else v for v in (metrics, columns))
+    metrics = [metrics] if isinstance(metrics, str) else metrics
+    columns = [columns] if isinstance(columns, str) else columns
     timelines: dict[str, Figure] = {}
     if exhibits := saved_exhibits(directories, metrics, x=x, target=target, baseline=baseline):
-        exhibits = _selected(exhibits, labels, columns)
+        exhibits = _restyle(exhibits, labels, columns)
     else:
         by_problem = rankings(directories, target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x or "seconds", columns)
@@ -87,19 +88,9 @@ def export_results(
         if traced and len(by_problem) == 1 and not metrics and format != "latex":
             timelines["timeline"] = timeline_figure(traced)
     charts = {} if format == "latex" else exhibits.charts
-    figures = {
-        file_name(name): draw(look.apply(chart)) for name, chart in charts.items()
-    } | timelines
-    tables = {file_name(name): table for name, table in exhibits.tables.items()}
-    tex_files = {name: latex_table(table, f"{out.name}-{name}") for name, table in tables.items()}
-    if format == "document":
-        captions = [f"{c.title.rstrip('.')}. {c.caption}".lstrip(". ") for c in charts.values()]
-        # The timeline, if there is one, is the last figure.
-        captioned = zip(figures.items(), [*captions, TIMELINE], strict=False)
-        included = [(name, text, figure.get_figwidth()) for (name, figure), text in captioned]
-        tex_files["main"] = latex_document(exhibits, included, list(tex_files))
-    elif format != "latex":
-        tex_files = {}
+    figures = {file_name(name): draw(look.apply(chart)) for name, chart in charts.items()}
+    figures |= timelines
+    tex_files = _tex_files(exhibits, figures, format, out.name)
     if not figures and not tex_files:
         other = "figures with --format pdf" if format == "latex" else "tables with --format latex"
         raise ValueError(f"{directories[0]} has nothing in this format; export its {other}")
@@ -108,9 +99,25 @@ def export_results(
     paths = [save_figure(f, out / f"{name}.{suffix}", PRINT_DPI) for name, f in figures.items()]
     for name, text in tex_files.items():
         paths.append(out / f"{name}.tex")
-        with atomic_write(paths[-1]) as part:
-            part.write_text(text, encoding="utf-8")
+        with atomic_write(paths[-1]) as temporary:
+            temporary.write_text(text, encoding="utf-8")
     return paths
+
+
+def _tex_files(
+    exhibits: Exhibits, figures: dict[str, Figure], format: Format, label_prefix: str
+) -> dict[str, str]:
+    """Return the LaTeX files of this format by stem: the tables, and "main" for a document."""
+    tables = {file_name(name): table for name, table in exhibits.tables.items()}
+    files = {name: latex_table(table, f"{label_prefix}-{name}") for name, table in tables.items()}
+    if format == "document":
+        charts = exhibits.charts.values()
+        captions = [f"{c.title.rstrip('.')}. {c.caption}".lstrip(". ") for c in charts]
+        # The timeline, if there is one, is the last figure.
+        captioned = zip(figures.items(), [*captions, TIMELINE_CAPTION], strict=False)
+        included = [(name, text, figure.get_figwidth()) for (name, figure), text in captioned]
+        files["main"] = latex_document(exhibits, included, list(files))
+    return files if format in ("latex", "document") else {}
 
 
 def saved_exhibits(
@@ -119,9 +126,10 @@ def saved_exhibits(
     """Return the exhibits of a study, sweep or analysis, or None for directories of runs.
 
     Args:
-        metrics: the metrics of a sweep, or the figures of the others.
+        metrics: the metrics to chart for a sweep. Otherwise, the names of the figures to keep.
         for_runs: arguments that must be None unless the directories hold runs.
     """
+    # Each kind of result has a file that identifies it. Finished studies also save their exhibits.
     markers = (EXHIBITS, ".study", SWEEP, "analysis.json", "hogwild.json")
     present = [(path, name) for path in directories for name in markers if (path / name).is_file()]
     if not present:
@@ -151,7 +159,7 @@ def saved_exhibits(
 
 
 def refuse(for_runs: dict[str, object]) -> None:
-    """Raise ValueError if one of these arguments is set."""
+    """Raise ValueError if one of these arguments, which apply only to runs, is not None."""
     for name, value in for_runs.items():
         if value is not None:
             raise ValueError(f"{name} applies only to runs and comparisons; remove it")
@@ -165,10 +173,10 @@ def with_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
     return replace(exhibits, charts={n: exhibits.charts[n] for n in names or exhibits.charts})
 
 
-def _selected(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] | None) -> Exhibits:
-    """Rename the series and choose the columns. A table with none of them is left out."""
+def _restyle(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] | None) -> Exhibits:
+    """Rename the series and choose the columns. A table with no such column is left out."""
     keys = dict.fromkeys(key for table in exhibits.tables.values() for key in table.keys)
-    columns = [name if name in keys else _RENAMED.get(name, name) for name in columns or ()]
+    columns = [name if name in keys else _RENAMED_COLUMNS.get(name, name) for name in columns or ()]
     if unknown := set(columns) - keys.keys():
         name = next(iter(unknown))
         raise ValueError(f"unknown column {name!r}; choose from {', '.join(keys)}")
@@ -186,11 +194,13 @@ def _run_exhibits(
     x: str,
     columns: Sequence[str] | None,
 ) -> Exhibits:
+    """Return the curves and tables of each problem, numbered if there are several problems."""
     charts: dict[str, Chart] = {}
     tables: dict[str, Table] = {}
     for k, ranking in enumerate(by_problem, 1):
         suffix = f"-{k}" if len(by_problem) > 1 else ""
-        for names in [text.split("+") for text in metrics or ()] or default_figures(ranking):
+        requested = [text.split("+") for text in metrics or ()]
+        for names in requested or default_figures(ranking):
             charts["-".join(names) + suffix] = chart_of(ranking, names, x)
         notes = [CHOSEN] if ranking.is_chosen else []
         notes += [note for note in ranking.notes if MISSED not in note]

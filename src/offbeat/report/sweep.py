@@ -21,10 +21,11 @@ from ..textio.csv_output import read_rows
 def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exhibits:
     """Return the charts and pivot tables of the sweep in `directory`."""
     manifest = read_flat(directory / MANIFEST)
-    over = {k.removeprefix("over."): v for k, v in manifest.items() if k.startswith("over.")}
+    # The manifest lists the values of each swept setting NAME under the key "over.NAME".
+    swept = {k.removeprefix("over."): v for k, v in manifest.items() if k.startswith("over.")}
     cells = directory / CELLS
     rows = Rows(
-        completed(row, cells / row.cell) for row in _read_rows(directory / "sweep.csv", over)
+        completed(row, cells / row.cell) for row in _read_rows(directory / "sweep.csv", swept)
     )
     rows.split = manifest.get("experiment.evaluate_on", "test")
     # Ignore unreadable cell folders here, since only the captions need them.
@@ -35,32 +36,33 @@ def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exh
     return rows.exhibits(metrics)
 
 
-def _read_rows(path: Path, over: dict[str, list[str]]) -> list[Row]:
+def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
+    """Read sweep.csv, which must have one row for each combination of the swept values."""
     if not path.is_file():
         raise ValueError(f"the sweep in {path.parent} is unfinished; repeat its command first")
     try:
         rows = [
             Row(
                 cell=row["cell"],
-                values={name: row[name] for name in over},
+                values={name: row[name] for name in swept},
                 **{name: float(row.get(name) or "nan") for name in MEASURED},
-                extra=_own_metrics(row),
+                extra=_custom_metrics(row),
                 others={name: float(row.get(name) or "nan") for name in OTHERS},
                 stop=row.get("stop") or "",
                 shortfall=row.get("shortfall") or "",
                 error=row["error"] or None,
             )
-            for row in read_rows(path, ["cell", "accuracy", "loss", "error", *over])
+            for row in read_rows(path, ["cell", "accuracy", "loss", "error", *swept])
         ]
     except ValueError:
-        rows = []
+        rows = []  # The check below reports an unreadable table as changed.
     combinations = sorted(tuple(row.values.values()) for row in rows)
-    if combinations != sorted(itertools.product(*over.values())):
+    if combinations != sorted(itertools.product(*swept.values())):
         raise ValueError(f"{path} was changed; repeat the sweep's command to write it again")
     return rows
 
 
-def _own_metrics(row: dict[str, str]) -> dict[str, float]:
+def _custom_metrics(row: dict[str, str]) -> dict[str, float]:
     """Return the problem's own metrics, which follow the error column. Text there is skipped."""
     metrics: dict[str, float] = {}
     for name in list(row)[list(row).index("error") + 1 :]:

@@ -1,4 +1,4 @@
-"""Terminal tables and CSV files for a comparison."""
+"""The terminal tables of a comparison, and the notes that are printed below them."""
 
 from __future__ import annotations
 
@@ -18,35 +18,36 @@ from ..compare.target import MODES
 from ..grid.early_stopping import is_stopped
 from .columns import Column, fitted
 
-_COSTS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
-_FAILURE = re.compile(r"(\d+ of \d+ )?(failed|interrupted|diverged|seeds|not reached)$")
+_COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
+_FAILURE_TEXT = re.compile(r"(\d+ of \d+ )?(failed|interrupted|diverged|seeds|not reached)$")
 
 
 def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     """Return one row per method, split into as few tables as fit in `width`."""
     table = comparison.summary
     entries = table.entries
-    head = [Column(title="method", cells=[escape(entry.label) for entry in entries])]
-    head += [
+    row_headers = [Column(title="method", cells=[escape(entry.label) for entry in entries])]
+    row_headers += [
         Column(
             title=name.replace(".", ".\n"),
             cells=[escape(e.varying.get(name, "")) for e in entries],
         )
         for name in table.varying
     ]
+    # The column "at" is the main metric at a time that all complete runs have reached.
     names = ("lr", table.measure, "at", "seconds_to_target", "samples_to_target", *table.own)
-    present = [table.columns[name] for name in (*names, *_COSTS) if name in table.columns]
+    present = [table.columns[name] for name in (*names, *_COST_COLUMNS) if name in table.columns]
     columns = [
         Column(
             title=escape(column.title).replace(" ", "\n", 1),
             cells=[
-                _FAILURE.sub(r"[red]\g<0>[/red]", text.replace(NONE, "-"))
+                _FAILURE_TEXT.sub(r"[red]\g<0>[/red]", text.replace(NONE, "-"))
                 for text, _ in column.cells
             ],
         )
         for column in present
     ]
-    return fitted(head, columns, width)
+    return fitted(row_headers, columns, width)
 
 
 def footnotes(comparison: Comparison) -> list[str]:
@@ -64,8 +65,8 @@ def footnotes(comparison: Comparison) -> list[str]:
     if comparison.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
         named = list(zip(entry_names(entries), entries, strict=True))
-        join = ("; " if any(", " in name for name, _ in named) else ", ").join
-        if never := join(name for name, e in named if e.runs and not e.reached):
+        separator = "; " if any(", " in name for name, _ in named) else ", "
+        if never := separator.join(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
         if never and not any(entry.reached for entry in entries):
             advice = "use --target to choose another target"
@@ -74,8 +75,8 @@ def footnotes(comparison: Comparison) -> list[str]:
                     f"; --target {table.measure} selects the best value that every run reaches"
                 )
             notes.append(advice)
-        if some := join(name for name, e in named if 0 < e.reached < len(e.runs)):
-            notes.append(f"{some} reached {goal}, but not on every seed")
+        if sometimes := separator.join(name for name, e in named if 0 < e.reached < len(e.runs)):
+            notes.append(f"{sometimes} reached {goal}, but not on every seed")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
     return notes + list(comparison.notes)
@@ -90,16 +91,16 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     notes += [f"{name}: {entry.error}" for name, entry in named if entry.error]
     for name, entry in named:
         if stopped := [trial for trial in entry.trials if is_stopped(trial.error)]:
-            notes.append(f"{name}: stopped early at {_points(stopped)}")
+            notes.append(f"{name}: stopped early at {_describe_rates(stopped)}")
         failed = [trial for trial in entry.trials if trial.error and not is_stopped(trial.error)]
         if failed and entry.rate is not None:
             errors = [trial.error for trial in failed if trial.error]
             word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
-            notes.append(f"{name}: {word} at {_points(failed)}")
+            notes.append(f"{name}: {word} at {_describe_rates(failed)}")
     return notes
 
 
-def _points(trials: Sequence[Trial]) -> str:
+def _describe_rates(trials: Sequence[Trial]) -> str:
     """List the learning rates of these trials for each combination of the other tuned settings."""
     by_settings: dict[str, set[float]] = {}
     for trial in trials:

@@ -26,7 +26,8 @@ class Properties:
         degree: minimum and maximum out-degree in a round.
         diameter: diameter of the union of one period's edges; None if random.
         period: period in rounds; None if random.
-        contraction: per-round factor on the consensus distance; None if unknown.
+        contraction: the factor by which a round multiplies the consensus distance, shown as the
+            second eigenvalue; None if unknown.
         doubly_stochastic: whether W is doubly stochastic in every round examined.
         sends: mean messages per round, for the busiest worker and in total.
     """
@@ -91,7 +92,7 @@ def topologies_table(known: Mapping[str, Properties | None], size: int, message:
     ):
         table.add_column(column, justify="right", no_wrap=True)
     for label, entry in known.items():
-        table.add_row(label, *(_cells(entry, message) if entry else ["none", *[""] * 8]))
+        table.add_row(label, *(_format_row(entry, message) if entry else ["none", *[""] * 8]))
     return table
 
 
@@ -108,7 +109,7 @@ def notes(known: Iterable[Properties | None]) -> list[str]:
     return lines
 
 
-def _cells(entry: Properties, message: int) -> Sequence[str]:
+def _format_row(entry: Properties, message_bytes: int) -> Sequence[str]:
     low, high = entry.degree
     factor, rounds = entry.contraction, entry.rounds_to_tenth
     near_one = factor is not None and factor > 0.999
@@ -118,28 +119,30 @@ def _cells(entry: Properties, message: int) -> Sequence[str]:
         "random" if entry.period is None else str(entry.period),
         "-" if factor is None else f"{factor:.6f}" if near_one else f"{factor:.3f}",
         "-" if factor is None else f"{1 - factor:.2g}" if near_one else f"{1 - factor:.3f}",
-        "-" if math.isnan(rounds) else "never" if math.isinf(rounds) else _rounds(rounds),
+        "-" if math.isnan(rounds) else "never" if math.isinf(rounds) else _format_rounds(rounds),
         "yes" if entry.doubly_stochastic else "no",
-        *(_bytes(messages * message) for messages in entry.sends),
+        *(_format_bytes(messages * message_bytes) for messages in entry.sends),
     )
 
 
-def _rounds(rounds: float) -> str:
+def _format_rounds(rounds: float) -> str:
     return f"{rounds:,.1f}" if rounds < 100 else f"{rounds:,.0f}"
 
 
-def _bytes(count: float) -> str:
+def _format_bytes(count: float) -> str:
     for unit in ("B", "kB", "MB", "GB"):
-        if count < 999.5:  # Three digits would round more to 1e+03.
+        if count < 999.5:  # A larger count would print as 1e+03.
             return f"{count:.3g} {unit}"
         count /= 1000
     return f"{count:,.4g} TB"
 
 
 def _diameter(union: scipy.sparse.csr_array) -> int:
+    """Return the length of the longest shortest path in the graph with this adjacency matrix."""
     size = int(union.sum(axis=0).size)
     edges = union.nnz - int((union.diagonal() != 0).sum())
     if edges == size * (size - 1):
         return int(size > 1)  # A large complete graph has too many edges to search.
-    blocks = np.array_split(np.arange(size), -(-size // 1024))  # Bounds the memory.
+    # Search from at most 1024 workers at a time, to bound the memory.
+    blocks = np.array_split(np.arange(size), math.ceil(size / 1024))
     return int(max(shortest_path(union.T, unweighted=True, indices=k).max() for k in blocks))

@@ -20,11 +20,12 @@ from .ranking import Ranking
 
 
 def default_figures(ranking: Ranking) -> list[list[str]]:
-    """Return the metrics of each figure: main metric, loss, train vs. test, then custom ones."""
+    """Return the metrics of each default figure. A figure with an unrecorded one is left out."""
     rows = [row for run in ranking.table.runs for row in run.metrics]
     figures = [
         [name] for name in dict.fromkeys([ranking.target.metric, "loss", *own_metrics(rows)])
     ]
+    # After the first two figures, insert those that compare training and test values.
     figures[2:2] = [[f"train_{name}", name] for name in ("loss", "accuracy")]
     known = set(recorded(rows))
     return [names for names in figures if known.issuperset(names)]
@@ -37,9 +38,9 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
     """
     labels = [name for name, runs in ranking.groups.items() for _ in runs]
     rows = [
-        Row(cell=label, values=entry.group.values, **results_of(entry.run))
-        for label, entry in zip(labels, ranking.named, strict=True)
-        if entry.run.metrics
+        Row(cell=label, values=named.group.values, **results_of(named.run))
+        for label, named in zip(labels, ranking.named, strict=True)
+        if named.run.metrics
     ]
     sweep = grid_rows(rows)
     if sweep is None or ranking.table.runs[0].description.is_script:
@@ -92,9 +93,9 @@ def chart_of(
 ) -> Chart:
     """Return the curves of some metrics with a caption. A target is drawn if the user set it."""
     table, target, groups = ranking.table, ranking.target, ranking.groups
-    is_pair = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
+    is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {} if ranking.is_chosen else {target.metric: target.value}
-    overlay = overlay or (is_pair and len(groups) == 1)
+    overlay = overlay or (is_train_and_test and len(groups) == 1)
     chart = curve_chart(groups, metrics, x, overlay=overlay, targets=targets)
     title = " and ".join(metric_label(name, table.split) for name in metrics)
     seeds = max(map(len, groups.values()))

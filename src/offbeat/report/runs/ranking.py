@@ -59,9 +59,10 @@ class Ranking:
         def key(k: int) -> tuple[float, ...]:
             entry = self.table.entries[k]
             times = self.table.summary(entry, "seconds_to_target")
-            final = -self.target.sign * self.table.summary(entry, self.target.metric).mean
-            last = (math.inf if math.isnan(value) else value for value in (times.mean, final))
-            return -len(times.finite.values) / len(entry.runs), *last
+            final_cost = -self.target.sign * self.table.summary(entry, self.target.metric).mean
+            costs = (math.inf if math.isnan(cost) else cost for cost in (times.mean, final_cost))
+            success_rate = len(times.finite.values) / len(entry.runs)
+            return -success_rate, *costs
 
         return sorted(range(len(self.groups)), key=key)
 
@@ -77,8 +78,8 @@ class Ranking:
             text += f" Within one standard deviation of it: {', '.join(close)}."
         if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
             text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
-        short = [entry for entry in (best, *others) if any(run.shortfall for run in entry.runs)]
-        text += "".join(f" {entry.label}: {failure(entry.runs)}." for entry in short)
+        fell_short = [e for e in (best, *others) if any(run.shortfall for run in e.runs)]
+        text += "".join(f" {entry.label}: {failure(entry.runs)}." for entry in fell_short)
         return f"{text} This is a single seed." if others and len(best.runs) == 1 else text
 
     def _headline(self, best: Entry) -> str:
@@ -86,10 +87,10 @@ class Ranking:
         goal, metric = self.target.describe(table.split), metric_label(table.measure, table.split)
         times, base = (table.summary(entry, "seconds_to_target") for entry in (best, baseline))
         if self.is_chosen and len(self.named) == 1:
-            value, number = table.columns[table.measure].cells[0]
+            cell, number = table.columns[table.measure].cells[0]
             if math.isnan(number):
-                return f"{best.label} {'diverged' if value == 'diverged' else 'has no result'}."
-            return f"{best.label} ends at {metric} {value}."
+                return f"{best.label} {'diverged' if cell == 'diverged' else 'has no result'}."
+            return f"{best.label} ends at {metric} {cell}."
         if math.isnan(self.target.value):
             return f"No finished run improved its {metric}."
         if not best.reached:
@@ -124,50 +125,47 @@ def rankings(
     named = named_runs(sources)
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
-    problems: dict[str, dict[str, list[Named]]] = {}
+    problems: dict[str, dict[str, list[Named]]] = {}  # By problem, then by group name.
     for entry in named:
         problems.setdefault(entry.group.problem, {}).setdefault(entry.group.name, []).append(entry)
     groups = list(dict.fromkeys(entry.group.name for entry in named))
     # Let `labels` and `baseline` use a method's label, such as "DPSGD" for a group named "Ring".
-    methods = {e.run.description.label: e.group.name for e in named}
-    methods = {text: group for text, group in methods.items() if text not in groups}
+    aliases = {e.run.description.label: e.group.name for e in named}
+    aliases = {alias: group for alias, group in aliases.items() if alias not in groups}
     if isinstance(labels, Mapping):
-        labels = {methods.get(old, old): new for old, new in labels.items()}
+        labels = {aliases.get(old, old): new for old, new in labels.items()}
     new_names = renaming(groups, labels)
-    baseline = baseline and methods.get(baseline, baseline)
+    baseline = baseline and aliases.get(baseline, baseline)
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))
         raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
     return [
-        _rank(
-            {new_names[name]: members for name, members in each.items()},
+        _rank_problem(
+            {new_names[name]: members for name, members in series.items()},
             goal,
             baseline and new_names.get(baseline, baseline),
             comparison,
         )
-        for each in problems.values()
+        for series in problems.values()
     ]
 
 
-def _rank(
+def _rank_problem(
     series: dict[str, list[Named]],
     given: Target | None,
     baseline: str | None,
     comparison: Comparison | None,
 ) -> Ranking:
-    """Rank one problem's runs. The target defaults to the comparison's, or to one all reach."""
+    """Rank one problem's runs, which `series` holds by the display name of their group.
+
+    If no target is `given`, use the comparison's, or else one that all runs reach.
+    """
     named = [entry for members in series.values() for entry in members]
     runs = [entry.run for entry in named]
-    rows, split = [row for run in runs for row in run.metrics], runs[0].description.evaluate_on
+    split = runs[0].description.evaluate_on
     directories = [entry.directory for entry in named if entry.directory]
-    asked = given or (comparison.goal if comparison else kept_target(directories))
-    notes: list[str] = []
-    # A target with only a metric lets `resolve` choose a value that every run reaches.
-    if asked is None or asked.metric not in recorded(rows):
-        asked = Target.parse(main_metric(rows))
-    elif not given and asked == Target.parse(DEFAULT_TARGET) and not any(map(asked.first, runs)):
-        notes.append(f"{MISSED}, {asked.describe(split)}.")
-        asked = Target.parse(main_metric(rows))
+    preferred = given or (comparison.goal if comparison else kept_target(directories))
+    asked, notes = _usable_target(preferred, runs, is_from_user=given is not None)
     target = asked.resolve(runs)
     # Find how each run was tuned, from the comparison object or from its saved tables.
     saved, without_runs = saved_entries_of(directories)
@@ -194,12 +192,13 @@ def _rank(
     # Methods that failed without producing a run still get a row.
     failed = [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
     entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
-    explained = [name for entry in (*entries, *tuned) for name in entry.varying]
+    # Add a note if the runs differ in settings that the table does not show.
+    shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
     differences = dict.fromkeys(
         name
         for run in runs
         for name in differing(settings_of(runs[0]), settings_of(run))
-        if not any(within(name, field) for field in (*FREE, *NOTED, *explained))
+        if not any(within(name, field) for field in (*FREE, *NOTED, *shown_settings))
     )
     if differences:
         notes.append(f"These runs also differ in {', '.join(differences)}.")
@@ -209,3 +208,20 @@ def _rank(
     return Ranking(
         named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes
     )
+
+
+def _usable_target(
+    target: Target | None, runs: Sequence[Run], *, is_from_user: bool
+) -> tuple[Target, list[str]]:
+    """Return `target` if it suits the runs, or else their main metric, and any notes about that.
+
+    A target with only a metric lets `Target.resolve` choose a value that every run reaches.
+    """
+    rows = [row for run in runs for row in run.metrics]
+    if target is None or target.metric not in recorded(rows):
+        return Target.parse(main_metric(rows)), []
+    is_default = not is_from_user and target == Target.parse(DEFAULT_TARGET)
+    if is_default and not any(map(target.first, runs)):
+        note = f"{MISSED}, {target.describe(runs[0].description.evaluate_on)}."
+        return Target.parse(main_metric(rows)), [note]
+    return target, []

@@ -65,55 +65,61 @@ def named_runs(runs: Sources) -> list[Named]:
     Raises:
         ValueError: if there are no runs, or one cannot be read.
     """
-    is_varied = False  # Whether all runs are from comparisons that varied settings.
-    if isinstance(runs, Comparison):
-        if not runs.runs:
-            raise ValueError("no runs to report; the comparison has no finished run")
-        loaded = [(entry.label, run, None) for entry in runs.entries for run in entry.runs]
-        is_varied = any(entry.key for entry in runs.entries)
-    elif isinstance(runs, Mapping):
-        loaded = [
-            (re.sub(r",? seed \d+$", "", str(name)), *pair)
-            for name, source in runs.items()
-            for pair in _loaded(source)
-        ]
-    else:
-        pairs = _loaded(runs)
-        # A run from a saved comparison keeps the label that it had there.
-        entries, _ = saved_entries_of(path for _, path in pairs if path)
-        loaded = [
-            (entries[path].label if path in entries else run.description.label, run, path)
-            for run, path in pairs
-        ]
-        is_varied = all(path in entries and bool(entries[path].key) for _, path in pairs)
+    loaded, is_varied = _load_with_labels(runs)
     if not loaded:
         raise ValueError("no runs to report; pass at least one run directory")
     labels, all_runs, paths = zip(*loaded, strict=True)
-    tuned = [RATE] if is_varied else []
+    tuned = [RATE] if is_varied else []  # A tuned learning rate does not define a group.
     groups = group_runs(all_runs, labels, tuned=tuned, by_problem=not is_varied)
     problems = [group.problem for group in groups]
     named: dict[int, Named] = {}
-    for group, name in zip(groups, _numbered([g.name for g in groups], problems), strict=True):
+    group_names = _number_duplicates([group.name for group in groups], problems)
+    for group, name in zip(groups, group_names, strict=True):
         seeds = [all_runs[k].description.seed for k in group.members]
         names = [f"{name}, seed {seed}" if len({*seeds}) > 1 else name for seed in seeds]
-        for k, unique in zip(group.members, _numbered(names, names), strict=True):
+        for k, unique in zip(group.members, _number_duplicates(names, names), strict=True):
             named[k] = Named(
                 name=unique, group=replace(group, name=name), run=all_runs[k], directory=paths[k]
             )
     return [named[k] for k in sorted(named)]
 
 
-def _numbered(names: Sequence[str], scopes: Sequence[str]) -> list[str]:
-    """Number the names that occur more than once in their scope."""
+def _load_with_labels(runs: Sources) -> tuple[list[tuple[str, Run, Path | None]], bool]:
+    """Return each (label, run, directory), and whether comparisons varied all runs' settings."""
+    if isinstance(runs, Comparison):
+        if not runs.runs:
+            raise ValueError("no runs to report; the comparison has no finished run")
+        is_varied = any(entry.key for entry in runs.entries)
+        return [(entry.label, run, None) for entry in runs.entries for run in entry.runs], is_varied
+    loaded: list[tuple[str, Run, Path | None]]
+    if isinstance(runs, Mapping):
+        loaded = [
+            (re.sub(r",? seed \d+$", "", str(name)), *pair)  # "SGD, seed 1" has the label "SGD".
+            for name, source in runs.items()
+            for pair in _load_with_paths(source)
+        ]
+        return loaded, False
+    pairs = _load_with_paths(runs)
+    # A run from a saved comparison keeps the label that it had there.
+    entries, _ = saved_entries_of(path for _, path in pairs if path)
+    loaded = [
+        (entries[path].label if path in entries else run.description.label, run, path)
+        for run, path in pairs
+    ]
+    return loaded, all(path in entries and bool(entries[path].key) for _, path in pairs)
+
+
+def _number_duplicates(names: Sequence[str], scopes: Sequence[str]) -> list[str]:
+    """Append " (1)", " (2)" and so on to the names that occur more than once in their scope."""
     keys = list(zip(names, scopes, strict=True))
     counts = Counter(keys)
     return [
-        f"{key[0]} ({keys[: k + 1].count(key)})" if counts[key] > 1 else key[0]
-        for k, key in enumerate(keys)
+        f"{name} ({keys[: k + 1].count((name, scope))})" if counts[name, scope] > 1 else name
+        for k, (name, scope) in enumerate(keys)
     ]
 
 
-def _loaded(sources: Source | Iterable[Source]) -> list[tuple[Run, Path | None]]:
+def _load_with_paths(sources: Source | Iterable[Source]) -> list[tuple[Run, Path | None]]:
     loaded: list[tuple[Run, Path | None]] = []
     for source in [sources] if isinstance(sources, Run | Path | str) else sources:
         if isinstance(source, Run):
