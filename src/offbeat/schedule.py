@@ -46,7 +46,7 @@ class _WithWarmup(Schedule):
 
     def factor(self, samples: int) -> float:
         if self.warmup_epochs:
-            raise _unresolved("warmup")
+            raise _not_in_samples_error("warmup")
         return samples / self.warmup if samples < self.warmup else self._after_warmup(samples)
 
     @abstractmethod
@@ -104,7 +104,7 @@ class _Decay(_WithWarmup):
 
     def _progress(self, samples: int) -> float:
         if self.total is None:
-            raise _unresolved("total")
+            raise _not_in_samples_error("total")
         return min(1.0, (samples - self.warmup) / (self.total - self.warmup))
 
 
@@ -167,7 +167,7 @@ class Steps(_WithWarmup):
 
     def _after_warmup(self, samples: int) -> float:
         if self.milestones is None:
-            raise _unresolved("milestones")
+            raise _not_in_samples_error("milestones")
         return self.gamma ** sum(samples >= milestone for milestone in self.milestones)
 
 
@@ -210,5 +210,5 @@ def _require_budget(budget: int | None, name: str) -> int:
     return budget
 
 
-def _unresolved(name: str) -> ValueError:
+def _not_in_samples_error(name: str) -> ValueError:
     return ValueError(f"schedule: outside a run, set {name} in samples or call in_samples() first")

@@ -28,14 +28,17 @@ class Kind(IntEnum):
     WOKEN = 8
     """A sleep ended."""
     POLL = 9
+    """The role polled its mailbox. `source` is -1 if no message matched."""
     CLOCK = 10
+    """The role read the clock. The reading is the time of the journal entry."""
     DEPARTURE = 11
-    """The node learned that a peer has failed or left."""
+    """The node learned that a peer has failed or left. `sequence` is its round count, if known."""
     PARKED = 12
     """The worker stopped permanently at the start of a round."""
     RETUNED = 13
     """The optimizer's hyperparameters changed. `sequence` is the number of the change."""
     PAUSED = 14
+    """The worker paused between two rounds, as for a checkpoint, until PROCEEDED."""
     PROCEEDED = 15
     ABSENT = 16
     """A departure that was known before the node started."""

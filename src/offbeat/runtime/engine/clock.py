@@ -1,4 +1,4 @@
-"""Virtual time: a queue of events in integer nanoseconds."""
+"""The simulator's virtual time: a queue of events in integer nanoseconds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 SECOND = 1_000_000_000
-AFTER_ALL = 2.0
+_LAST_TIE_BREAK = 2.0
 """A tie-break value greater than any random one."""
 
 
@@ -22,6 +22,7 @@ class VirtualClock:
     def __init__(self, seed: int) -> None:
         self.now = 0
         self._heap: list[tuple[int, float, int, Callable[[Any], None], Any]] = []
+        """The events, as (time, tie-break value, insertion order, action, argument)."""
         self._counter = 0
         self._ties = random.Random(f"{seed}/ties")
         self._tie_break = self._ties.random
@@ -34,7 +35,7 @@ class VirtualClock:
     def at_end_of(self, when: int, action: Callable[[Any], None], argument: Any) -> None:
         """Like `at`, but run after the ordinary events of that instant."""
         self._counter += 1
-        heapq.heappush(self._heap, (when, AFTER_ALL, self._counter, action, argument))
+        heapq.heappush(self._heap, (when, _LAST_TIE_BREAK, self._counter, action, argument))
 
     @property
     def idle(self) -> bool:

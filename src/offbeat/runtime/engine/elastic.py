@@ -26,7 +26,7 @@ class Companion(Protocol):
     """State outside the node that is sent along with it to a worker that joins."""
 
     def export(self, inline: float) -> tuple[bytes, list[Tensor]]:
-        """Serialize the state, in the format of `encode_apart`."""
+        """Serialize the state with about `inline` bytes of tensors. Also return the others."""
         ...
 
     def accept(self, state: Any) -> None:
@@ -58,12 +58,13 @@ class ElasticWorker(Participant):
             return condition
         if (task := self.scheduler._current) is not None and task.is_role:
             return self.ask_shards(condition)
-        if condition:  # Tasks run in a different order on each shard, so they cannot reduce.
+        # Background tasks run in a different order on each shard, so they cannot ask the others.
+        if condition:
             raise Diverged(f"worker {self.node.rank} has non-finite values; restart it to rejoin")
         return False
 
     def export_state(self) -> tuple[bytes, list[Tensor]]:
-        inline = self.slice_bytes or math.inf
+        inline = self.slice_bytes or math.inf  # Tensors beyond this size are sent in slices.
         companion_data, companion_tensors = (
             self.companion.export(inline) if self.companion else (None, list[Tensor]())
         )
@@ -74,14 +75,15 @@ class ElasticWorker(Participant):
         state, tensors = decode_apart(data, self.node.parameters.device)
         if self.companion is None:
             return (state, None), tensors
-        # With a companion, `state` is the pair (node state, serialized companion state).
-        companion_state, companion_tensors = decode_apart(state[1], "cpu")
-        return (state[0], companion_state), tensors + companion_tensors
+        node_state, companion_data = state  # `capture_apart` made a pair.
+        companion_state, companion_tensors = decode_apart(companion_data, "cpu")
+        return (node_state, companion_state), tensors + companion_tensors
 
     def import_state(self, data: tuple[NodeState, Any]) -> None:
-        restore_training(self.node, data[0])
+        node_state, companion_state = data
+        restore_training(self.node, node_state)
         if self.companion is not None:
-            self.companion.accept(data[1])
+            self.companion.accept(companion_state)
 
     def tasks(self) -> list[Task]:
         return [task for task in self.scheduler.tasks[self.node.rank] if not task.is_role]

@@ -71,7 +71,10 @@ class TaskExecutor(ABC):
 
 
 class Executor(TaskExecutor):
-    """A task executor that is also its nodes' `Runtime`, with defaults for a single process."""
+    """A task executor that is also its nodes' `Runtime`, as in the simulator and in replay.
+
+    The methods from `buffer` on exist so that `Host` can avoid copies. Here they use plain memory.
+    """
 
     @abstractmethod
     def all_reduce(

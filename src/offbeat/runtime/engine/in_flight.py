@@ -32,7 +32,8 @@ def unread_model_messages(scheduler: Scheduler, rank: int) -> list[Unread]:
 
 
 def absorb_unread(method: Method, snapshot: Snapshot, unread: Iterable[Unread]) -> Snapshot:
-    """Add messages to a snapshot in place and return it. Arrival order does not affect the sum."""
+    """Add messages to a snapshot in place and return it."""
+    # Sort by sender and sequence number, so that the order of arrival does not affect the sum.
     for _, _, message in sorted(unread, key=lambda entry: entry[:2]):
         if type(message) in method.absorbs:
             method.absorb(snapshot, message)

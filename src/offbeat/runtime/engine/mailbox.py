@@ -15,6 +15,7 @@ class Mailbox:
 
     def __init__(self) -> None:
         self.by_type: dict[type, deque[tuple[int, Any, int]]] = {}
+        """A queue of (source, message, sequence number) for each message type."""
         self.counts: dict[int, int] = {}
         """The number of messages received from each node."""
         self.taken = 0
@@ -43,9 +44,9 @@ class Mailbox:
         for index, (source, message, _) in enumerate(queue):
             if wanted.accepts(source, message):
                 self.taken += 1
-                found = queue[index]
+                entry = queue[index]
                 del queue[index]
-                return found
+                return entry
         return None
 
     def unread(self) -> list[tuple[int, Any]]:
@@ -53,8 +54,8 @@ class Mailbox:
 
     def discard(self, source: int) -> list[Any]:
         """Remove and return all unread messages from one sender."""
-        found: list[Any] = []
+        discarded: list[Any] = []
         for message_type, queue in self.by_type.items():
-            found += [message for sender, message, _ in queue if sender == source]
+            discarded += [message for sender, message, _ in queue if sender == source]
             self.by_type[message_type] = deque(entry for entry in queue if entry[0] != source)
-        return found
+        return discarded

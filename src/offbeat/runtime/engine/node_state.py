@@ -43,6 +43,7 @@ class NodeState:
     samples: int
     mixes: int
     mixes_at_snapshot: int
+    """The number of `node.mix` calls, in total and at the latest gradient request."""
     random: Any
     """The result of `random.Random.getstate`."""
     states: tuple[Any, ...]
@@ -54,6 +55,7 @@ class NodeState:
     """The members, key and next sequence number of each series of collectives."""
     departed: tuple[int, ...]
     first_round: dict[int, int]
+    """The first round of each worker that joined late or rejoined."""
     unread: tuple[tuple[int, int, Any], ...]
     """Unread messages, as (sender, per-sender sequence number, message)."""
     received: dict[int, int]
@@ -62,7 +64,7 @@ class NodeState:
     def snapshot(self, *, is_server: bool) -> Snapshot:
         """Return the node's parameters and method state for evaluation."""
         flat = torch.cat([tensor.reshape(-1) for tensor in self.parameters.values()]).cpu()
-        return Snapshot(self.rank, is_server, flat, {type(held): held for held in self.states})
+        return Snapshot(self.rank, is_server, flat, {type(state): state for state in self.states})
 
 
 def capture(scheduler: Scheduler, rank: int) -> bytes:
@@ -87,7 +89,8 @@ def state_of(scheduler: Scheduler, rank: int, *, with_optimizer: bool = True) ->
         for queue in mailbox.by_type.values()
         for source, message, number in queue
     ]
-    # Do not count pending gradient requests, which the restored node makes again.
+    # Do not count pending gradient requests, which the restored node makes again. This also
+    # raises CaptureError if any task is in the middle of a round.
     repeated = sum(
         _repeats_gradient(scheduler, t, unread=bool(unread)) for t in scheduler.tasks[rank]
     )
@@ -122,18 +125,18 @@ def capture_round(node: Node, *, with_optimizer: bool = True) -> Content:
     Unfinished tasks are saved as if their result were None.
     """
 
-    def result(value: Any) -> Any:
+    def substitute(value: Any) -> Any:
         is_running = isinstance(value, Task) and value.outcome is None
         return Finished(None) if is_running else _task_result(value)
 
-    return encode_spooled(_state_with_rng(node, with_optimizer=with_optimizer), replace=result)
+    return encode_spooled(_state_with_rng(node, with_optimizer=with_optimizer), replace=substitute)
 
 
 def checksum(node: Node, *, with_optimizer: bool = True) -> int:
     """Return the CRC-32 of a node's state at any time. Values that cannot be saved are ignored."""
     state = _state_with_rng(node, with_optimizer=with_optimizer)
     state = replace(state, outer=dict(sorted(state.outer.items())))
-    # An optimizer may also count in attributes that its `state_dict` omits.
+    # Include the optimizer's numeric attributes, since its `state_dict` may omit counters.
     attributes = vars(node._optimizer.inner) if with_optimizer and node._optimizer else {}
     numbers = {name: x for name, x in attributes.items() if type(x) in (int, float, Tensor)}
     return _crc((state, sorted(numbers.items())))
@@ -152,17 +155,18 @@ def _state_with_rng(node: Node, *, with_optimizer: bool) -> NodeState:
     """Return the training state and the random state, without changing the node."""
     counters = list(node.versions), node.samples
     state = _training_state(node, with_optimizer=with_optimizer)
-    node.versions[:], node.samples = counters  # Undo `recount`, which the method could observe.
+    # Undo the call of `node.recount` in `_training_state`, which the method could observe.
+    node.versions[:], node.samples = counters
     return replace(state, random=node.rng.getstate())
 
 
 def _training_state(node: Node, *, with_optimizer: bool = True) -> NodeState:
     """Return the state that any rank can load: no random state, mailbox or view of the peers."""
     rank, optimizer = node.rank, node._optimizer if with_optimizer else None
-    for kind, held in node.states.items():
-        if type(held) is not kind:
+    for kind, instance in node.states.items():
+        if type(instance) is not kind:
             raise CaptureError(
-                f"node {rank} stores a {type(held).__name__} as its {kind.__name__} state; the "
+                f"node {rank} stores a {type(instance).__name__} as its {kind.__name__} state; the "
                 "types must match"
             )
     node.recount()
@@ -221,7 +225,7 @@ def restore(scheduler: Scheduler, state: NodeState) -> None:
     if state.rank not in scheduler.nodes:
         raise CaptureError(f"the state belongs to node {state.rank}, which is not in this process")
     node, mailbox = scheduler.nodes[state.rank], scheduler.mailboxes[state.rank]
-    state = _widened(state, node)
+    state = _widen_legacy_state(state, node)
     restore_training(node, state)
     node.rng.setstate(state.random)
     node.departed = set(state.departed)
@@ -245,7 +249,7 @@ def restore_training(node: Node, state: NodeState) -> None:
         node.shared.version = state.versions[0]
     node.round, node.requests, node.samples = state.round, state.requests, state.samples
     node._mixes, node._mixes_at_snapshot = state.mixes, state.mixes_at_snapshot
-    node.states = {type(held): held for held in state.states}
+    node.states = {type(instance): instance for instance in state.states}
     if state.optimizer is not None:
         optimizer = node.make_optimizer()
         state.optimizer.restore(optimizer)
@@ -260,13 +264,14 @@ def restore_training(node: Node, state: NodeState) -> None:
     }
 
 
-def _widened(state: NodeState, node: Node) -> NodeState:
+def _widen_legacy_state(state: NodeState, node: Node) -> NodeState:
     """Convert a state from a release that kept all vectors in the model's 16-bit dtype."""
-    saved, dtype = {tensor.dtype for tensor in state.parameters.values()}, node.parameters.dtype
+    saved_dtypes = {tensor.dtype for tensor in state.parameters.values()}
+    dtype = node.parameters.dtype
     # Convert only if the state has the model's single dtype, and the node uses a wider one.
-    if len(saved) != 1 or saved != set(node.dtypes) or dtype in saved:
+    if len(saved_dtypes) != 1 or saved_dtypes != set(node.dtypes) or dtype in saved_dtypes:
         return state
-    widened = converted(replace(state, optimizer=None), saved.pop(), dtype)
+    widened = converted(replace(state, optimizer=None), saved_dtypes.pop(), dtype)
     return replace(widened, optimizer=state.optimizer)
 
 
@@ -297,9 +302,11 @@ def _repeats_gradient(scheduler: Scheduler, task: Task, *, unread: bool) -> bool
 
 
 def _task_result(value: Any) -> Any:
-    """Replace a successfully completed task with its result, for serialization."""
-    ended = isinstance(value, Task) and value.outcome is not None and value.outcome[1] is None
-    return Finished(value.outcome[0]) if ended and value.outcome is not None else value
+    """Replace a successful task with its result. The encoder calls this for unsupported values."""
+    if not isinstance(value, Task) or value.outcome is None:
+        return value
+    result, error = value.outcome
+    return Finished(result) if error is None else value
 
 
 def _task_result_or_none(value: Any) -> Any:
@@ -317,10 +324,10 @@ def _require_layout(node: Node, parameters: Mapping[str, Tensor]) -> None:
                 f"the models differ: parameter {name} of node {node.rank} has shape "
                 f"{ours.get(name, 'none')} here and {theirs.get(name, 'none')} in the checkpoint"
             )
-        if (kind := parameters[name].dtype) != node.parameters.dtype:
+        if (saved_dtype := parameters[name].dtype) != node.parameters.dtype:
             raise CaptureError(
                 f"the models differ: parameter {name} of node {node.rank} has dtype "
-                f"{node.parameters.dtype} here and {kind} in the checkpoint"
+                f"{node.parameters.dtype} here and {saved_dtype} in the checkpoint"
             )
     if list(ours) != list(theirs):
         raise CaptureError(f"the models differ: node {node.rank} orders its parameters differently")

@@ -26,7 +26,7 @@ from .executor import TaskExecutor
 from .mailbox import Mailbox
 from .tasks import Finished, Task
 
-# Looking up an enum member costs as much as a call.
+# These aliases are for the hot path, where looking up an enum member costs as much as a call.
 _MESSAGE, _MESSAGE_NOW = Kind.MESSAGE, Kind.MESSAGE_NOW
 MAX_SPINS = 1000
 """Rounds that a role may run without suspending before it is reported as an infinite loop."""
@@ -135,7 +135,7 @@ class Scheduler:
 
     def answer(self, task: Task, source: int, message: Any, cause: Cause | None = None) -> None:
         """Resume a task with the message that it is waiting for."""
-        self.resume(task, [(source, message)], cause=cause)
+        self.resume(task, [(source, message)], cause=cause)  # See `Receive` for the list.
 
     def proceed(self, task: Task) -> None:
         """Resume a role that the executor paused between two rounds."""
@@ -245,13 +245,13 @@ class Scheduler:
             except RunError:
                 raise
             except (Exception, SystemExit) as raised:
-                self._failed(task, raised)
+                self._handle_exception(task, raised)
                 return
             value = None
             kind = type(request)
             if kind is GradientRequest:
-                cancel = request.cancel_on
-                if cancel is not None and self.holds(task, cancel):
+                cancel_on = request.cancel_on
+                if cancel_on is not None and self.holds(task, cancel_on):
                     self.executor.resumed(task, Cause(Kind.CANCELLED_NOW))
                     spins += 1
                     continue
@@ -260,7 +260,7 @@ class Scheduler:
                 return
             if kind is Receive:
                 rank = task.node.rank
-                entry = self.take(task, request)
+                entry = self.take(task, request)  # (source, message, sequence number)
                 if entry is not None:
                     task.fresh = False
                     self.executor.resumed(task, Cause(_MESSAGE_NOW, entry[0], entry[2]))
@@ -277,6 +277,7 @@ class Scheduler:
             elif kind is NextRound:
                 spins += 1
                 task.fresh = True
+                # Only a worker's main role can be paused or stopped between rounds.
                 if request.beside or self.executor.next_round(task):
                     continue
                 task.waiting = request
@@ -297,7 +298,7 @@ class Scheduler:
                 value = request.result
                 continue
             else:
-                self._refuse(task, request)
+                self._raise_unsupported_await(task, request)
             if task.waiting is not None and task.id == 0 and self.executor.observes_tasks:
                 self.executor.waited(task)
             return
@@ -308,7 +309,7 @@ class Scheduler:
         )
 
     def take(self, task: Task, request: Receive[Any]) -> tuple[int, Any, int] | None:
-        """Remove and return a mailbox entry that matches the request, if any."""
+        """Remove and return a mailbox entry that matches the request. Replay overrides this."""
         return self.mailboxes[task.node.rank].take(request)
 
     def holds(self, task: Task, message_type: type) -> bool:
@@ -321,7 +322,7 @@ class Scheduler:
         for watcher in task.watchers:
             self.resume(watcher, value, error)
 
-    def _failed(self, task: Task, raised: BaseException) -> None:
+    def _handle_exception(self, task: Task, raised: BaseException) -> None:
         """Pass a task's exception to the tasks that await it, or else raise it as `RoleError`."""
         if task.watchers or (isinstance(raised, PeerLost) and not task.is_role):
             # A background task that lost a peer may be awaited later, so keep its exception too.
@@ -331,23 +332,19 @@ class Scheduler:
         where = f"{method} on node {task.node.rank} ({task.name})"
         if isinstance(raised, PeerLost):
             peer_kind = "server" if raised.peer in task.node.servers else "worker"
-            raise RoleError(
-                f"{where} cannot continue: {peer_kind} {raised.peer} "
-                f"{self.executor.absence(raised.peer)}"
-                + (
-                    ""
-                    if self.method.survives_loss
-                    else f", and {method} does not tolerate node failure"
-                )
-                + (_RECOVERY_HINT if supports_min_workers(self.method) else "")
-            ) from raised
-        frame = self._culprit(raised)
+            reason = f"{peer_kind} {raised.peer} {self.executor.absence(raised.peer)}"
+            if not self.method.survives_loss:
+                reason += f", and {method} does not tolerate node failure"
+            if supports_min_workers(self.method):
+                reason += _RECOVERY_HINT
+            raise RoleError(f"{where} cannot continue: {reason}") from raised
+        frame = self._frame_to_report(raised)
         raise RoleError(
             f"{where} raised {type(raised).__name__}: {raised} "
             f"({frame.filename.rsplit('/', 1)[-1]}:{frame.lineno})"
         ) from raised
 
-    def _culprit(self, raised: BaseException) -> traceback.FrameSummary:
+    def _frame_to_report(self, raised: BaseException) -> traceback.FrameSummary:
         """Return the innermost frame in the method's file, or else the innermost frame."""
         frames = traceback.extract_tb(raised.__traceback__)
         method_file = getattr(sys.modules.get(type(self.method).__module__), "__file__", None)
@@ -355,7 +352,7 @@ class Scheduler:
             (frame for frame in reversed(frames) if frame.filename == method_file), frames[-1]
         )
 
-    def _refuse(self, task: Task, request: Any) -> None:
+    def _raise_unsupported_await(self, task: Task, request: Any) -> None:
         method = type(self.method).__name__
         raise RoleError(
             f"{method} on node {task.node.rank} ({task.name}) awaited {request!r}; a role may "

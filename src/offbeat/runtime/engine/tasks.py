@@ -34,6 +34,7 @@ class Task(Suspension[Any]):
         self.name = name
         self.coroutine = coroutine
         self.id = id
+        """The order in which the node started its tasks. Task 0 is its main role."""
         self.fresh = True
         """Whether the task has not yet received, sent or started anything in its current round."""
         self.waiting: Any = None

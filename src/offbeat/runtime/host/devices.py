@@ -1,4 +1,4 @@
-"""GPU selection for the threads of a process."""
+"""Per-thread device settings of a process: the current GPU, and autocast."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ def set_current_device(device: str | torch.device, transport: Transport | None =
 
 
 def without_autocast(device: torch.device) -> torch.autocast:
-    """Return a context that disables autocast, to match the transport thread."""
+    """Return a context without autocast, so that a thread computes as the transport thread does."""
     return torch.autocast(device.type, enabled=False)

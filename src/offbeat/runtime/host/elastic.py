@@ -62,8 +62,10 @@ class ElasticHost:
         self.incarnations = [0] * len(host.placement)
         """The incarnation of each peer's latest connection, and of this process, by rank."""
         self._evicted: set[tuple[int, int]] = set()
-        self._requests = self._verdicts = 0
+        """The (rank, incarnation) of each process that was removed from the run."""
+        self._requests_sent = self._verdicts_received = 0
         self._log: VerdictLog | None = None
+        # Every peer counts as departed until its `Hello` arrives.
         host.router.departed = set(host.placement) - {host.index}
         host.elastic = self
 
@@ -87,11 +89,11 @@ class ElasticHost:
             host.reductions.locate(machines)
             host.add(node, saved)
             journal = host.records.journal_path(node.rank)
-            # A replay has no companion, so the number of messages must not depend on its size.
-            # A recorded job that has one therefore sends the state in a single message.
+            # Replay omits the `Companion` state, so the number of messages must not depend on its
+            # size. A recorded job that has a companion therefore sends the state in one message.
             slice_bytes = None if journal and companion else worker.SLICE_BYTES
             node.elastic = ElasticWorker(
-                host.scheduler, node, self.send_request, joining, None, slice_bytes
+                host.scheduler, node, self.send_request, joining, slice_bytes=slice_bytes
             )
             node.elastic.companion = companion
             if journal is not None:
@@ -107,7 +109,7 @@ class ElasticHost:
     # Requests and verdicts
 
     def send_request(self, request: Request) -> None:
-        self._requests += 1
+        self._requests_sent += 1
         self._send(request)
 
     def deliver(self, verdict: Verdict) -> None:
@@ -116,7 +118,7 @@ class ElasticHost:
         with host.lock:
             if host.host_lock.has_ended():
                 return
-            self._verdicts += 1
+            self._verdicts_received += 1
             if verdict.tag == PROBE:
                 unheard = host.router.departed | host.transport.silent(SILENCE_TIMEOUT)
                 self.send_request(
@@ -130,8 +132,8 @@ class ElasticHost:
 
     def count(self, status: Status) -> None:
         """Add requests and verdicts to the message counts from which quiescence is detected."""
-        status.sent[self._rank, COORDINATOR] = self._requests
-        status.received[COORDINATOR, self._rank] = self._verdicts
+        status.sent[self._rank, COORDINATOR] = self._requests_sent
+        status.received[COORDINATOR, self._rank] = self._verdicts_received
 
     # Connections
 
@@ -153,7 +155,8 @@ class ElasticHost:
                     if not has_dialed:
                         host.connect({peer: address}, DIAL_TIMEOUT, there=(peer,))
                         has_dialed = True
-                        host.router.send_control(peer, Hello(host.records.incarnation, False))
+                        hello = Hello(host.records.incarnation, is_reply=False)
+                        host.router.send_control(peer, hello)
                 except ConnectionError as error:
                     reason = str(error).rpartition(f"{address}: ")[2]
                 with host.lock:
@@ -180,7 +183,7 @@ class ElasticHost:
         if (peer, message.incarnation) in self._evicted:
             self.evict(peer, message.incarnation)
         elif not message.is_reply:
-            host.router.send_control(peer, Hello(host.records.incarnation, True))
+            host.router.send_control(peer, Hello(host.records.incarnation, is_reply=True))
 
     def evict(self, peer: int, incarnation: int) -> None:
         """Disconnect from a process that was removed from the run but may still be alive."""
@@ -197,11 +200,12 @@ class ElasticHost:
 def abandon_round(scheduler: Scheduler, node: Node) -> None:
     """Stop a worker permanently and skip its uncommitted reductions, so that it can be captured."""
     tasks: list[Task] = list(scheduler.tasks[node.rank])
-    # The first task is the worker's main role. If it waits for a gradient, it repeats the round on
-    # resume. If it waits inside the round, as for a reduction, it skips to the next one.
-    if isinstance(tasks[0].waiting, GradientRequest):
+    main_role = tasks[0]
+    # If the role waits for a gradient, it repeats the round on resume. If it waits inside the
+    # round, as for a reduction, it skips to the next one.
+    if isinstance(main_role.waiting, GradientRequest):
         node.requests -= 1
-    elif not isinstance(tasks[0].waiting, NextRound):
+    elif not isinstance(main_role.waiting, NextRound):
         node.round += 1
     for task in tasks:
         scheduler.cancel(task)

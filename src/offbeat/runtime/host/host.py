@@ -78,7 +78,7 @@ class ExclusiveDrain:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._thread: int | None = None
-        self._is_due = False
+        self._has_deferred = False
 
     def __enter__(self) -> None:
         self._thread = threading.get_ident()
@@ -89,18 +89,18 @@ class ExclusiveDrain:
             self.catch_up()
 
     def defers(self) -> bool:
-        """Return whether only another thread may step the roles. Requires the lock."""
+        """If only another thread may step the roles, wake it and return True. Requires the lock."""
         if self._thread is None or self._thread == threading.get_ident():
             return False
-        self._is_due = True
+        self._has_deferred = True
         self._host.transport.wake()
         return True
 
     def catch_up(self) -> None:
         """Step the roles that other threads have resumed."""
-        if self._is_due:
+        if self._has_deferred:
             with self._host.lock:
-                self._is_due = False
+                self._has_deferred = False
                 self._host.drain()
 
 
@@ -156,7 +156,8 @@ class Host:
         self.exclusive = ExclusiveDrain(self)
         self._control_handler = on_control_message
         self._computing = False
-        self._when_consistent: list[Callable[[], None]] = []
+        """Whether the owner has taken a gradient request and not yet answered or parked it."""
+        self._calls_when_consistent: list[Callable[[], None]] = []
 
         self.records = Records(journals, traces=traces)
         self.host_lock = HostLock(lambda: self.transport.wake(), on_failure, lock)
@@ -186,10 +187,10 @@ class Host:
             on_control_message=self._on_control_message,
         )
         self.transport: Transport = self.router.transport
-        # Part of `Runtime`. Bound directly, so that they cost no extra call.
+        # Bind these two methods of `Runtime` directly, so that they cost no extra call.
         self.send, self.stepped = self.router.send, self.records.step
         self.reductions = Reductions(
-            all_reduce, placement, self.records, lambda: self._process_groups(all_reduce)
+            all_reduce, placement, self.records, lambda: self._make_process_groups(all_reduce)
         )
         self.locate(self.machines)
 
@@ -201,7 +202,7 @@ class Host:
         # Busy-wait only if every local process has a core, to avoid taking CPU time from others.
         self.transport.spins = local_processes <= available_cores()
 
-    def _process_groups(self, backend: str) -> ProcessGroups:
+    def _make_process_groups(self, backend: str) -> ProcessGroups:
         # Import lazily, because torch.distributed is slow to load.
         from .process_groups import ProcessGroups
 
@@ -219,6 +220,7 @@ class Host:
     def connect(
         self, addresses: Mapping[int, str], timeout: float, *, there: Collection[int] = ()
     ) -> None:
+        """Connect to other hosts. `there` lists those already running, if this one joins late."""
         self.transport.connect(addresses, timeout, there=there)
 
     def reset(self, absent: Iterable[int]) -> None:
@@ -227,7 +229,7 @@ class Host:
             self.host_lock.running = False
             self.executor.reset()
             self.router.reset(absent)
-            self._when_consistent.clear()
+            self._calls_when_consistent.clear()
             self.records.reset()
             self.reductions.reset()
 
@@ -291,7 +293,7 @@ class Host:
             self.executor.leave()
 
     def close(self, timeout: float = 5.0) -> None:
-        """Leave the mesh gracefully, and close every role."""
+        """Disconnect from the other hosts gracefully, and close every role."""
         if self.host_lock.failure is None:
             self.transport.close(timeout)
         self.abort()
@@ -313,14 +315,15 @@ class Host:
             return
         try:
             self.scheduler.drain()
+            # Fail the run if a role has modified a tensor whose memory is still being sent.
             pool = self.transport.pool
-            if pool.originals and (changed := pool.changed_after_send()) is not None:
-                raise RunError(f"{type(self.scheduler.method).__name__}: {changed}")
+            if pool.originals and (problem := pool.changed_after_send()) is not None:
+                raise RunError(f"{type(self.scheduler.method).__name__}: {problem}")
         except RunError as error:
             self.fail(error)
         if self.requests:
             self.changed.notify_all()
-        if self._when_consistent:
+        if self._calls_when_consistent:
             self._call_if_consistent()
         if notify and self.after_drain is not None and self.after_drain():
             self.drain(notify=False)
@@ -434,12 +437,12 @@ class Host:
     def when_consistent(self, call: Callable[[], None]) -> None:
         """Invoke `call` under the lock as soon as `is_consistent` is true."""
         with self.lock:
-            self._when_consistent.append(call)
+            self._calls_when_consistent.append(call)
             self._call_if_consistent()
 
     def _call_if_consistent(self) -> None:
-        while self._when_consistent and self.is_consistent:
-            self._when_consistent.pop(0)()
+        while self._calls_when_consistent and self.is_consistent:
+            self._calls_when_consistent.pop(0)()
 
     # Gradients
 
@@ -492,9 +495,9 @@ class Host:
             if pending or self.host_lock.has_ended() or until() or time.monotonic() > deadline:
                 break
         if pending is not None and self._can_defer_polling(*pending):
-            self.transport.stand_by()
+            self.transport.stand_by()  # Poll only occasionally until this thread returns.
         else:
-            self.transport.hand_over()
+            self.transport.hand_over()  # The transport thread polls from now on.
         return pending
 
     def _has_request_or_ended(self) -> bool:
@@ -524,7 +527,7 @@ class Host:
         with self.lock:
             self._computing = False
             if task.waiting is not request:
-                return
+                return  # The request was cancelled or discarded in the meantime.
             self.records.gradient(task.node.rank, began, loss)
             task.node.catch_up(number)
             gradient = Gradient(vector, request.versions, loss)
@@ -548,12 +551,14 @@ class Host:
         return self.scheduler.start(node, name, coroutine)
 
     def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None:
-        found = self.scheduler.poll(node, wanted)
-        if found is not None:
-            self.scheduler.acted()
-        cause = Cause(Kind.POLL) if found is None else Cause(Kind.POLL, found[0], found[2])
-        self.records.note(node.rank, 0, cause)
-        return None if found is None else (found[0], found[1])
+        entry = self.scheduler.poll(node, wanted)
+        if entry is None:
+            self.records.note(node.rank, 0, Cause(Kind.POLL))
+            return None
+        source, message, number = entry
+        self.scheduler.acted()
+        self.records.note(node.rank, 0, Cause(Kind.POLL, source, number))
+        return source, message
 
     def all_reduce(
         self,
@@ -565,11 +570,11 @@ class Host:
         read_only: bool = False,
     ) -> Awaitable[Tensor]:
         # Copy the input if another task of the node could modify it during the reduction.
-        if not self._is_alone(node):
+        if not self._has_single_task(node):
             values = joined(values).detach().clone()
         return self.reductions.all_reduce(node, values, group, tag, read_only=read_only)
 
-    def _is_alone(self, node: Node) -> bool:
+    def _has_single_task(self, node: Node) -> bool:
         """Return whether the node has a single task, so its state cannot change during an await."""
         return len(self.scheduler.tasks[node.rank]) == 1
 
@@ -590,12 +595,14 @@ class Host:
         """See `Executor.buffer`. A large CPU tensor is allocated in shared memory."""
         shape = like.shape if size is None else torch.Size([size])
         count, itemsize = shape.numel(), like.itemsize
-        if not like.is_cpu or count * itemsize < (COPIED if AVAILABLE else MIN_SHARED_BYTES):
+        # Smaller tensors are cheaper to copy, through the C extension's queues or else a socket.
+        min_bytes = COPIED if AVAILABLE else MIN_SHARED_BYTES
+        if not like.is_cpu or count * itemsize < min_bytes:
             return like.new_empty(shape)
         # Start at the page offset that the tensor will have in the result of `concatenate`.
-        lead = padding(at * itemsize) // itemsize
-        memory = self.transport.pool.tensor(lead + count, like.dtype, given=given)
-        return memory if lead == 0 and len(shape) == 1 else memory[lead:].view(shape)
+        offset = padding(at * itemsize) // itemsize
+        memory = self.transport.pool.tensor(offset + count, like.dtype, given=given)
+        return memory if offset == 0 and len(shape) == 1 else memory[offset:].view(shape)
 
     def is_ready(self, x: Tensor) -> bool:
         return self.transport.pool.place(x) is not None

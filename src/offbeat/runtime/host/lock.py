@@ -1,7 +1,7 @@
 """The lock and lifecycle state shared by the threads of one process.
 
-The compute thread steps the roles that gradients resume, and the transport thread steps those
-that messages resume. Both hold the lock while they do.
+The thread that computes a gradient steps the roles that it resumes, and the transport thread steps
+those that messages resume. Both hold the lock while they do.
 """
 
 from __future__ import annotations

@@ -6,8 +6,9 @@ members have arrived. The number and order of these messages, and the order of s
 `shared_all_reduce`. The journals are therefore the same, and replay is bitwise identical.
 
 The messages of one reduction are: an exchange among all members, which shows that all have arrived;
-then the backend's reduction, in a separate thread; then an exchange of empty "done" messages. The
-first of those also wakes the next member's role, since a backend cannot.
+then the backend's reduction, in a `Runner` thread; then an exchange of empty "done" messages. A
+backend cannot resume a role, so the runner sends its member's first "done" message, which resumes
+the role of the next member in the ring.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from ...util.torch_private import gloo_options
 from .streams import has_streams, own_stream, synchronize
 
 Tag = tuple[int, int]
+"""Identifies a collective: a hash of its members and key, and its sequence number."""
 CONNECT_TIMEOUT = timedelta(seconds=60)
 """The timeout for the members of a process group to connect, once all have arrived."""
 TRANSFER_TIMEOUT = timedelta(days=1)
@@ -110,7 +112,7 @@ class Runner:
 
 
 class ProcessGroup:
-    """A backend process group whose collectives `runner` executes one at a time."""
+    """A backend process group, created by `make` on first use. `runner` runs its collectives."""
 
     def __init__(self, make: Callable[[], Any], index: int, size: int, runner: Runner) -> None:
         self._make, self._index, self._size, self.runner = make, index, size, runner
@@ -139,7 +141,7 @@ class ProcessGroup:
         bounds = chunk_bounds(len(x), n)
         sizes = [stop - start for start, stop in pairwise(bounds)]
         own_sizes = [sizes[here]] * n
-        terms = x.new_empty(n, sizes[here])
+        terms = x.new_empty(n, sizes[here])  # This member's chunk of every member's vector.
         self._all_to_all(terms.view(-1), x, own_sizes, sizes)
         # Sum in the same order as the ring algorithm, starting at the chunk's owner.
         mean = mean_of([*terms[here:], *terms[:here]])
@@ -148,8 +150,8 @@ class ProcessGroup:
         synchronize(x.device)
         return result
 
-    def _all_to_all(self, to: Tensor, x: Tensor, received: list[int], sent: list[int]) -> None:
-        self._backend.alltoall_base(to, x, received, sent).wait()
+    def _all_to_all(self, out: Tensor, x: Tensor, out_sizes: list[int], x_sizes: list[int]) -> None:
+        self._backend.alltoall_base(out, x, out_sizes, x_sizes).wait()
 
 
 @dataclass(frozen=True, eq=False)
@@ -199,7 +201,7 @@ class ProcessGroups:
         """The store of each group, including groups that only other members have created so far."""
         self._reset = threading.Event()
         self._epoch = secrets.randbits(62)
-        """A random ID that changes at each reset. A group uses the ID of its first member."""
+        """A random ID that changes at each reset. The first member's ID is part of a group's ID."""
         self._in_progress: set[_Call] = set()
 
     @property
@@ -212,7 +214,7 @@ class ProcessGroups:
 
         NCCL deadlocks unless all ranks use the same order, which keyed collectives do not ensure.
         """
-        return self._backend == "gloo" or tag[0] == hash_of((group, None))
+        return self._backend == "gloo" or tag[0] == hash_of((group, None))  # The key is None.
 
     async def all_reduce(self, node: Node, x: Tensor, group: Group, tag: Tag) -> Tensor:
         """Return the mean of `x` (any shape) over a group. `x` must not change in the meantime.
@@ -221,7 +223,8 @@ class ProcessGroups:
             PeerLost: If a member has departed.
         """
         arrivals = await exchange(node, Chunk(torch.tensor([self._epoch]), *tag), group, tag)
-        process_group = self._group(node, group, tag[0], int(arrivals[0].values))
+        first_member_epoch = int(arrivals[0].values)
+        process_group = self._group(node, group, tag[0], first_member_epoch)
         call = _Call(node, x.detach().reshape(-1), group, tag)
         self._in_progress.add(call)
         synchronize(x.device)  # The runner reads `call.x` on another stream.
@@ -264,7 +267,7 @@ class ProcessGroups:
             self._send_done(call)
 
     def _send_done(self, call: _Call) -> None:
-        """Tell the next member that the reduction is done, unless the other thread already has."""
+        """Tell the next member that the reduction is done, once: from the role or the runner."""
         if call in self._in_progress:
             self._in_progress.remove(call)
             following = (call.group.index(call.node.rank) + 1) % len(call.group)

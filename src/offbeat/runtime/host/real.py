@@ -73,6 +73,7 @@ class RealExecutor(TaskExecutor):
         self._host_lock, self._records = host_lock, records
         self._may_compute, self._on_timer, self._watch = may_compute, on_timer, watch
         self._timers: list[tuple[int, int, Task]] = []
+        """A heap of sleeping tasks, as (due time in nanoseconds, tie-break value, task)."""
         self._stopped = self._leaving = False
         self._pause_at: int | dict[int, int] | None = None
         self._request_id = 0
@@ -81,8 +82,8 @@ class RealExecutor(TaskExecutor):
         """Remove all nodes and their tasks."""
         for rank in list(self.scheduler.nodes):
             self.scheduler.remove(rank)
-        for held in (self.requests, self.parked, self.paused, self._timers):
-            held.clear()
+        for pending in (self.requests, self.parked, self.paused, self._timers):
+            pending.clear()
         self._stopped, self._pause_at = False, None
 
     def stop(self) -> None:
@@ -90,12 +91,12 @@ class RealExecutor(TaskExecutor):
         self._stopped = True
         self.parked += [task for task, _ in self.requests]
         self.parked += self.paused
-        for held in (self.requests, self.paused, self._timers):
-            held.clear()
+        for pending in (self.requests, self.paused, self._timers):
+            pending.clear()
         self._host_lock.changed.notify_all()
 
     def leave(self) -> None:
-        """Finish as soon as a worker is between two rounds or parked."""
+        """Finish the host as soon as a worker is between two rounds or parked."""
         self._leaving = True
         if self.parked or self.paused:
             self._host_lock.finish()
@@ -103,7 +104,7 @@ class RealExecutor(TaskExecutor):
     @property
     def is_idle(self) -> bool:
         """Whether no gradient is requested and no sleeping task will wake."""
-        # Sleeping tasks do not count once the budget is exhausted.
+        # Sleeping tasks do not count once a worker is parked, as when the budget is exhausted.
         asleep = bool(self._timers) and not self.parked
         return not self.requests and not asleep
 
@@ -186,7 +187,7 @@ class RealExecutor(TaskExecutor):
 
     @property
     def pausing(self) -> int | None:
-        """The number of the pause command in effect, if any."""
+        """The `request_id` of the pause in effect, if any."""
         return None if self._pause_at is None else self._request_id
 
     def _resume_paused(self) -> None:

@@ -85,7 +85,7 @@ class Records:
         self.steps = self.computed = self.bytes_sent = 0
 
     def note(self, rank: int, task: int, cause: Cause, time: int | None = None) -> None:
-        """Append the event that resumes a task to its node's journal."""
+        """Append an event to a node's journal. Pass task 0 if the event resumes no task."""
         journal = self.journals.get(rank)
         if journal is not None:
             journal.append(task, cause, monotonic_ns() - self.began if time is None else time)
@@ -119,6 +119,7 @@ class Records:
             self.trace.rows["waits"].append((rank, since, monotonic_ns() - self.began))
 
     def fault(self, rank: int, kind: int) -> None:
+        """Trace a fault. `kind` is an index into `FAULT_KINDS`."""
         if self.traces:
             self.trace.rows["faults"].append((rank, self.elapsed, kind, 1.0))
 
@@ -127,16 +128,9 @@ class Records:
         if self.traces:
             cls = type(message)
             kind, codec = self._kinds.get(cls) or self._kind_of(cls)
-            row = (
-                source,
-                to,
-                kind,
-                codec.size(message),
-                sent,
-                sent,
-                monotonic_ns() - self.began,
-                outcome,
-            )
+            size, arrived = codec.size(message), monotonic_ns() - self.began
+            # A real run does not know when the transfer started, so it uses the time of sending.
+            row = (source, to, kind, size, sent, sent, arrived, outcome)
             self.trace.rows["messages"].append(row)
 
     def _kind_of(self, cls: type) -> tuple[int, Codec]:

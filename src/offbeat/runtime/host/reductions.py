@@ -31,7 +31,7 @@ class Reductions:
         name: An algorithm from `offbeat.collectives.ALGORITHMS`.
         placement: The host of each node.
         records: Counts the bytes that a backend sends.
-        make_groups: Creates the process groups if `name` is a backend, used for large vectors.
+        make_groups: Creates the process groups if `name` is a backend. They reduce large vectors.
     """
 
     def __init__(
@@ -62,6 +62,7 @@ class Reductions:
             self._algorithms[group] = algorithm
         groups = self._groups
         if groups and not is_unchunked(len(group), values.nbytes) and groups.can_run(group, tag):
+            # The backend bypasses the transport, so count what its two exchanges send.
             self._records.bytes_sent += 2 * values.nbytes * (len(group) - 1) // len(group)
             return groups.all_reduce(node, joined(values), group, tag)
         if algorithm is SHARED:  # This algorithm accepts a vector in pieces, without joining them.

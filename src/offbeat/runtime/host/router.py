@@ -21,7 +21,10 @@ COORDINATOR = 0xFFFF_FFFF
 """The coordinator's host index. It is the highest, so all other hosts dial the coordinator."""
 
 ENVELOPE = struct.Struct("<IIqI")
-"""The sender, the receiver, the time of sending and the length of the attachment that follows."""
+"""A frame's header: the sender, the receiver, the time of sending and the attachment's length.
+
+The attachment follows, and then the message. An attachment is data for the runtime, not a method.
+"""
 _NO_NODE = 0xFFFF_FFFF
 """The destination of a control message, which is for the host rather than a node."""
 
@@ -62,7 +65,7 @@ class Router:
         self._placement, self._index = placement, index
         self._scheduler, self._host_lock, self._records = scheduler, host_lock, records
         self._drain, self._on_control_message = drain, on_control_message
-        self._early: list[tuple[int, int, Any, int]] = []
+        self._early_messages: list[tuple[int, int, Any, int]] = []
         """Messages that arrived before the roles began, as (source, destination, message, time)."""
         self.transport = Transport(
             index,
@@ -79,15 +82,15 @@ class Router:
 
     def reset(self, absent: Iterable[int]) -> None:
         """Drop undelivered messages, and treat only `absent` as departed. Requires the lock."""
-        self._early.clear()
+        self._early_messages.clear()
         self.departed = set(absent)
 
     def deliver_early(self) -> None:
         """Deliver the messages that arrived before the roles began. Requires the lock."""
-        for source, to, message, sent in self._early:
+        for source, to, message, sent in self._early_messages:
             self.receive(source, to, message, sent)
             self._drain()
-        self._early.clear()
+        self._early_messages.clear()
 
     def send(self, node: Node, to: int, message: Any) -> None:
         """Deliver a copy of a message locally, or send it to the process of node `to`."""
@@ -102,8 +105,9 @@ class Router:
             self._scheduler.deliver(to, node.rank, codec.copy(message))
             return
         packed, *tensors = codec.parts(message, self.transport.pool)
-        attached, now = message.__dict__.get(ATTACHMENT, b""), time.monotonic_ns()
-        envelope = ENVELOPE.pack(node.rank, to, now - self._records.began, len(attached)) + attached
+        attachment = message.__dict__.get(ATTACHMENT, b"")
+        sent = time.monotonic_ns() - self._records.began
+        envelope = ENVELOPE.pack(node.rank, to, sent, len(attachment)) + attachment
         if to not in self.departed and self.transport.send(host, envelope + packed, *tensors):
             self._records.sent[pair] += 1
             self._records.bytes_sent += len(packed)
@@ -126,13 +130,14 @@ class Router:
             self.on_command(parts[0])
             return
         try:
-            source, to, sent, attached = ENVELOPE.unpack_from(parts[0])
-            message = unpack(parts, ENVELOPE.size + attached)
+            source, to, sent, attachment_size = ENVELOPE.unpack_from(parts[0])
+            message_start = ENVELOPE.size + attachment_size
+            message = unpack(parts, message_start)
         except (struct.error, ValueError, IndexError) as error:
             self._host_lock.fail(RunError(f"process {host} sent a malformed message: {error}"))
             return
-        if attached:
-            vars(message)[ATTACHMENT] = bytes(parts[0][ENVELOPE.size : ENVELOPE.size + attached])
+        if attachment_size:
+            vars(message)[ATTACHMENT] = bytes(parts[0][ENVELOPE.size : message_start])
         # Drop other references, so the buffer is freed when the receiver releases the message.
         del parts[:]
         if to == _NO_NODE:
@@ -144,10 +149,10 @@ class Router:
                 del message
                 self._drain()
             else:
-                self._early.append((source, to, message, sent))
+                self._early_messages.append((source, to, message, sent))
 
     def receive(self, source: int, to: int, message: Any, sent: int) -> None:
-        """Count and deliver a message between nodes. Requires the lock."""
+        """Count and deliver a node's message, which left at time `sent`. Requires the lock."""
         self._records.received[source, to] += 1
         node = self._scheduler.nodes.get(to)
         self._records.message(source, to, message, sent, LOST if node is None else DELIVERED)
@@ -161,7 +166,7 @@ class Router:
             self.on_coordinator_lost()
             return
         kind = FAULT_KINDS.index("leave" if graceful else "crash")
-        ranks = [rank for rank, at in enumerate(self._placement) if at == host]
+        ranks = [rank for rank, node_host in enumerate(self._placement) if node_host == host]
         if graceful or not self.will_be_replaced(ranks):
             self._lose(ranks, kind)
 

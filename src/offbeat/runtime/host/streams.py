@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from ...util.torch_private import tree_leaves
 
-BACKGROUND = "offbeat-"
+BACKGROUND_THREAD_PREFIX = "offbeat-"
 """The names of offbeat's own threads start with this."""
 
 
@@ -55,7 +55,7 @@ class StreamLock:
         """False while the training thread neither blocks on the device under the lock nor shares
         tensors with another thread. It then runs ahead of the device."""
         self._device, self._lock, self._depth = device, threading.RLock(), 0
-        self._uses = _RecordedUses(own_stream(device, "background"))
+        self._recorder = _UseRecorder(own_stream(device, "background"))
         self._is_background = False
         """Whether a background thread holds the lock."""
         self._last_step = torch.Event(device)
@@ -90,24 +90,24 @@ class StreamLock:
 
     def _acquire_restore(self, depth: int) -> None:
         """Take the lock. A background thread also switches to its stream and records its uses."""
-        if is_background := threading.current_thread().name.startswith(BACKGROUND):
-            torch.accelerator.set_stream(self._uses.stream)
+        if is_background := threading.current_thread().name.startswith(BACKGROUND_THREAD_PREFIX):
+            torch.accelerator.set_stream(self._recorder.stream)
         elif self.training_waits:
             self._synchronize()
         self._lock.acquire()
         self._depth, self._is_background = depth, is_background
         if is_background:
-            self._uses.has_any = False
-            self._uses.__enter__()
+            self._recorder.used_device = False
+            self._recorder.__enter__()
 
     def _release_save(self) -> int:
         """Wait for this thread's kernels if necessary, release the lock and return its depth."""
         depth = self._depth
         try:
             if self._is_background:
-                self._uses.__exit__(None, None, None)
+                self._recorder.__exit__(None, None, None)
             # A background thread waits only if it has used the device under the lock.
-            must_wait = self._uses.has_any if self._is_background else self.training_waits
+            must_wait = self._recorder.used_device if self._is_background else self.training_waits
             if must_wait:
                 self._synchronize()
         finally:
@@ -120,7 +120,7 @@ class StreamLock:
             synchronize(self._device)
 
 
-class _RecordedUses(TorchFunctionMode):
+class _UseRecorder(TorchFunctionMode):
     """Calls `record_stream` on all operands, which the training thread may have allocated.
 
     Otherwise the next forward pass could reuse the memory of a freed operand that is still in use.
@@ -128,7 +128,7 @@ class _RecordedUses(TorchFunctionMode):
 
     def __init__(self, stream: torch.Stream) -> None:
         super().__init__()
-        self.stream, self.has_any = stream, False
+        self.stream, self.used_device = stream, False
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -136,7 +136,7 @@ class _RecordedUses(TorchFunctionMode):
         result = func(*args, **(kwargs or {}))
         for value in tree_leaves((args, kwargs, result)):
             if isinstance(value, Tensor) and value.device == self.stream.device:
-                self.has_any = True
+                self.used_device = True
                 if type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided:
                     value.record_stream(self.stream)
         return result
