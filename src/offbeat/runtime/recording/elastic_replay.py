@@ -33,22 +33,22 @@ class ElasticReplayExecutor(ReplayExecutor):
 
     def add_all(self, ranks: Iterable[int], make_node: Callable[[int], Node]) -> None:
         self._make_node = make_node
-        self._remaining = {rank: incarnations(self._journals, rank) for rank in ranks}
+        self._later_recordings = {rank: incarnations(self._journals, rank) for rank in ranks}
         self._peers: dict[int, list[int]] = {}
         """For each node, the incarnation of every rank that it currently knows."""
         self._connections = defaultdict[tuple[int, int, int, int], list[Any]](list)
         """Messages by (source, its incarnation, destination, its incarnation)."""
-        for rank, remaining in self._remaining.items():
+        for rank, remaining in self._later_recordings.items():
             if remaining:
-                self._replace(rank, remaining.pop(0))
+                self._start_incarnation(rank, remaining.pop(0))
             else:
                 self._missing[rank] = self._journals / f"node-{rank}{SUFFIX}"
                 self._survived[rank] = has_survived(self._missing[rank])
 
-    def _replace(self, rank: int, recording: Incarnation) -> None:
+    def _start_incarnation(self, rank: int, recording: Incarnation) -> None:
         """Rebuild a rank's node for its next incarnation, and start on that journal."""
         self.scheduler.remove(rank)
-        self._ended.pop(rank, None)
+        self._truncated.pop(rank, None)
         self.failures.pop(rank, None)
         node, header = self._make_node(rank), recording.header
         for source in (COORDINATOR, *node.workers):
@@ -56,8 +56,9 @@ class ElasticReplayExecutor(ReplayExecutor):
         self.add(node, recording.journal)
         if rank in self._missing:
             raise JournalError(f"{recording.journal} is missing")
+        # Requests to the quorum are dropped, since its verdicts were recorded.
         node.elastic = ElasticWorker(
-            self.scheduler, node, lambda request: None, header.joining, None, header.slice_bytes
+            self.scheduler, node, lambda _: None, header.joining, slice_bytes=header.slice_bytes
         )
         self._machines = dict(enumerate(header.machines))
         self._peers[rank] = header.peers
@@ -65,7 +66,9 @@ class ElasticReplayExecutor(ReplayExecutor):
         for peer in node.workers:
             # Messages from the node's saved state precede those that the peer sends in the replay.
             restored = self.messages[peer, rank]
-            self._connect(rank, peer)[:0] = restored
+            connection = self._connect(rank, peer)
+            connection[:0] = restored
+        # Apply what the process learned about its peers before its roles began.
         reader = self.readers[rank]
         while (entry := reader.head) and entry.cause.kind in (Kind.ABSENT, Kind.RECONNECTED):
             self._apply(reader, entry)
@@ -84,11 +87,11 @@ class ElasticReplayExecutor(ReplayExecutor):
         super()._restore(replace(state, departed=()))
 
     def _advance(self, reader: JournalReader) -> bool:
-        moved, remaining = super()._advance(reader), self._remaining[reader.rank]
+        progressed, remaining = super()._advance(reader), self._later_recordings[reader.rank]
         if reader.head is None and remaining:
-            self._replace(reader.rank, remaining.pop(0))
+            self._start_incarnation(reader.rank, remaining.pop(0))
             return True
-        return moved
+        return progressed
 
     def _apply(self, reader: JournalReader, entry: Entry) -> None:
         rank, (kind, peer, incarnation) = reader.rank, entry.cause

@@ -26,13 +26,13 @@ from ..engine.causes import Cause, Kind
 FORMAT = 3
 MAGIC = b"offbeat journal %d\0\0\0\0\0\0\0" % FORMAT
 LEGACY_MAGIC = MAGIC.replace(b"3", b"2")
-"""The same format, from a run whose gradients were those of `ExperimentSetup(legacy=True)`."""
+"""Marks the same layout from earlier releases. Replay then uses `ExperimentSetup(legacy=True)`."""
 _COUNT = struct.Struct("<Q")
 _MACHINE = struct.Struct("<q")
 _ENTRY = struct.Struct("<B3xIiIqq")
 """The kind, task, source, an unused field, the sequence number and the time."""
-_START = len(MAGIC) + _COUNT.size + _MACHINE.size
-_GROWTH = 1 << 20
+_HEADER_BYTES = len(MAGIC) + _COUNT.size + _MACHINE.size
+_GROWTH_BYTES = 1 << 20
 INSIDE_A_STEP = {
     Kind.MESSAGE_NOW,
     Kind.LOST_NOW,
@@ -69,21 +69,21 @@ class Journal:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o644)
         try:
             # Allocate now: writing to a mapped page on a full disk raises SIGBUS.
-            os.posix_fallocate(self._fd, 0, _GROWTH)
+            os.posix_fallocate(self._fd, 0, _GROWTH_BYTES)
         except OSError as error:
             os.close(self._fd)
             raise OSError(error.errno, error.strerror, str(path)) from error
-        self._map = mmap.mmap(self._fd, _GROWTH)
+        self._map = mmap.mmap(self._fd, _GROWTH_BYTES)
         self._map[: len(MAGIC)] = MAGIC
         _MACHINE.pack_into(self._map, len(MAGIC) + _COUNT.size, machine)
         self._count = 0
-        self._position = _START
+        self._position = _HEADER_BYTES
 
     def append(self, task: int, cause: Cause, time: int) -> None:
         if self._position + _ENTRY.size > len(self._map):
             size = len(self._map)
-            os.posix_fallocate(self._fd, size, _GROWTH)
-            self._map.resize(size + _GROWTH)
+            os.posix_fallocate(self._fd, size, _GROWTH_BYTES)
+            self._map.resize(size + _GROWTH_BYTES)
         kind, source, sequence = cause
         _ENTRY.pack_into(self._map, self._position, kind, task, source, 0, sequence, time)
         self._position += _ENTRY.size
@@ -105,10 +105,10 @@ def journal_name(rank: int, incarnation: int = 0) -> str:
 def used_bytes(path: Path) -> bytes:
     """Return a journal's bytes without the preallocated space that a killed process leaves."""
     data = path.read_bytes()
-    if len(data) < _START:
+    if len(data) < _HEADER_BYTES:
         return data
     (count,) = _COUNT.unpack_from(data, len(MAGIC))
-    return data[: _START + count * _ENTRY.size]
+    return data[: _HEADER_BYTES + count * _ENTRY.size]
 
 
 def read_journal(path: Path) -> list[Entry]:
@@ -117,9 +117,9 @@ def read_journal(path: Path) -> list[Entry]:
     Raises:
         JournalError: If the file is not a valid journal.
     """
-    data = _contents(path)
+    data = _read_validated(path)
     (count,) = _COUNT.unpack_from(data, len(MAGIC))
-    if len(data) < _START + count * _ENTRY.size:
+    if len(data) < _HEADER_BYTES + count * _ENTRY.size:
         raise JournalError(f"{path} is truncated: {count} entries do not fit in {len(data)} bytes")
     return list(_entries(data, count))
 
@@ -130,30 +130,30 @@ def read_machine(path: Path) -> int:
     Raises:
         JournalError: If the file is not a valid journal.
     """
-    (machine,) = _MACHINE.unpack_from(_contents(path), len(MAGIC) + _COUNT.size)
+    (machine,) = _MACHINE.unpack_from(_read_validated(path), len(MAGIC) + _COUNT.size)
     return machine
 
 
 def are_legacy(folder: Path) -> bool:
     """Return whether the journals in `folder` have the earlier format version."""
     paths = sorted(folder.glob("*.journal"))
-    return bool(paths) and _contents(paths[0]).startswith(LEGACY_MAGIC)
+    return bool(paths) and _read_validated(paths[0]).startswith(LEGACY_MAGIC)
 
 
-def _contents(path: Path) -> bytes:
+def _read_validated(path: Path) -> bytes:
     try:
         data = path.read_bytes()
     except OSError as error:
         raise JournalError(f"journal {path} cannot be read: {error.strerror}") from error
     if (version := re.match(rb"offbeat journal (\d{1,6})\0", data)) and int(version[1]) > FORMAT:
         raise JournalError(newer_format(path, int(version[1]), FORMAT))
-    if len(data) < _START or not data.startswith((MAGIC, LEGACY_MAGIC)):
+    if len(data) < _HEADER_BYTES or not data.startswith((MAGIC, LEGACY_MAGIC)):
         raise JournalError(f"{path} is not a journal file")
     return data
 
 
 def _entries(data: bytes, count: int) -> Iterator[Entry]:
-    body = memoryview(data)[_START : _START + count * _ENTRY.size]
+    body = memoryview(data)[_HEADER_BYTES : _HEADER_BYTES + count * _ENTRY.size]
     for kind, task, source, _, sequence, time in _ENTRY.iter_unpack(body):
         yield Entry(task, Cause(Kind(kind), source, sequence), time)
 
@@ -187,13 +187,14 @@ class JournalReader:
             resumes_role = position == self.position and self.begun
             if not resumes_role and cause.kind not in INSIDE_A_STEP:
                 break
-            is_message = cause.kind not in (Kind.DEPARTURE, Kind.RECONNECTED)
-            if is_message and cause.source >= 0 and cause.sequence >= 0:
+            # Apart from these two kinds, an event with a source and a sequence number is a message.
+            is_peer_event = cause.kind in (Kind.DEPARTURE, Kind.RECONNECTED)
+            if not is_peer_event and cause.source >= 0 and cause.sequence >= 0:
                 causes.append(cause)
         return causes
 
     def take(self, task: int | None, *kinds: Kind) -> Entry:
-        """Consume and return the next entry, which must be one of `kinds`."""
+        """Consume and return the next entry, which must be of `kinds` and, if given, of `task`."""
         entry = self.head
         if entry is None:
             raise JournalTruncated(f"the journal of node {self.rank} ends in the middle of a step")
@@ -218,21 +219,21 @@ class Journals:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._backup = folder.with_name(f"{folder.name}.earlier")
-        self._made = False
+        self._has_made_folder = False
 
     def make(self, *, fused_conv: bool = False) -> None:
-        """Create the folder, without journals.
+        """Back up the existing folder, if any, and create an empty one.
 
         Raises:
             ValueError: If the folder cannot be created.
         """
         try:
             if self._backup.exists():
-                # The previous run was killed during startup.
+                # The previous run was killed during startup, so the backup has the real journals.
                 self._restore_backup()
             if self.folder.exists():
                 self.folder.rename(self._backup)
-            self._made = True
+            self._has_made_folder = True
             self.folder.mkdir(parents=True)
             if fused_conv:
                 (self.folder / FUSED_CONV).touch()
@@ -267,7 +268,7 @@ class Journals:
 
     def restore_previous(self) -> None:
         """Restore the previous journals, if any, after a run failed to start."""
-        if self._made:
+        if self._has_made_folder:
             self._restore_backup()
 
     def _restore_backup(self) -> None:

@@ -95,19 +95,21 @@ class ReplayExecutor(Executor):
         """The role errors, by rank, that also occurred in the recorded run."""
         self.restored = False
         """Whether nodes begin from saved states."""
-        self._ended: dict[int, JournalTruncated] = {}
+        self._truncated: dict[int, JournalTruncated] = {}
         """Nodes whose journal ends in the middle of a step."""
         self._missing: dict[int, Path] = {}
         """The expected path of each journal that does not exist."""
         self._survived: dict[int, bool | None] = {}
         """Whether each node survived to the end. None if this must be inferred from departures."""
         self._unread: dict[int, set[Cause]] = {}
+        """The unread messages that the run counted toward each node's final model."""
         self._journals = journals
         self._gradient = gradient
         self._settings = settings
         self._all_reduce = all_reduce
         self._machines: dict[int, int] = {}
         self._time: dict[int, int] = {}
+        """The time of the entry that each node replayed last, in nanoseconds."""
 
     def add_all(self, ranks: Iterable[int], make_node: Callable[[int], Node]) -> None:
         """Add the nodes of the run. `make_node` creates one in its initial state."""
@@ -116,9 +118,9 @@ class ReplayExecutor(Executor):
 
     def add(self, node: Node, path: Path | None = None) -> None:
         """Add a node and read its journal. A node that never joined has no journal."""
-        first = self._journals / journal_name(node.rank)
-        self.paths[node.rank] = path = path or first
-        self._survived[node.rank] = has_survived(first)
+        first_journal = self._journals / journal_name(node.rank)
+        self.paths[node.rank] = path = path or first_journal
+        self._survived[node.rank] = has_survived(first_journal)
         if not path.exists():
             self._missing[node.rank] = path
             return
@@ -150,14 +152,15 @@ class ReplayExecutor(Executor):
         for rank, path in self._missing.items():
             if self._survived[rank] or not self._was_lost(rank):
                 raise JournalError(f"{path} is missing; only real runs record journals")
-        moved = True
-        while moved:
-            moved = False
+        progressed = True
+        while progressed:
+            progressed = False
             for reader in self.readers.values():
-                moved |= self._advance(reader)
+                progressed |= self._advance(reader)
         if self.failures:
             return  # The other nodes were stopped at arbitrary points.
-        for rank, error in self._ended.items():
+        # Only the journal of a node that failed or left may end early or have entries left over.
+        for rank, error in self._truncated.items():
             if not self._was_lost(rank):
                 raise error
         for reader in self.readers.values():
@@ -203,22 +206,22 @@ class ReplayExecutor(Executor):
 
     def _replay_available(self, reader: JournalReader) -> bool:
         """Replay steps while their messages have been sent. Return whether any step ran."""
-        moved = False
-        if not reader.begun and self._available(reader):
-            reader.begun = moved = True
+        progressed = False
+        if not reader.begun and self._has_next_messages(reader):
+            reader.begun = progressed = True
             self._time[reader.rank] = 0
             self.scheduler.begin(self.scheduler.nodes[reader.rank])
             self.scheduler.drain()
         if not reader.begun:
             return False
-        while reader.head is not None and self._available(reader):
+        while reader.head is not None and self._has_next_messages(reader):
             try:
                 self._apply(reader, reader.head)
             except JournalTruncated as error:
-                self._ended[reader.rank] = error
+                self._truncated[reader.rank] = error
                 self.scheduler._ready.clear()  # The node's other tasks never ran.
-            moved = True
-        return moved
+            progressed = True
+        return progressed
 
     def _was_lost(self, rank: int) -> bool:
         """Return whether the node did not survive, or any journal records its departure."""
@@ -228,7 +231,7 @@ class ReplayExecutor(Executor):
             for entry in reader.entries
         )
 
-    def _available(self, reader: JournalReader) -> bool:
+    def _has_next_messages(self, reader: JournalReader) -> bool:
         """Return whether all messages that the node's next step reads have been sent."""
         return all(
             len(self.messages.get((cause.source, reader.rank), ())) > cause.sequence

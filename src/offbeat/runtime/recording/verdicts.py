@@ -24,11 +24,13 @@ class Header(NamedTuple):
     incarnation: int
     """The number of earlier processes with the same rank."""
     joining: bool
+    """Whether the process joined a running job, and so got its state from a peer."""
     peers: list[int]
     """The incarnation of each rank when the journal began."""
     machines: list[int]
     """The machine of each rank, for the choice of the all-reduce algorithm."""
     slice_bytes: int | None = None
+    """The size of the slices in which workers send their state, or None for one message."""
 
 
 class Incarnation(NamedTuple):

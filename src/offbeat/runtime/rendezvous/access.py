@@ -20,8 +20,7 @@ from ...util.errors import RunError
 from .endpoints import tcp_address
 
 SECRET = "OFFBEAT_SECRET"
-LEAST_SECRET = 16
-"""Minimum length of a secret, in characters."""
+MIN_SECRET_LENGTH = 16
 UNREACHABLE = (
     "behind NAT or a firewall, each rank needs an open port: set OFFBEAT_PORT to it and "
     "OFFBEAT_ADVERTISE to the public address"
@@ -58,13 +57,14 @@ class Access:
         """Read the arguments of `distribute`, or the environment variable of each that is None.
 
         Args:
-            dashes: Precedes an argument's name in error messages.
+            dashes: Precedes an argument's name in error messages, such as "--" for a flag.
 
         Raises:
-            ValueError: If one is invalid.
+            ValueError: If a setting is invalid.
         """
 
         def setting(name: str, value: object) -> tuple[str, str | None]:
+            """Return the setting's name for error messages, and its text."""
             variable = f"OFFBEAT_{name.upper()}"
             if value is None:
                 return variable, os.environ.get(variable) or None
@@ -75,8 +75,8 @@ class Access:
             raise ValueError(
                 f"TLS also requires a shared secret: pass {dashes}secret or set {SECRET}"
             )
-        ports = _ports(*setting("port", port))
-        ip, forwarded = _public(*setting("advertise", advertise), ports)
+        ports = _parse_ports(*setting("port", port))
+        ip, forwarded = _parse_advertise(*setting("advertise", advertise), ports)
         return cls(secret=key, tls=certificates, ports=ports, public_ip=ip, public_port=forwarded)
 
     @property
@@ -103,9 +103,9 @@ class Access:
 
     def published(self, addresses: Sequence[str]) -> str:
         """Return a transport's listening addresses as the other ranks must dial them."""
-        return " ".join(self._translated(a) if a.startswith("tcp:") else a for a in addresses)
+        return " ".join(self._public_address(a) if a.startswith("tcp:") else a for a in addresses)
 
-    def _translated(self, address: str) -> str:
+    def _public_address(self, address: str) -> str:
         if self.public_ip is None:
             return address
         port = int(address.rpartition(":")[2])
@@ -142,9 +142,10 @@ def read_secret(file: str | Path | None, option: str) -> bytes | None:
         text, origin = os.environ.get(SECRET, "").strip(), SECRET
         if not text:
             return None
-    if len(text) < LEAST_SECRET:
+    if len(text) < MIN_SECRET_LENGTH:
         raise ValueError(
-            f"the secret in {origin} has {len(text)} characters; at least {LEAST_SECRET} are needed"
+            f"the secret in {origin} has {len(text)} characters; at least {MIN_SECRET_LENGTH} are "
+            "needed"
         )
     try:
         return text.encode()
@@ -160,11 +161,11 @@ def read_tls(option: str, folder: str | None) -> TLS | None:
         raise ValueError(f"{option} {folder}: {error}") from error
 
 
-def _ports(option: str, text: str | None) -> range:
+def _parse_ports(option: str, text: str | None) -> range:
     if text is None:
         return range(0)
-    if found := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?", text):
-        first, last = int(found[1]), int(found[2] or found[1])
+    if match := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?", text):
+        first, last = int(match[1]), int(match[2] or match[1])
         if 0 < first <= last < 1 << 16:
             return range(first, last + 1)
     raise ValueError(
@@ -172,12 +173,12 @@ def _ports(option: str, text: str | None) -> range:
     )
 
 
-def _public(option: str, text: str | None, ports: range) -> tuple[str | None, int | None]:
+def _parse_advertise(option: str, text: str | None, ports: range) -> tuple[str | None, int | None]:
+    """Parse HOST, HOST:PORT or [IPV6]:PORT, and return the host's IP address and the port."""
     if text is None:
         return None, None
-    # An IPv6 address needs brackets only before a port.
-    found = re.fullmatch(r"(\[.+\]|[^:]+):([0-9]{1,5})", text)
-    host, port = (found[1], int(found[2])) if found else (text, None)
+    match = re.fullmatch(r"(\[.+\]|[^:]+):([0-9]{1,5})", text)
+    host, port = (match[1], int(match[2])) if match else (text, None)
     if port is not None and not ports:
         raise ValueError(
             f"{option} is {text!r}; also set the local port that {port} is forwarded to"

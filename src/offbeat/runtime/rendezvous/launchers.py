@@ -49,10 +49,11 @@ def local_rank() -> int:
     """Return this process's rank on its machine, falling back to its global rank, then to 0."""
     launcher = current_launcher()
     rank = os.environ.get(launcher.rank, "")
-    # A wrapper script may have copied only the global rank from another launcher.
+    # A wrapper script may have copied only the global rank from another launcher, so also try the
+    # local rank of each launcher that reports the same global rank.
     matching = [other for other in (OPEN_MPI, SLURM) if os.environ.get(other.rank) == rank]
-    values = [*(os.environ.get(each.local_rank, "") for each in (launcher, *matching)), rank]
-    return next((int(value) for value in values if value.isdecimal()), 0)
+    local_ranks = [os.environ.get(each.local_rank, "") for each in (launcher, *matching)]
+    return next((int(value) for value in (*local_ranks, rank) if value.isdecimal()), 0)
 
 
 def torchrun_variables() -> dict[str, str]:
@@ -67,8 +68,8 @@ def torchrun_variables() -> dict[str, str]:
     if launcher is OPEN_MPI:
         values["LOCAL_WORLD_SIZE"] = variables.get("OMPI_COMM_WORLD_LOCAL_SIZE")
     else:  # "4(x2),1" means 4 tasks on each of two nodes and 1 on the third.
-        runs = re.findall(r"(\d+)(?:\(x(\d+)\))?", variables.get("SLURM_STEP_TASKS_PER_NODE", ""))
-        counts = [count for count, nodes in runs for _ in range(int(nodes or 1))]
+        pairs = re.findall(r"(\d+)(?:\(x(\d+)\))?", variables.get("SLURM_STEP_TASKS_PER_NODE", ""))
+        counts = [count for count, nodes in pairs for _ in range(int(nodes or 1))]
         by_node = {str(node): count for node, count in enumerate(counts)}
         values["LOCAL_WORLD_SIZE"] = by_node.get(variables.get("SLURM_NODEID", ""))
     return {name: value for name, value in values.items() if value is not None}

@@ -1,7 +1,8 @@
 """A c10d store that admits only clients with the secret, using the transport's handshake and TLS.
 
-PyTorch's `TCPStore` has no authentication. Here each request is one frame, `(name, *arguments)`,
-and each except `set` gets one reply, which is None if keys did not appear in time.
+PyTorch's `TCPStore` has no authentication. Here a `PrivateStore` sends each request as one frame,
+`(name, *arguments)`, and the `StoreServer` calls the `_Table` method of that name. Every request
+except `set` gets one reply, which is None if the keys that it waits for did not appear in time.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from ...transport.wire.streams import Bundle, Connection
 from ...transport.wire.tls import TLS
 
 CLIENT, SERVER = 0xFFFF_FFF0, 0xFFFF_FFF1
-"""Process numbers for the handshake."""
-FRAME_BYTES = 1 << 28
+"""The process IDs with which every client and the server identify themselves in the handshake."""
+MAX_FRAME_BYTES = 1 << 28
 
 
 class _Table:
@@ -130,7 +131,7 @@ class StoreServer:
                 sock.shutdown(socket.SHUT_RDWR)
 
     def _admit(self, host: int, sock: Connection) -> None:
-        if isinstance(sock, Bundle):
+        if isinstance(sock, Bundle):  # A client uses one socket, not several in parallel.
             sock.close()
             return
         self._clients.add(sock)
@@ -177,7 +178,8 @@ class PrivateStore(Store):
             timeout=min(timeout, LIVENESS_TIMEOUT),
             tls=None if tls is None else tls.context(server=False),
         )
-        weakref.finalize(self, self._sock.close).atexit = False  # Exit handlers may use it.
+        # Close the socket with this object, but not at exit, when handlers may still use the store.
+        weakref.finalize(self, self._sock.close).atexit = False
         keep_alive(self._sock)
         self.set_timeout(timedelta(seconds=timeout))
 
@@ -188,10 +190,10 @@ class PrivateStore(Store):
         return self.multi_get([key])[0]
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
-        return self._await(keys, None, "get", self._keys(keys))
+        return self._wait_request(keys, None, "get", self._keys(keys))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        self._await(keys, timeout, "wait", self._keys(keys))
+        self._wait_request(keys, timeout, "wait", self._keys(keys))
 
     def check(self, keys: list[str]) -> bool:
         return bool(self._request("wait", self._keys(keys), 0.0))
@@ -221,7 +223,7 @@ class PrivateStore(Store):
     def follow(self, name: str, start: int, key: str) -> list[bytes]:
         """Like `store.follow`, but in one round trip."""
         arguments = self._prefix + name, start, self._prefix + key
-        return self._await([f"{name}/{start}", key], None, "follow", *arguments)
+        return self._wait_request([f"{name}/{start}", key], None, "follow", *arguments)
 
     def discard(self, keys: list[str]) -> int:
         """Like `store.discard`, but in one round trip. Return how many of the keys existed."""
@@ -230,7 +232,7 @@ class PrivateStore(Store):
     def _keys(self, keys: Sequence[str]) -> list[str]:
         return [self._prefix + key for key in keys]
 
-    def _await(self, keys: Sequence[str], timeout: timedelta | None, *request: Any) -> Any:
+    def _wait_request(self, keys: Sequence[str], timeout: timedelta | None, *request: Any) -> Any:
         """Make a request that waits for `keys`. Raise DistStoreError if it times out."""
         seconds = (self.timeout if timeout is None else timeout).total_seconds()
         if (reply := self._request(*request, seconds)) is None:
@@ -265,7 +267,7 @@ def _send(sock: socket.socket, source: int, value: object) -> None:
 
 
 def _receive(sock: socket.socket) -> Any:
-    reader = FrameReader(FRAME_BYTES)
+    reader = FrameReader(MAX_FRAME_BYTES)
     while (frame := reader.step(sock)) is None:
         pass
     return decode(frame.payload)

@@ -26,7 +26,7 @@ from .torchrun import Rank, awaited, from_process_group, join_job
 
 _JOINED: list[Rank] = []
 """The cached result of the first rendezvous. As under torchrun, a process has one store."""
-_USES = itertools.count()
+_CALL_NUMBERS = itertools.count()
 """Numbers the calls of `Rendezvous.of_job`, so that each gets its own key prefix."""
 _REFUSAL = "refused: "
 """Prefix of the value that a rank publishes when it cannot join, followed by the reason."""
@@ -53,7 +53,8 @@ class Rendezvous(Rank):
     def of_job(cls, timeout: float, access: Access | None = None) -> Rendezvous:
         """Join the launcher's ranks or the default process group's; run alone without either.
 
-        With a secret the store is private, unless torchrun or the process group has started one.
+        With a secret, the ranks use a `PrivateStore`, unless torchrun or the process group has
+        already started a store.
 
         Raises:
             RunError: if the other ranks do not join in time, or the launcher's variables are
@@ -70,7 +71,7 @@ class Rendezvous(Rank):
             return cls(rank=job.rank, size=job.size, store=job.store)
         _JOINED[:] = [job]
         job.store.set_timeout(timedelta(seconds=timeout))
-        store = PrefixStore(f"{next(_USES)}", job.store)
+        store = PrefixStore(f"{next(_CALL_NUMBERS)}", job.store)
         return cls(rank=job.rank, size=job.size, store=store)
 
     def exchange(self, key: str, value: str) -> dict[int, str]:

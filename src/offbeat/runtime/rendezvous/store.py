@@ -30,12 +30,12 @@ from .private_store import SERVER, PrivateStore, StoreServer
 from .torchrun import master_port
 
 PROBE_TIMEOUT = 5.0
-_KEPT: list[PrivateStore | StoreServer] = []
+_KEPT_ALIVE: list[PrivateStore | StoreServer] = []
 """Keeps the objects created by `open_private_store` alive until the process exits."""
 
 
 def serve_store(host: str, port: int, access: Access | None = None) -> TCPStore | StoreServer:
-    """Start a store that listens only at this address. A `TCPStore` stops when it is collected.
+    """Start a store that listens only at this address. A `TCPStore` stops once unreferenced.
 
     Raises:
         OSError: If the address is in use or is not local.
@@ -69,7 +69,7 @@ def find_store(timeout: float, access: Access) -> Callable[[str], Store]:
         f"no store is listening at MASTER_ADDR {host}, MASTER_PORT {port}; min_workers needs one "
         f"that outlives the ranks, so start `offbeat store {host}:{port}` on that machine"
     )
-    return _wait_for(host, port, timeout, access, problem)
+    return _wait_for_store(host, port, timeout, access, problem)
 
 
 def open_private_store(rank: int, timeout: float, access: Access) -> Store:
@@ -77,21 +77,22 @@ def open_private_store(rank: int, timeout: float, access: Access) -> Store:
     host, port = os.environ["MASTER_ADDR"], master_port()
     if rank == 0:
         try:
-            server = serve_store(_interfaces(host), port, access)
+            server = serve_store(_listening_host(host), port, access)
             assert isinstance(server, StoreServer)
-            _KEPT.append(server)
+            _KEPT_ALIVE.append(server)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise RunError(f"rank 0 cannot serve the store: {error.strerror}") from error
     problem = f"rank {rank} cannot reach the store at MASTER_ADDR {host}, MASTER_PORT {port}"
-    store = _wait_for(host, port, timeout, access, problem)("")
+    connect = _wait_for_store(host, port, timeout, access, problem)
+    store = connect("")  # Keys get no prefix.
     assert isinstance(store, PrivateStore)
-    _KEPT.append(store)
+    _KEPT_ALIVE.append(store)
     return store
 
 
 def claim(store: Store, name: str, start: int, value: bytes) -> list[bytes]:
-    """Set the first unset key among `name/start`, `name/start+1`, ... to `value`.
+    """Set the first unset key among `name/start`, `name/start+1`, ... to a unique `value`.
 
     Returns:
         The values from `name/start` up to and including this one.
@@ -99,7 +100,7 @@ def claim(store: Store, name: str, start: int, value: bytes) -> list[bytes]:
     if isinstance(store, PrivateStore):
         return store.claim(name, start, value)
     values: list[bytes] = []
-    while values[-1:] != [value]:
+    while not values or values[-1] != value:
         values.append(set_once(store, f"{name}/{start + len(values)}", value))
     return values
 
@@ -115,7 +116,7 @@ def set_once(store: Any, key: str, value: bytes) -> bytes:
 
 
 def follow(store: Store, name: str, start: int, key: str) -> list[bytes]:
-    """Wait for `name/start`, then return its value, zero or more later entries, and `key`'s."""
+    """Wait for `name/start` and `key`. Return that entry, maybe later ones, then `key`'s value."""
     if isinstance(store, PrivateStore):
         return store.follow(name, start, key)
     return store.multi_get([f"{name}/{start}", key])
@@ -129,7 +130,7 @@ def discard(store: Store, keys: list[str]) -> None:
             store.delete_key(key)
 
 
-def _interfaces(master: str) -> str:
+def _listening_host(master: str) -> str:
     """Return where rank 0 listens: everywhere, as `TCPStore` does, unless the job is local."""
     with contextlib.suppress(ValueError):
         if master == "localhost" or ipaddress.ip_address(master).is_loopback:
@@ -142,7 +143,7 @@ class _NoReply(ConnectionError):
     """The connection was accepted and closed."""
 
 
-def _wait_for(
+def _wait_for_store(
     host: str, port: int, timeout: float, access: Access, problem: str
 ) -> Callable[[str], Store]:
     """Retry until the store answers, and return a function that connects with a key prefix.

@@ -1,6 +1,9 @@
 """Rank discovery for jobs started by torchrun, srun, mpirun or a compatible launcher.
 
-The store at MASTER_ADDR and MASTER_PORT holds only what ranks need before they are connected.
+`rank_and_size` and the predicates read the launcher's variables. `join_job` also connects to the
+store at MASTER_ADDR and MASTER_PORT, and returns a `Rank`, through which the ranks exchange what
+they need before they are connected. `job` and `is_of_this_job` let a restarted job recognize its
+own run directory.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from ...util.torch_private import default_store
 from .launchers import TORCHRUN, current_launcher
 
 VARIABLES = TORCHRUN.required
-_ADDRESS, _INTERFACE = "address", "interface"
+_ADDRESS_KEY, _INTERFACE_KEY = "address", "interface"
 _POLL_SECONDS = 0.01
 """Polling interval while waiting for the other ranks, in seconds."""
 
@@ -59,10 +62,10 @@ class Rank:
         except OSError as error:
             raise RunError(f"MASTER_ADDR {master} cannot be reached: {error}") from error
         with awaited(self.rank, "the interface of all ranks"):
-            self.store.set(f"{_INTERFACE}/{self.rank}", own_ip)
+            self.store.set(f"{_INTERFACE_KEY}/{self.rank}", own_ip)
             if ip_address(own_ip).is_loopback:
                 ranks = range(self.size)
-                all_ips = (self.store.get(f"{_INTERFACE}/{rank}").decode() for rank in ranks)
+                all_ips = (self.store.get(f"{_INTERFACE_KEY}/{rank}").decode() for rank in ranks)
                 remote = next((ip for ip in all_ips if not ip_address(ip).is_loopback), own_ip)
                 own_ip = address_towards(remote)
         return f"[{own_ip}]" if ":" in own_ip else own_ip
@@ -80,8 +83,8 @@ class Rank:
             return self.store.get(key)
 
     def publish(self, address: str) -> None:
-        """Publish the coordinator's address."""
-        self.store.set(_ADDRESS, address)
+        """Publish the address of the coordinator of `offbeat run`, which is on rank 0."""
+        self.store.set(_ADDRESS_KEY, address)
 
     def coordinator(self) -> str:
         """Wait for the coordinator's address and return it.
@@ -90,7 +93,7 @@ class Rank:
             RunError: if rank 0 does not publish it in time.
         """
         with awaited(self.rank, "rank 0's address"):
-            return self.store.get(_ADDRESS).decode()
+            return self.store.get(_ADDRESS_KEY).decode()
 
 
 def _host_of(store: Store) -> str:
@@ -128,15 +131,15 @@ def leads() -> bool:
 
 
 def job() -> str | None:
-    """Return torchrun's run ID and the identity of this rank's parent, or None without torchrun."""
-    name = os.environ.get("TORCHELASTIC_RUN_ID")
-    return None if name is None else f"{name} {os.getppid()}-{_start_of(os.getppid())}"
+    """Identify the job as "RUN_ID PARENT_PID-PARENT_START", or return None without torchrun."""
+    run_id = os.environ.get("TORCHELASTIC_RUN_ID")
+    return None if run_id is None else f"{run_id} {os.getppid()}-{_start_time(os.getppid())}"
 
 
-def _start_of(process: int) -> str:
+def _start_time(process: int) -> str:
     """Return a process's start time in clock ticks. PIDs alone repeat across containers."""
     try:
-        # The process name, in parentheses, may contain spaces.
+        # It is the 20th field after the process name, which is in parentheses and may have spaces.
         return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[19]
     except OSError:
         return ""
@@ -151,7 +154,7 @@ def is_of_this_job(other: str) -> bool:
     """
     current = job()
     if current is None or current.rpartition(" ")[0] != other.rpartition(" ")[0]:
-        return False
+        return False  # The run IDs differ.
     return current == other or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
@@ -226,14 +229,14 @@ def is_single_rank() -> bool:
 
 def uses_group() -> bool:
     """Return whether the ranks are those of the default process group, not of a launcher."""
-    is_defined = present() or os.environ.get("WORLD_SIZE") == "1"
-    return not is_defined and distributed_c10d.is_initialized()
+    is_in_environment = present() or os.environ.get("WORLD_SIZE") == "1"
+    return not is_in_environment and distributed_c10d.is_initialized()
 
 
 def has_shared_store() -> bool:
     """Return whether torchrun or the default process group already has a store for this job."""
-    is_torchruns = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    return is_torchruns or distributed_c10d.is_initialized()
+    agent_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    return agent_has_store or distributed_c10d.is_initialized()
 
 
 def join_job(timeout: float, open_store: Callable[[int], Store] | None = None) -> Rank:
@@ -282,7 +285,7 @@ def store_for_attempt(store: Store, rank: int, size: int, timeout: float) -> Sto
 
     torchrun may restart a job with the keys of the previous attempt, and its restart count differs
     between machines. So rank 0 generates a prefix for each attempt, and sends it to every other
-    rank under a random key chosen by that rank.
+    rank under a random key chosen by that rank. Each rank then confirms under the new prefix.
 
     Raises:
         DistError: a rank did not join within `timeout` seconds.
@@ -301,10 +304,10 @@ def store_for_attempt(store: Store, rank: int, size: int, timeout: float) -> Sto
         for other in absent:
             # The key may be from an earlier attempt, so answer again whenever it changes.
             if store.check([_request_key(other)]):
-                request = store.get(_request_key(other)).decode()
-                if answered.get(other) != request:
-                    store.set(_reply_key(request), prefix)
-                    answered[other] = request
+                token = store.get(_request_key(other)).decode()
+                if answered.get(other) != token:
+                    store.set(_reply_key(token), prefix)
+                    answered[other] = token
         if time.monotonic() > deadline:
             # Wait briefly, so that the store raises its own error with the missing keys.
             store.wait([_joined_key(prefix, other) for other in absent], timedelta(milliseconds=1))
@@ -316,9 +319,9 @@ def _request_key(rank: int) -> str:
     return f"offbeat/asking/{rank}"
 
 
-def _reply_key(request: str) -> str:
-    return f"offbeat/answer/{request}"
+def _reply_key(token: str) -> str:
+    return f"offbeat/answer/{token}"
 
 
-def _joined_key(name: str, rank: int) -> str:
-    return f"{name}/here/{rank}"
+def _joined_key(prefix: str, rank: int) -> str:
+    return f"{prefix}/here/{rank}"
