@@ -24,7 +24,7 @@ from offbeat.charts.model import Table
 from offbeat.studies import StudyError, StudyResult, Verdict, load_results, study_names
 from offbeat.studies.report.panels import chart_of
 from offbeat.studies.report.tables import part_table, published_table, tuning_table
-from offbeat.studies.saved import MANIFEST, PUBLISHED, write_table
+from offbeat.studies.saved import INCLUDED_RESULTS, MANIFEST, write_table
 from offbeat.textio.csv_output import read_rows
 
 from .markup import markdown_rows
@@ -43,7 +43,7 @@ DEVIATION = "± is the standard deviation over seeds."
 
 
 def published_names() -> list[str]:
-    return sorted(path.parent.name for path in PUBLISHED.glob(f"*/{MANIFEST}"))
+    return sorted(path.parent.name for path in INCLUDED_RESULTS.glob(f"*/{MANIFEST}"))
 
 
 def rounded(text: str) -> str:
@@ -195,7 +195,7 @@ def main(arguments: list[str]) -> None:
         if name not in study_names():
             raise StudyError(f"{name} is not a built-in study; expected NAME or NAME=DIRECTORY")
         if source:
-            copy_results(name, Path(source), PUBLISHED / name)
+            copy_results(name, Path(source), INCLUDED_RESULTS / name)
         publish(name)
     block = index_block({name: load_results(name) for name in published_names()})
     (PAGES / "README.md").write_text(with_block(PAGES / "README.md", block), encoding="utf-8")

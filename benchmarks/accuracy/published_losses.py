@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass, replace
 import numpy as np
 from scipy.optimize import least_squares
 
-from offbeat.planning.loss import DATA, Fit
+from offbeat.planning.loss import EVIDENCE_FILE, Fit
 from offbeat.studies import StudyResult, load_results
 from offbeat.studies.grid import select
 from offbeat.studies.runners import runner_named
@@ -49,7 +49,7 @@ class Result:
 
 def results() -> list[Result]:
     found = []
-    for name, source in tomllib.loads(DATA.read_text(encoding="utf-8"))["sources"].items():
+    for name, source in tomllib.loads(EVIDENCE_FILE.read_text(encoding="utf-8"))["sources"].items():
         for run in source["runs"]:
             settings = run["workers"], run["local_steps"], run.get("four_bits", False)
             baselines = source["data_parallel"][run["inner"]]
@@ -150,9 +150,9 @@ def main() -> None:
     section = "".join(f"{name} = {value}\n" for name, value in asdict(fitted(known)).items())
     print(section, *held_out_table(known), sep="\n")
     if options.write:
-        data, title, _ = DATA.read_text(encoding="utf-8").partition("[fit]\n")
+        data, title, _ = EVIDENCE_FILE.read_text(encoding="utf-8").partition("[fit]\n")
         benchmark = benchmark_section(load_results("communication"))
-        DATA.write_text(f"{data}{title}{section}\n{benchmark}", encoding="utf-8")
+        EVIDENCE_FILE.write_text(f"{data}{title}{section}\n{benchmark}", encoding="utf-8")
 
 
 if __name__ == "__main__":

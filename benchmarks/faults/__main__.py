@@ -41,7 +41,7 @@ from pathlib import Path
 
 from benchmarks.common import options
 from offbeat.experiments.processes.coordination.processes import run_processes
-from offbeat.testing.observed import DEADLINE
+from offbeat.testing.observed import DEADLINE_SECONDS
 from tests.support.leaks import adopt_orphans
 
 from .commands import interrupts, launchers, torchruns
@@ -79,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--runs", type=int, default=20, help="runs per method (default: 20)")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument(
-        "--deadline", type=float, default=DEADLINE, help="timeout per run, in seconds"
+        "--deadline", type=float, default=DEADLINE_SECONDS, help="timeout per run, in seconds"
     )
     parser.add_argument(
         "--out", type=options.out_file, help="JSON file for the results of all runs"

@@ -37,7 +37,7 @@ from benchmarks.common.cores import Trials, read_and_write, together
 from offbeat.hogwild import Instance, Scheme, Settings, SparseSVM, simulate, train
 from offbeat.hogwild.kernels.compiling import compiled
 from offbeat.hogwild.outcome import machine
-from offbeat.hogwild.schemes import orders
+from offbeat.hogwild.schemes import shuffle_edges
 from offbeat.hogwild.training import train_serially
 
 BLOCKS = (1, 8)
@@ -191,7 +191,7 @@ def _blocks(block: int) -> str:
 
 def _apart(instance: Instance, epochs: int, step: float) -> float:
     """Return the seconds in which two threads each train a private model on half of the edges."""
-    (order,) = orders(instance.edges, Settings(), np.random.default_rng(0))
+    (order,) = shuffle_edges(instance.edges, Settings(), np.random.default_rng(0))
 
     def take(share: Any) -> None:
         x = instance.start.copy()

@@ -22,7 +22,7 @@ import offbeat
 from benchmarks.common import options
 from offbeat.distributed.monitoring.monitor import Monitor
 from offbeat.methods import LocalSGD
-from offbeat.planning.scripts.jobs import smoothed
+from offbeat.planning.scripts.jobs import smooth_losses
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "gpt_ddp.py"
 METHODS = ("AllReduceSGD", "LocalSGD(local_steps=20)", "DiLoCo(local_steps=20)", "SGP")
@@ -43,7 +43,7 @@ def losses(method: str, text: Path, steps: int, folder: Path) -> list[float]:
     with torch.no_grad():
         train, held_out = data.tensor_split([len(data) * 9 // 10])
         parts = train.unfold(0, LENGTH + 1, 9 * LENGTH), held_out.unfold(0, LENGTH + 1, LENGTH)
-        recorded = smoothed(offbeat.load_run(folder).metrics)[-1].loss
+        recorded = smooth_losses(offbeat.load_run(folder).metrics)[-1].loss
         return [recorded, *(model(part).item() for part in parts)]
 
 
@@ -64,7 +64,7 @@ def overhead(steps: int, folder: Path) -> tuple[float, float]:
         setattr(Monitor, name, timed(getattr(Monitor, name)))
     with offbeat.distribute(model, adam, method=LocalSGD(), out=folder) as optimizer:
         monitor = optimizer._monitor
-        monitor._is_sampling, monitor._follows = True, 0  # As if there were other workers.
+        monitor._is_sampling, monitor._followed_id = True, 0  # As if there were other workers.
         monitor.follow(adam)
         start = time.thread_time()
         for _ in range(steps):

@@ -15,7 +15,12 @@ from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, Optimiz
 from .experiments.progress import with_progress
 from .experiments.runs import Run
 from .experiments.simulator.default_rate import with_stable_learning_rate
-from .experiments.simulator.run_directory import checkpointed, clean_up, finished_run, simulate_in
+from .experiments.simulator.run_directory import (
+    clean_up,
+    finished_run,
+    open_checkpointing,
+    simulate_in,
+)
 from .experiments.training.experiment_setup import Progress
 from .problems import IID, Digits, Partition, Problem
 from .schedule import Constant, Schedule
@@ -209,7 +214,7 @@ def simulate_experiment(
 ) -> Run:
     """Like `simulate`, but takes an `Experiment`."""
     path = None if directory is None else Path(directory)
-    with checkpointed(path, checkpoint, resume=resume) as checkpointing:
+    with open_checkpointing(path, checkpoint, resume=resume) as checkpointing:
         if resume and path and (finished := finished_run(path, experiment)) is not None:
             return finished
         # Split and encode the data by the rules of the release that wrote the checkpoint.

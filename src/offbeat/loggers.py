@@ -26,13 +26,13 @@ from .experiments.experiment import Experiment
 from .experiments.metrics import COLUMNS, Metrics
 from .experiments.serialization import to_config
 
-LOGGED = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
+LOGGED_METRICS = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
 """The metrics that are logged against samples and seconds, along with the problem's own."""
 _SCRIPT_VARIABLES = (
     *("WANDB_RUN_ID", "WANDB_NAME", "WANDB_RESUME", "WANDB_FORK", "WANDB_SWEEP", "WANDB_LAUNCH"),
     *("WANDB_CONFIG_PATHS", "WANDB_SERVICE", "OFFBEAT_LAUNCH"),
 )
-"""Prefixes of the environment variables about the script's own run, which `Isolated` hides."""
+"""Prefixes of environment variables about the script's own run, which `SubprocessLogger` hides."""
 _CHILD_TIMEOUT_SECONDS = 60.0
 
 
@@ -99,7 +99,7 @@ class TensorBoard(Logger):
             name: value if isinstance(value, int | float | str) else str(value)
             for name, value in settings(experiment).items()
         }
-        for summary in hparams(values, dict.fromkeys((*LOGGED, *row.extra))):
+        for summary in hparams(values, dict.fromkeys((*LOGGED_METRICS, *row.extra))):
             self._writer.file_writer.add_summary(summary, walltime=0)
 
     def close(self) -> None:
@@ -151,7 +151,7 @@ class WeightsAndBiases(Logger):
         self._run.finish()
 
 
-class Isolated(Logger):
+class SubprocessLogger(Logger):
     """Runs `open_logger` in a child process, which receives each row as a line of JSON.
 
     `distribute` uses this so that its log stays apart from the script's own use of wandb, which
@@ -228,7 +228,7 @@ def _flatten(config: Any, path: str) -> dict[str, Any]:
 
 
 def _finite_metrics(row: Metrics) -> dict[str, float]:
-    values = {name: row[name] for name in (*LOGGED, *row.extra)}
+    values = {name: row[name] for name in (*LOGGED_METRICS, *row.extra)}
     return {name: value for name, value in values.items() if math.isfinite(value)}
 
 

@@ -13,9 +13,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from .charts.drawing import draw, draw_on
-from .charts.look import Labels, Look, Scale, relabeled
+from .charts.look import Labels, Look, Scale, relabel_exhibits
 from .charts.model import Chart, Exhibits
-from .report.publication import refuse, saved_exhibits, with_figures
+from .report.publication import reject_run_options, saved_exhibits, select_figures
 from .report.runs.curves import chart_of
 from .report.runs.ranking import rankings
 from .report.runs.sources import Sources
@@ -104,7 +104,7 @@ def _chart(
         raise ValueError(
             f"these results are plotted one figure at a time; got {', '.join(metrics)}"
         )
-    return next(iter(relabeled(exhibits, labels).charts.values()))
+    return next(iter(relabel_exhibits(exhibits, labels).charts.values()))
 
 
 def _exhibits(
@@ -117,12 +117,12 @@ def _exhibits(
     if isinstance(results, Path | str):
         return saved_exhibits([Path(results)], metrics, **run_options)
     if isinstance(results, Rows):
-        refuse(run_options)
+        reject_run_options(run_options)
         return results.exhibits(metrics)
     # Avoid the slow import of `offbeat.studies`. If it is not loaded, no `StudyResult` exists.
     if (studies := sys.modules.get("offbeat.studies")) and isinstance(results, studies.StudyResult):
         from .studies.report.panels import study_charts
 
-        refuse(run_options)
-        return with_figures(Exhibits(study_charts(results.data), {}), metrics)
+        reject_run_options(run_options)
+        return select_figures(Exhibits(study_charts(results.data), {}), metrics)
     return None

@@ -107,7 +107,7 @@ def script(method, *, delay=0.02, **options):
 
 
 def connect(patience=60):
-    snapshot_vote.GRACE, stand_in.patience.value = 0.05, patience
+    snapshot_vote.GRACE_SECONDS, stand_in.patience.value = 0.05, patience
     dist.init_process_group(DEVICE)
 
 
@@ -302,7 +302,7 @@ def loops(out):
     with (
         mock.patch.object(reducer, "gradient_bucket_size", return_value=32),
         mock.patch.object(reducer.Reducer, "if_useful", reducer.Reducer),
-        mock.patch.object(nodes, "LARGE", 0),
+        mock.patch.object(nodes, "LARGE_MODEL_BYTES", 0),
     ):
         for name in ("ring", None):
             found = loop(all_reduce, DEVICE, sync_gradients=True, all_reduce=name)
@@ -379,7 +379,7 @@ def raising_under_launch(out):
     connect()
     Settings(method=methods.DiLoCo(local_steps=2), options={}).export()
     hooks.install()
-    hooks._SHUTDOWN = 0.1
+    hooks._SHUTDOWN_WAIT_SECONDS = 0.1
     with mock.patch.object(job_script, "ERROR", "out of memory"):
         try:
             job_script.train(torch.device(DEVICE), None, fails=True)

@@ -18,11 +18,17 @@ from safetensors.torch import load_file, save_file
 import offbeat
 import offbeat.optim
 from offbeat.cli import main
-from offbeat.cli.commands.methods import FAMILIES, WIDE, methods_table
-from offbeat.cli.directories import claimed
-from offbeat.cli.output import summary
-from offbeat.experiments.config import build, experiment_parser, load_experiment, merged, parse
-from offbeat.experiments.config_diff import differing, settings, shown
+from offbeat.cli.commands.methods import FAMILIES, WIDE_TERMINAL, methods_table
+from offbeat.cli.directories import lock_directory
+from offbeat.cli.output import summary_lines
+from offbeat.experiments.config import (
+    build,
+    experiment_parser,
+    load_experiment,
+    merge_settings,
+    parse,
+)
+from offbeat.experiments.config_diff import differing_settings, format_setting, settings
 from offbeat.experiments.runs import Run, load_run
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import METHODS
@@ -215,7 +221,7 @@ def test_summary_uses_the_singular_for_one_step():
     budget = offbeat.Budget(samples=problem.batch_size)
     cluster = offbeat.Cluster(workers=1)
     run = offbeat.simulate(offbeat.methods.SGD(), problem, cluster=cluster, budget=budget)
-    assert dict(summary(run))["after"].endswith(" samples, 1 step")
+    assert dict(summary_lines(run))["after"].endswith(" samples, 1 step")
 
 
 def test_a_budget_of_seconds_replaces_the_default_budget_of_samples():
@@ -225,9 +231,9 @@ def test_a_budget_of_seconds_replaces_the_default_budget_of_samples():
 
 def test_merging_configs_keeps_settings_only_if_the_class_is_the_same():
     below = {"optimizer": {"class_path": "a.SGD", "init_args": {"lr": 1, "momentum": 2}}}
-    same = merged(below, {"optimizer": {"class_path": "b.SGD", "init_args": {"lr": 3}}})
+    same = merge_settings(below, {"optimizer": {"class_path": "b.SGD", "init_args": {"lr": 3}}})
     assert same["optimizer"]["init_args"] == {"lr": 3, "momentum": 2}
-    other = merged(below, {"optimizer": {"class_path": "b.Adam"}})
+    other = merge_settings(below, {"optimizer": {"class_path": "b.Adam"}})
     assert other == {"optimizer": {"class_path": "b.Adam"}}
 
 
@@ -339,8 +345,8 @@ def test_a_run_from_a_user_file_repeats_in_a_new_process_after_the_file_moves(mi
         settings(yaml.safe_load(Path(run, "experiment.yaml").read_text()))
         for run in ("first", "elsewhere/second")
     )
-    assert differing(there, here) == []
-    assert shown(here, "method") == f"{moved}:Mine"
+    assert differing_settings(there, here) == []
+    assert format_setting(here, "method") == f"{moved}:Mine"
     first = load_file("first/model.safetensors")
     second = load_file("elsewhere/second/model.safetensors")
     assert first.keys() == second.keys()
@@ -377,7 +383,7 @@ def test_replay_verifies_a_real_run_bitwise(here, capsys):
     options = ["--method", "AsyncSGD", "--workers", "2", "--problem", "LeastSquares"]
     assert main(["run", *options, "--budget.samples", "800", "--out", "real"]) == 0
     assert "run as processes: 2 workers + 1 server" in capsys.readouterr().out
-    with claimed(Path("real")):
+    with lock_directory(Path("real")):
         assert main(["replay", "real"]) == 2
     assert "the run in real is still in progress" in capsys.readouterr().err
     assert main(["replay", "real"]) == 0
@@ -444,7 +450,7 @@ def test_methods_command_prints_the_docstring_and_settings_of_a_named_method(cap
 def test_methods_table_fits_narrow_and_wide_terminals(wide, columns):
     table = methods_table(wide, dict.fromkeys(METHODS, 0.25))
     assert len(table.columns) == columns
-    console = Console(width=WIDE if wide else 80, file=io.StringIO(), record=True)
+    console = Console(width=WIDE_TERMINAL if wide else 80, file=io.StringIO(), record=True)
     console.print(table)
     lines = console.export_text().splitlines()
     assert any(line.startswith("AdaptiveDelayCompensatedSGD ") for line in lines)

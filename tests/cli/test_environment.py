@@ -16,7 +16,7 @@ import pytest
 
 from offbeat.cli import main
 from offbeat.cli.commands import simulate as simulate_command
-from offbeat.cli.directories import claimed, output_directory
+from offbeat.cli.directories import lock_directory, output_directory
 from offbeat.cli.errors import UsageError
 from offbeat.experiments import locks
 from tests.support.runtime import VARIABLES, torchrun
@@ -86,7 +86,7 @@ def test_a_run_in_progress_cannot_be_resumed(real: Path, capsys):
     capsys.readouterr()
     journals = {path: path.read_bytes() for path in (real / "journals").iterdir()}
     assert journals
-    with claimed(real):
+    with lock_directory(real):
         said = told(capsys, "run", "--resume", str(real), "--budget.samples", "160")
     assert f"the run in {real} is still in progress; stop it first" in said
     assert {path: path.read_bytes() for path in (real / "journals").iterdir()} == journals
@@ -98,7 +98,7 @@ def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
     def meanwhile(*arguments, **keywords):
         with (
             pytest.raises(UsageError, match="the run in out is still in progress"),
-            claimed(Path("out")),
+            lock_directory(Path("out")),
         ):
             pass
         tried.append("out")
@@ -107,7 +107,7 @@ def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
     monkeypatch.setattr(simulate_command, "simulate_in", meanwhile)
     assert main(["simulate", *SMALL, "--out", "out"]) == 0
     assert tried == ["out"]
-    with claimed(Path("out")):
+    with lock_directory(Path("out")):
         pass
 
 
@@ -121,12 +121,12 @@ def test_directory_lock_uses_a_private_writable_file_as_nfs_requires(monkeypatch
 
     monkeypatch.setattr(fcntl, "flock", over_nfs)
     Path("run").mkdir()
-    with claimed(Path("run")):
+    with lock_directory(Path("run")):
         (lock,) = Path("run").iterdir()
         assert stat.S_IMODE(lock.stat().st_mode) == 0o600, "others cannot hold it"
         with (
             pytest.raises(UsageError, match="the run in run is still in progress"),
-            claimed(Path("run")),
+            lock_directory(Path("run")),
         ):
             pass
     assert not list(Path("run").iterdir())
@@ -139,7 +139,7 @@ def test_directory_lock_fails_if_its_file_was_removed_after_opening(monkeypatch)
 
     Path("run").mkdir()
     monkeypatch.setattr(locks, "hold", removed_meanwhile)
-    with pytest.raises(UsageError, match="is still in progress"), claimed(Path("run")):
+    with pytest.raises(UsageError, match="is still in progress"), lock_directory(Path("run")):
         pass
 
 
@@ -150,7 +150,7 @@ def test_a_stale_lock_file_is_ignored_unless_it_cannot_be_opened():
     assert not Path("out/.lock").exists()
     Path("out/.lock").mkdir()
     told = r"cannot open out/\.lock: Is a directory; delete it if no run is using the directory"
-    with pytest.raises(UsageError, match=told), claimed(Path("out")):
+    with pytest.raises(UsageError, match=told), lock_directory(Path("out")):
         pass
 
 

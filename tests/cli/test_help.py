@@ -41,7 +41,7 @@ def without_training(first_release, tmp_path, monkeypatch):
         module = importlib.import_module(f"offbeat.cli.commands.{name}")
         outputs = {"run": "_directory", "calibrate": "_require_writable"}
         outputs |= dict.fromkeys(("compare", "sweep"), "grid_directory")
-        monkeypatch.setattr(module, outputs.get(name, "claimed_output"), stop)
+        monkeypatch.setattr(module, outputs.get(name, "locked_output_directory"), stop)
     monkeypatch.setattr("offbeat.cli.commands.replay.replay_run", stop)
     monkeypatch.setattr("offbeat.cli.commands.store.serve_store", stop)
     monkeypatch.setattr("offbeat.cli.commands.launch.Settings.export", stop)

@@ -92,7 +92,7 @@ def test_resuming_fails_if_the_checkpoints_change_during_startup(copied: Path, c
         newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
         shutil.copytree(newest, newest.with_name(str(int(newest.name) + 1)))
 
-    monkeypatch.setattr("offbeat.cli.commands.run.checked", check)
+    monkeypatch.setattr("offbeat.cli.commands.run.build_and_check_setup", check)
     assert (
         told(capsys) == "offbeat: the checkpoints in kept changed during startup; resume it again"
     )

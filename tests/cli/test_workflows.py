@@ -9,7 +9,7 @@ import offbeat
 from offbeat.analysis import Settings, analyze, path_between
 from offbeat.cli import main
 from offbeat.compare import compare
-from offbeat.experiments.config_diff import shown
+from offbeat.experiments.config_diff import format_setting
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Split, Supervised
 from offbeat.sweep import sweep
@@ -84,8 +84,8 @@ def test_a_small_dataset_is_analyzed_in_one_batch_if_its_loss_is_a_mean(reductio
 
 def test_config_diff_shortens_class_paths_but_not_other_dotted_values():
     for value in ("houses.csv", "data/a9a.t", "0.1.0", "Qwen/Qwen2.5-0.5B", "my.py:Method"):
-        assert shown({"setting": value}, "setting") == value
-    assert shown({"optimizer": "torch.optim.SGD"}, "optimizer") == "SGD"
+        assert format_setting({"setting": value}, "setting") == value
+    assert format_setting({"optimizer": "torch.optim.SGD"}, "optimizer") == "SGD"
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from offbeat.cluster import (
     Lognormal,
     preset,
 )
-from offbeat.cluster.catalogue import about, preset_names
+from offbeat.cluster.catalogue import preset_description, preset_names
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.serialization import to_config
@@ -50,7 +50,7 @@ def test_preset_round_trips_through_a_config_file(name, here):
     Path("cluster.yaml").write_text(yaml.safe_dump({"cluster": to_config(cluster)}))
     assert cluster_of("--config", "cluster.yaml") == cluster
     assert cluster.workers == 8
-    assert "\n" not in about(name)
+    assert "\n" not in preset_description(name)
 
 
 def test_preset_has_the_values_in_its_file():

@@ -9,7 +9,7 @@ from offbeat.cluster import Access, Backbone, Cluster, Normal, Outage, Recorded
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.serialization import to_config
 from offbeat.sweep.cells import grid
-from offbeat.util.call_syntax import config_of
+from offbeat.util.call_syntax import call_to_config
 
 
 def experiment_of(*options):
@@ -111,7 +111,9 @@ def test_the_command_line_reports_ambiguous_units_in_nested_settings(option, cap
 
 
 def test_call_syntax_quotes_only_quantities():
-    settings = config_of("A(a=1e-3, b='x=5ms,', c=[2.5ms, 0xff], d=E3M0, e=Conv2d)")["init_args"]
+    settings = call_to_config("A(a=1e-3, b='x=5ms,', c=[2.5ms, 0xff], d=E3M0, e=Conv2d)")[
+        "init_args"
+    ]
     assert list(settings.values()) == [1e-3, "x=5ms,", ["2.5ms", 255], "E3M0", "Conv2d"]
 
 

@@ -407,7 +407,7 @@ def test_modelled_cost_of_uneven_chunks_matches_their_messages(script):
 @settings(max_examples=20)
 @given(st.integers(2, 6), st.integers(0, 100))
 def test_blockwise_mean_is_bitwise_identical_to_whole_vector_mean(n, seed):
-    size = vectors.BLOCK + 3
+    size = vectors.MEAN_BLOCK_ELEMENTS + 3
     terms = list(torch.randn(n, size, generator=torch.Generator().manual_seed(seed)))
     out = torch.empty(size)
     vectors.mean_of(terms, out)
@@ -432,7 +432,7 @@ def test_each_worker_may_modify_the_mean_of_a_large_vector(workers, tmp_path):
     planned = small_experiment(
         Scaling(), workers=workers, steps=3, problem=Digits(hidden=8192), evaluator="serial"
     )
-    assert 4 * Layout.of(planned.problem.model()).size > shared.WHOLE
+    assert 4 * Layout.of(planned.problem.model()).size > shared.MAX_UNCHUNKED_BYTES
     run = run_processes(planned, tmp_path)
     assert run.error is None
     assert torch.equal(run.vector, Simulation(planned).run().vector)

@@ -9,7 +9,7 @@ import torch
 from offbeat.cluster import Cluster, Constant, Fault, Outage
 from offbeat.collectives.elastic import Quorum, Request
 from offbeat.collectives.elastic.quorum import PROBE
-from offbeat.collectives.elastic.worker import WINDOW
+from offbeat.collectives.elastic.worker import SLICES_IN_FLIGHT
 from offbeat.compression import Half, Sign
 from offbeat.encoding import decode, encode
 from offbeat.experiments.simulator.simulation import Simulation
@@ -93,7 +93,7 @@ def test_a_new_worker_gets_inner_and_outer_optimizer_state(slice_bytes):
         sent = messages[
             (messages["kind"] == run.trace.kind("StateSlice")) & (messages["source"] == 0)
         ]
-        assert (sent["sent_ns"] == sent["sent_ns"].min()).sum() == WINDOW < len(sent)
+        assert (sent["sent_ns"] == sent["sent_ns"].min()).sum() == SLICES_IN_FLIGHT < len(sent)
     donor, _, joiner = audit.nodes
     exact = functools.partial(torch.testing.assert_close, rtol=0, atol=0)
     exact(joiner.parameters, donor.parameters)

@@ -15,7 +15,7 @@ from rich.console import Console
 from offbeat import Budget, Cluster, Experiment, Method
 from offbeat.api import simulate_experiment
 from offbeat.cli import main
-from offbeat.cli.spec import spec_of
+from offbeat.cli.spec import build_from_spec
 from offbeat.compare import Trial, best_rate, compare, compare_runs
 from offbeat.experiments.runs import load_run
 from offbeat.methods import (
@@ -489,10 +489,10 @@ def test_invalid_arguments_are_rejected(settings, told):
 
 
 def test_a_method_with_nested_settings_is_parsed_from_one_argument():
-    assert spec_of("LocalSGD(local_steps=4)", Method) == LocalSGD(local_steps=4)
+    assert build_from_spec("LocalSGD(local_steps=4)", Method) == LocalSGD(local_steps=4)
     nested = "SlowMo(inner=StochasticGradientPush(topology=Ring), beta=0.25, buffers='keep')"
     inner = StochasticGradientPush(topology=Ring())
-    assert spec_of(nested, Method) == SlowMo(inner=inner, beta=0.25, buffers="keep")
+    assert build_from_spec(nested, Method) == SlowMo(inner=inner, beta=0.25, buffers="keep")
 
 
 def test_the_command_prints_a_table_and_saves_everything(tmp_path, monkeypatch, capsys):

@@ -13,7 +13,7 @@ import offbeat
 from offbeat.api import simulate_experiment
 from offbeat.cli import main
 from offbeat.studies import load_study
-from offbeat.studies.execute import as_saved
+from offbeat.studies.execute import at_saved_scale
 
 SETTINGS = {"workers": 1, "budget.samples": 32, "evaluate_every": 32, "optimizer.lr": 0.01}
 SETTINGS |= {"problem": "CSV", "problem.path": "t.csv"}
@@ -134,10 +134,10 @@ def test_a_program_resumes_with_the_version_that_it_started_with():
 
 def test_a_built_in_study_resumes_with_the_design_that_it_was_saved_with(tmp_path):
     study = load_study("one-pass")
-    assert as_saved(study, tmp_path) is study
+    assert at_saved_scale(study, tmp_path) is study
     (tmp_path / ".study").write_text("format: 1\ndata_version: 2\n")
-    assert as_saved(study, tmp_path) is study
+    assert at_saved_scale(study, tmp_path) is study
     (tmp_path / ".study").write_text("")
-    assert as_saved(study, tmp_path) == load_study("one-pass", "quick")
-    assert as_saved(load_study("one-pass", seeds=4), tmp_path).seeds == 4
-    assert as_saved(load_study("one-pass", "paper"), tmp_path).scale == "paper"
+    assert at_saved_scale(study, tmp_path) == load_study("one-pass", "quick")
+    assert at_saved_scale(load_study("one-pass", seeds=4), tmp_path).seeds == 4
+    assert at_saved_scale(load_study("one-pass", "paper"), tmp_path).scale == "paper"

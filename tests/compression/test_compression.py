@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from offbeat.compression import E3M0, QSGD, Compressed, Half, Identity, RandomK, Sign, TopK
 from offbeat.compression.e3m0 import LEVELS
-from offbeat.compression.packing import WIDTHS, pack, unpack
-from offbeat.compression.qsgd import quantized
+from offbeat.compression.packing import BIT_WIDTHS, pack, unpack
+from offbeat.compression.qsgd import quantize_stochastically
 from offbeat.core.messages import codec_of
 from offbeat.core.messages import unpack as unpack_message
 from offbeat.tensors.parameters import Layout
@@ -155,7 +155,7 @@ def len_of(tensor):
     return tensor.numel() * tensor.element_size()
 
 
-@pytest.mark.parametrize("bits", WIDTHS)
+@pytest.mark.parametrize("bits", BIT_WIDTHS)
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 9, 1000])
 def test_pack_and_unpack_round_trip(bits, count):
     numbers = torch.randint(2**bits, (count,), generator=torch.Generator().manual_seed(1))
@@ -276,7 +276,7 @@ def test_biased_qsgd_is_unbiased_qsgd_scaled_down_and_contracts():
 def test_quantized_rounds_to_an_adjacent_level():
     x = torch.tensor([[3.0, -4.0, 0.0]])  # Norm 5, so s = 7 gives levels 4.2, -5.6 and 0.
     for uniform, expected in ((0.1, [5, -6, 0]), (0.3, [4, -6, 0]), (0.7, [4, -5, 0])):
-        levels = quantized(x, torch.tensor([[5.0]]), 7, torch.full((1, 3), uniform))
+        levels = quantize_stochastically(x, torch.tensor([[5.0]]), 7, torch.full((1, 3), uniform))
         assert levels.tolist() == [expected]
 
 
@@ -285,7 +285,7 @@ def test_quantized_never_exceeds_the_top_level():
     x = torch.rand(1000, 1, generator=torch.Generator().manual_seed(0)) + 0.1
     norm = x.to(torch.bfloat16)
     assert (127 * x / norm).max() > 127
-    assert quantized(x, norm, 127, torch.zeros_like(x)).max() == 127
+    assert quantize_stochastically(x, norm, 127, torch.zeros_like(x)).max() == 127
 
 
 def test_qsgd_in_half_precision_respects_small_rounding_probabilities():

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from offbeat.core.rng import Draws
+from offbeat.core.rng import RewindableRandom
 
 DRAW: dict[str, Callable[[random.Random], object]] = {
     "random": lambda rng: rng.random(),
@@ -33,7 +33,7 @@ def shuffled(rng: random.Random) -> list[int]:
 
 @pytest.mark.parametrize("draw", [*DRAW.values(), shuffled], ids=[*DRAW, "shuffle"])
 def test_kept_state_is_unchanged_by_every_kind_of_draw(draw: Callable[[random.Random], object]):
-    rng, plain = Draws("7/3"), random.Random("7/3")
+    rng, plain = RewindableRandom("7/3"), random.Random("7/3")
     assert [draw(rng) for _ in range(3)] == [draw(plain) for _ in range(3)]
     rng.keep()
     before = plain.getstate()
@@ -45,7 +45,7 @@ def test_kept_state_is_unchanged_by_every_kind_of_draw(draw: Callable[[random.Ra
 
 
 def test_kept_is_current_state_until_keep_is_called():
-    rng = Draws(1)
+    rng = RewindableRandom(1)
     assert rng.kept == rng.getstate()
     rng.random()
     assert rng.kept == rng.getstate()

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from offbeat.core.rows import PACKED, Rows
+from offbeat.core.rows import ROWS_PER_ARRAY, Rows
 from offbeat.core.trace import TABLES, Trace
 from tests.support.runtime import Records, SerializedTrace, records
 
@@ -16,7 +16,9 @@ def rows(count: int, first: int = 0) -> list[tuple[float, ...]]:
     return [(k % 3, 10 * k, 10 * k + 7, k / 8) for k in range(first, first + count)]
 
 
-@pytest.mark.parametrize("count", [0, 1, PACKED - 1, PACKED, PACKED + 1, 3 * PACKED + 5])
+@pytest.mark.parametrize(
+    "count", [0, 1, ROWS_PER_ARRAY - 1, ROWS_PER_ARRAY, ROWS_PER_ARRAY + 1, 3 * ROWS_PER_ARRAY + 5]
+)
 def test_rows_keep_their_order_when_reads_interleave_with_appends(count: int) -> None:
     table, expected = Rows(TABLES["gradients"]), rows(count)
     for number, row in enumerate(expected):
@@ -44,12 +46,12 @@ def test_table_is_read_only_and_unaffected_by_later_appends() -> None:
 
 def test_appended_rows_are_packed_compactly() -> None:
     table = Rows(TABLES["messages"])
-    for k in range(10 * PACKED):
+    for k in range(10 * ROWS_PER_ARRAY):
         table.append((0, 1, 0, 1000 + k, k, k, k, 0))
     held = sum(sys.getsizeof(piece) for piece in table._packed)
     # As tuples, rows of eight numbers would be ten times as large.
-    assert held < 50 * 10 * PACKED
-    assert len(table._latest) < PACKED
+    assert held < 50 * 10 * ROWS_PER_ARRAY
+    assert len(table._latest) < ROWS_PER_ARRAY
 
 
 def test_merge_renumbers_message_kinds() -> None:
@@ -109,7 +111,7 @@ def test_host_trace_is_limited_to_max_rows(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_long_trace_moves_to_disk_and_reads_the_same(monkeypatch, tmp_path, has_room):
     def filled():
         trace = Trace()
-        for k in range(3 * PACKED + 5):
+        for k in range(3 * ROWS_PER_ARRAY + 5):
             trace.rows["waits"].append((k % 7, k, k + 1))
         return trace
 
@@ -129,7 +131,7 @@ def test_a_long_trace_moves_to_disk_and_reads_the_same(monkeypatch, tmp_path, ha
         assert other.hash() == expected.hash()
         assert np.array_equal(other.waits, expected.waits)
         assert not other.waits.flags.writeable
-    assert np.array_equal(waits.since(PACKED + 1), expected.waits[PACKED + 1 :])
+    assert np.array_equal(waits.since(ROWS_PER_ARRAY + 1), expected.waits[ROWS_PER_ARRAY + 1 :])
     waits.append((1, 2, 3))
     assert waits.table().tolist() == [*expected.waits.tolist(), (1, 2, 3)]
     assert waits.last == (1, 2, 3)

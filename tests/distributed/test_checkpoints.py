@@ -55,7 +55,7 @@ def alone(monkeypatch):
 def saving_on_some_ranks(out):
     dist.init_process_group("gloo")
     rank, size = rank_and_size()
-    snapshot_vote.GRACE = 0.05
+    snapshot_vote.GRACE_SECONDS = 0.05
     streaming = methods.StreamingDiLoCo(local_steps=4)
     for method in (AllReduceSGD(), DiLoCo(local_steps=4), streaming, AsyncSGD(servers=2)):
         with job(method) as (expected, optimizer):
@@ -86,11 +86,11 @@ def saving_on_some_ranks(out):
             assert flat(model).equal(flat(expected)), method
             assert flat(resumed).equal(flat(expected)), method
 
-    snapshot_vote.GRACE = 15.0
+    snapshot_vote.GRACE_SECONDS = 15.0
     with job(AsyncSGD()) as (model, optimizer):
         train(model, optimizer, range(2 + 3 * rank))
         assert "nodes" in optimizer.state_dict(), "asynchronous ranks may save at different steps"
-        snapshot_vote.IDLE = 0.001
+        snapshot_vote.IDLE_FRACTION = 0.001
         train(model, optimizer, [0])
         if rank == 2:
             assert "nodes" not in optimizer.state_dict(), "the others will never catch up"

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import all_reduce
 
-from offbeat.util.callers import OWN_COLLECTIVES, marked
+from offbeat.util.callers import OWN_COLLECTIVES, set_context_var
 from tests.support.runtime import observe_collectives
 
 
@@ -47,7 +47,7 @@ def run_as(module, file):
 def test_observe_collectives_names_the_calling_library_and_ignores_other_threads_and_offbeat():
     calls = []
     with observe_collectives(calls.append):
-        with marked(OWN_COLLECTIVES):
+        with set_context_var(OWN_COLLECTIVES):
             dist.barrier()
         thread = threading.Thread(target=dist.barrier)
         thread.start()

@@ -84,7 +84,9 @@ def a_reduction_in_flight_continues_in_the_next_block(rank):
         def step(optimizer, index, model=model):
             train(model, optimizer, rank, [index])
 
-        with mock.patch.object(shared, "WHOLE", 0):  # Two phases, as for a large model.
+        with mock.patch.object(
+            shared, "MAX_UNCHUNKED_BYTES", 0
+        ):  # Two phases, as for a large model.
             with_messages_in_flight(rank, method, model, adamw(model), step)
         assert torch.equal(flat(model), in_blocks(rank, method, range(9))[0]), method
 

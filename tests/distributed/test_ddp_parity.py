@@ -129,7 +129,7 @@ def buffers_agree(rank):
     reestimate_statistics(model, [batch(rank, 0)])
     assert_close(model[0].running_mean, batch(0, 0)[0].mean(0))
     if rank == 0:
-        with mock.patch.object(buffers, "GRACE", 0):
+        with mock.patch.object(buffers, "GRACE_SECONDS", 0):
             reestimate_statistics(model, [inputs])
         assert_close(model[0].running_mean, inputs.mean(0))
 

@@ -227,7 +227,7 @@ def test_invalid_patience_is_rejected(method, patience, message):
 def freeze_a_neighbor(out, is_remote):
     if is_remote:
         use_tcp()
-    stepping.SILENCE = absences.SILENCE = 0.2
+    stepping.SILENCE_SECONDS = absences.SILENCE_SECONDS = 0.2
     model, plain = fresh(torch.optim.SGD)
     plain.param_groups[0]["lr"] = 0.01
     options = {"record": out / "record", "timeout": 120, "patience": 120}

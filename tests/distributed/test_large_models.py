@@ -37,10 +37,10 @@ def pieces_give_bitwise_identical_results(rank):
     ):
         expected = trained(rank, method)
         with (
-            mock.patch.object(nodes, "LARGE", 0),
-            mock.patch.object(bucketed, "BUCKET", 1000),
+            mock.patch.object(nodes, "LARGE_MODEL_BYTES", 0),
+            mock.patch.object(bucketed, "BUCKET_BYTES", 1000),
             mock.patch.object(transfer, "SLICE_BYTES", 1000),
-            mock.patch.object(consensus, "GATHERED", 4000),
+            mock.patch.object(consensus, "MAX_GATHERED_BYTES", 4000),
         ):
             assert torch.equal(trained(rank, method), expected), method
 
@@ -54,7 +54,7 @@ def a_sliced_consensus_includes_method_state(rank):
         model = mlp()
         with distribute(model, adamw(model), method) as optimizer:
             train(model, optimizer, rank, range(3))
-            with mock.patch.object(consensus, "GATHERED", 4000), optimizer.consensus():
+            with mock.patch.object(consensus, "MAX_GATHERED_BYTES", 4000), optimizer.consensus():
                 sliced = flat(model)
         assert_close(sliced, flat(model), method)
 

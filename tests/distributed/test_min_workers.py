@@ -18,9 +18,8 @@ from offbeat.cli import main
 from offbeat.collectives import bucketed
 from offbeat.collectives.elastic import worker
 from offbeat.compression import E3M0
-from offbeat.distributed.elastic import connections
 from offbeat.methods import AllReduceSGD, DiLoCo, LocalSGD, SlowMo, StreamingDiLoCo
-from offbeat.runtime.recording.verdicts import incarnations
+from offbeat.runtime.recording.verdicts import read_incarnations
 from offbeat.system.forks import start_fork_server
 from offbeat.util.errors import RunError
 from tests.support.elastic_runs import commits
@@ -32,6 +31,7 @@ from tests.support.runtime import (
     Access,
     Handover,
     PrivateStore,
+    connections,
     log,
     member,
     nodes,
@@ -73,7 +73,7 @@ def train(
     """Train one rank. With `waits`, pause before step RETURN until a rank asks to join."""
     member.HEARTBEAT_TIMEOUT, log.SNAPSHOT_INTERVAL = silence, 8
     worker.SLICE_BYTES = transfer.SLICE_BYTES = 16
-    nodes.LARGE, bucketed.BUCKET = 0, 128
+    nodes.LARGE_MODEL_BYTES, bucketed.BUCKET_BYTES = 0, 128
     rank, _ = rank_and_size()
     torch.manual_seed(rank)
     model, inner = build()
@@ -252,7 +252,7 @@ def test_a_partitioned_rank_commits_nothing_and_rejoins_after_a_restart(launcher
         far.up()
         assert "RunError: rank 0 was removed from the job" in launcher.expect(1, isolated)
         launcher.expect(0, start(0, host=far, silence=2.0), survivor)
-    assert len(commits(incarnations(tmp_path, 0)[0])) == FAULT
+    assert len(commits(read_incarnations(tmp_path, 0)[0])) == FAULT
     assert [result["first"] for result in launcher.results()] == [RETURN + 1, 0]
     assert_equal(launcher.results(), "own")
 
@@ -396,7 +396,7 @@ def train_with_a_bad_link(method):
 
 def train_through_faults(out, method):
     worker.SLICE_BYTES = transfer.SLICE_BYTES = 16
-    nodes.LARGE, bucketed.BUCKET = 0, 128
+    nodes.LARGE_MODEL_BYTES, bucketed.BUCKET_BYTES = 0, 128
     train_in_three_blocks(out, method)
     for sync_gradients in (False, True):
         train_with_a_nan_and_no_minimum(sync_gradients)

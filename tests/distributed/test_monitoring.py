@@ -31,8 +31,8 @@ from tests.support.paces import gathered
 from tests.support.runtime import (
     Alignment,
     Coordinates,
+    ErrorGuard,
     LossReader,
-    Recorder,
     Report,
     Sample,
     Status,
@@ -41,7 +41,7 @@ from tests.support.runtime import (
     history,
     is_sampled,
     monitor,
-    read_output,
+    watch_output,
 )
 
 STEPS, SLEEP = 20, 0.05
@@ -186,7 +186,7 @@ def test_cli_commands_read_a_recorded_job_or_explain_why_they_cannot(recorded, t
 
 
 def killed(out):
-    monitor.REPORT_EVERY, history.DELAY = 0.05, 0
+    monitor.REPORT_EVERY, history.EVENT_DELAY_SECONDS = 0.05, 0
     model = nn.Linear(3, 2, bias=False)
     sgd = torch.optim.SGD(model.parameters(), 0.01)
     optimizer = distribute(model, sgd, method=methods.LocalSGD(), out=out / "run")
@@ -207,7 +207,7 @@ def test_run_directory_of_a_killed_job_loads_and_is_reported_as_unfinished(tmp_p
 
 def test_loss_reader_sums_unscaled_losses_and_returns_none_if_unknown():
     weight, scaler, scales = torch.ones(2, requires_grad=True), torch.GradScaler("cpu"), []
-    backward, reader = torch.autograd.backward, LossReader(Recorder("it"), scales.append)
+    backward, reader = torch.autograd.backward, LossReader(ErrorGuard("it"), scales.append)
     try:
         for part in (1.0, 2.0):
             inner = checkpoint(torch.square, weight, use_reentrant=True)
@@ -276,7 +276,7 @@ def test_metrics_are_read_from_whole_lines_of_the_output(monkeypatch):
     found = []
     for step in track(range(2), console=Console(force_terminal=True)):  # It replaces both streams.
         if step == 0:
-            read_output({"score": r"score (\S+)"}, lambda name, value: found.append(value))
+            watch_output({"score": r"score (\S+)"}, lambda name, value: found.append(value))
         print("score", 7)
     Console(force_terminal=True).print("score 8")  # In color.
     print("score", 0.25, end="")

@@ -46,7 +46,7 @@ def remote(case):
         with (
             mock.patch.object(startup, "machine", return_value=f"boot/{rank}"),
             mock.patch.multiple(bucketed, MIN_GRADIENT_BUCKET=80, MIN_BACKEND_BUCKET=80),
-            mock.patch.object(reducer, "IN_FLIGHT", 2),
+            mock.patch.object(reducer, "BUCKETS_IN_FLIGHT", 2),
         ):
             case(rank)
 

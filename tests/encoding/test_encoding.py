@@ -30,7 +30,7 @@ from offbeat.encoding import (
     encode_apart,
     type_name,
 )
-from offbeat.encoding.slices import read_slice, slices, write_slice
+from offbeat.encoding.slices import cut_into_slices, read_slice, write_slice
 
 
 class Colour(enum.Enum):
@@ -184,7 +184,9 @@ def test_large_tensors_travel_in_slices_without_a_copy():
     data, sent = encode_apart([value, Counter([3, 3])], 8)
     assert [t.data_ptr() for t in sent] == [t.data_ptr() for t in value[1:4]]
     (found, counts), received = decode_apart(data, None)
-    for source, target in zip(slices(sent, 50), slices(received, 50), strict=True):
+    for source, target in zip(
+        cut_into_slices(sent, 50), cut_into_slices(received, 50), strict=True
+    ):
         assert len(read_slice(source)) <= 50
         write_slice(target, read_slice(source))
     torch.testing.assert_close(found, value, rtol=0, atol=0, check_stride=True)

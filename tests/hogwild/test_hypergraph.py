@@ -15,7 +15,7 @@ from offbeat.hogwild import (
     random_edges,
 )
 from offbeat.hogwild import hypergraph as module
-from offbeat.hogwild.hypergraph import differences
+from offbeat.hogwild.hypergraph import count_differences
 
 
 def hypergraph(edges: list[set[int]], count: int) -> Hypergraph:
@@ -64,7 +64,7 @@ def test_rho_can_be_set_independently_of_delta(rho):
     assert found.delta == pytest.approx(0.01)
     assert found.rho == pytest.approx(min(rho, 0.091), rel=0.06)
     pattern = pattern_for(10, 1000, rho)
-    assert found.rho == pytest.approx(differences(pattern, 1000) / 1000)
+    assert found.rho == pytest.approx(count_differences(pattern, 1000) / 1000)
 
 
 @pytest.mark.parametrize("edges", [[[1, 0]], [[0, 1], [2, 2]], [[0], []]])

@@ -22,27 +22,27 @@ from offbeat.hogwild.hypergraph import Hypergraph
 from offbeat.hogwild.kernels.compiling import compiled
 from offbeat.hogwild.kernels.kinds import SQUARED
 from offbeat.hogwild.kernels.loops import Rules, work
-from offbeat.hogwild.kernels.ring import default_hold, exchange, ring_of, shares
+from offbeat.hogwild.kernels.ring import default_hold, exchange, exchange_weights, ring_of
 from offbeat.hogwild.simulated import Interleaved
-from offbeat.hogwild.training import no_watch, shared_by_threads
+from offbeat.hogwild.training import new_shared_state, no_watch
 
 exchange = compiled(exchange)
 SMALL = SparseSVM(rows=600, features=3000, nonzeros=20)
 
 
 def test_beta_and_lambda_satisfy_the_equations_of_the_paper():
-    assert shares(1) == (1.0, 0.0)
+    assert exchange_weights(1) == (1.0, 0.0)
     golden = (5**0.5 - 1) / 2
-    assert shares(2) == pytest.approx((golden, 1 - golden))
+    assert exchange_weights(2) == pytest.approx((golden, 1 - golden))
     for clusters in (3, 4, 10, 100):
-        beta, mixing = shares(clusters)
+        beta, mixing = exchange_weights(clusters)
         assert beta + beta**clusters == pytest.approx(1)
         assert mixing == pytest.approx(1 - beta ** (clusters - 1))
 
 
 def exchanged(x, snapshots, cluster):
     """Apply the paper's exchange formula to `x` and `snapshots` in place."""
-    beta, mixing = shares(len(x))
+    beta, mixing = exchange_weights(len(x))
     following = (cluster + 1) % len(x)
     change, there = x[cluster] - snapshots[cluster], x[following].copy()
     x[following] = there + beta * change
@@ -161,7 +161,7 @@ def test_a_thread_exchanges_while_it_holds_the_token_and_passes_it_on(thread):
             ring.x[thread],
             np.float32(0.1),
             rules,
-            shared_by_threads(20),
+            new_shared_state(20),
             no_watch(2),
             ring,
             thread,
@@ -196,7 +196,7 @@ def test_the_token_is_passed_on_after_hold_edges(hold):
     instance = linear_instance(samples, loss=SQUARED, precision=np.float32)
     ring = ring_of(np.zeros((2, 20), np.float32), hold)
     rules = Rules(locked=0, atomic=False, delay_ns=0, most=1, chunk=4)
-    shared = shared_by_threads(20)._replace(stop=ring.token)
+    shared = new_shared_state(20)._replace(stop=ring.token)
     order, step = np.arange(20), np.float32(0.1)
     work(instance.costs, order, ring.x[0], step, rules, shared, no_watch(2), ring, 0)
     # One edge before the exchange, and `hold` edges after it.

@@ -20,7 +20,7 @@ from offbeat.hogwild import (
     train,
 )
 from offbeat.hogwild.kernels.kinds import HINGE, SQUARED
-from offbeat.hogwild.schemes import orders
+from offbeat.hogwild.schemes import shuffle_edges
 from offbeat.hogwild.simulated import Interleaved
 
 SMALL = SparseSVM(rows=600, features=3000, nonzeros=20)
@@ -59,7 +59,7 @@ def test_the_time_of_one_worker_matches_the_closed_form():
     settings = Settings(scheme="serial", workers=1, epochs=1, delay=1e-7)
     serial = simulate(SMALL, settings, times)
     sizes = SMALL.instance().sizes()
-    (order,) = orders(600, settings, np.random.default_rng(0))
+    (order,) = shuffle_edges(600, settings, np.random.default_rng(0))
     slower = np.exp(0.3 * np.random.default_rng([0, 1]).standard_normal(600))
     # A read, the gradient, a load and a store of each vertex.
     expected = ((3e-9 + 1e-9 * slower) * sizes[order] + 1e-7).sum()

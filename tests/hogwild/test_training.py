@@ -32,8 +32,8 @@ from offbeat.hogwild.hypergraph import Hypergraph
 from offbeat.hogwild.kernels.kinds import HINGE, LOGISTIC, SQUARED
 from offbeat.hogwild.kernels.loops import Rules, work
 from offbeat.hogwild.kernels.ring import ring_of
-from offbeat.hogwild.schemes import dealt, orders
-from offbeat.hogwild.training import no_watch, shared_by_threads, train_serially
+from offbeat.hogwild.schemes import shuffle_edges, split_among_workers
+from offbeat.hogwild.training import new_shared_state, no_watch, train_serially
 from offbeat.system.forks import start_fork_server
 from tests.support.hosts import wait_until
 
@@ -137,8 +137,8 @@ def run_epoch(instance: Instance, x, settings: Settings, *, step: float, seed: i
 
 
 def run_threads(instance: Instance, ring, settings: Settings, *, step: float, seed: int) -> None:
-    shared = shared_by_threads(instance.vertices)
-    (order,) = orders(instance.edges, settings, np.random.default_rng(seed))
+    shared = new_shared_state(instance.vertices)
+    (order,) = shuffle_edges(instance.edges, settings, np.random.default_rng(seed))
     rules = Rules(*settings.rules, most=instance.most, chunk=3)
     watch, gamma = no_watch(settings.workers), ring.x.dtype.type(step)
 
@@ -175,7 +175,7 @@ def test_the_step_size_decays_only_between_epochs():
     instance, rng = problem.instance(), np.random.default_rng(0)
     x = instance.start.copy()
     for step in (0.2, 0.1, 0.05):
-        (order,) = orders(300, outcome.settings, rng)
+        (order,) = shuffle_edges(300, outcome.settings, rng)
         train_serially(instance, order, x, np.float32(step))
     assert np.array_equal(outcome.x, x)
 
@@ -188,7 +188,9 @@ def test_each_edge_is_taken_once_an_epoch(scheme):
     instance = linear_instance(samples, loss=SQUARED, precision=np.float32)
     for workers in (1, 2, 3, 7):
         if scheme == "averaging":
-            drawn = orders(100, Settings(scheme=scheme, workers=workers), np.random.default_rng(0))
+            drawn = shuffle_edges(
+                100, Settings(scheme=scheme, workers=workers), np.random.default_rng(0)
+            )
             assert [sorted(order.tolist()) for order in drawn] == [list(range(100))] * workers
             assert len({tuple(order) for order in drawn}) == workers
         elif scheme == "hogwild++":
@@ -207,15 +209,15 @@ def test_each_edge_is_taken_once_an_epoch(scheme):
 @pytest.mark.parametrize("block", [1, 4, 7])
 def test_blocks_of_edges_stay_together_when_shuffled_and_partitioned(block):
     settings = Settings(block=block, workers=3)
-    (order,) = orders(30, settings, np.random.default_rng(0))
+    (order,) = shuffle_edges(30, settings, np.random.default_rng(0))
     assert sorted(order.tolist()) == list(range(30))
     assert order.tolist() != list(range(30))
-    shares = dealt([order], settings)
+    shares = split_among_workers([order], settings)
     assert sorted(np.concatenate(shares).tolist()) == list(range(30))
     if block < 7:
         owners = {edge // block: k for k, share in enumerate(shares) for edge in share}
         assert all(owners[edge // block] == k for k, share in enumerate(shares) for edge in share)
-    in_turn = dealt([order], Settings(scheme="round-robin", block=block, workers=3))
+    in_turn = split_among_workers([order], Settings(scheme="round-robin", block=block, workers=3))
     assert [share.tolist() for share in in_turn] == [order[k::3].tolist() for k in range(3)]
 
 
@@ -224,7 +226,7 @@ def test_the_averaging_scheme_returns_the_mean_of_independent_runs():
     outcome = train(problem, Settings(scheme="averaging", workers=2, epochs=1))
     instance, rng = problem.instance(), np.random.default_rng(0)
     ends = []
-    for order in orders(300, outcome.settings, rng):
+    for order in shuffle_edges(300, outcome.settings, rng):
         x = instance.start.copy()
         train_serially(instance, order, x, np.float32(problem.step))
         ends.append(x)
@@ -265,7 +267,7 @@ def test_round_robin_threads_update_in_the_serial_order():
     samples = Samples(hypergraph=graph, values=values, labels=np.ones(2000))
     instance = linear_instance(samples, loss=HINGE, precision=np.float32)
     settings = Settings(scheme="round-robin", workers=3)
-    (order,) = orders(2000, settings, np.random.default_rng(5))
+    (order,) = shuffle_edges(2000, settings, np.random.default_rng(5))
     x, alone, reverse = (instance.start.copy() for _ in range(3))
     run_epoch(instance, x, settings, step=1e15, seed=5)
     train_serially(instance, order, alone, np.float32(1e15))
@@ -294,7 +296,7 @@ def test_only_nonzero_gradients_are_written():
     costs, x, written = problem.instance().costs, np.zeros(40, np.float32), np.zeros(40)
     rng = np.random.default_rng(settings.seed)
     for _ in range(settings.epochs):
-        for edge in orders(300, settings, rng)[0]:
+        for edge in shuffle_edges(300, settings, rng)[0]:
             own = slice(costs.offsets[edge], costs.offsets[edge + 1])
             touched, values, label = costs.vertices[own], costs.values[own], costs.labels[edge]
             if label * (values @ x[touched]) < 1:

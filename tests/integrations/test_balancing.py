@@ -31,7 +31,7 @@ from tests.support.runtime import (
     Timing,
     agreement,
     distribute,
-    revised,
+    revise_plan,
 )
 
 
@@ -260,9 +260,9 @@ def test_batch_sizes_follow_lasting_speed_changes_and_ignore_stalls(tmp_path):
 def test_balancing_gives_up_on_smaller_batches_only_if_timings_are_steady():
     plan, fast = Plan(speeds=(3.0, 1.0), equal_seconds=0.3), Timing.of([0.1] * 8)
     noisy, steady = Timing.of([0.1, 0.2, 0.3, 0.5]), Timing.of([0.29, 0.3, 0.3, 0.31])
-    assert revised(plan, [fast, noisy], 8, 1, None) == plan
+    assert revise_plan(plan, [fast, noisy], 8, 1, None) == plan
     with pytest.raises(CannotBalance, match="as slow with 4 samples"):
-        revised(plan, [fast, steady], 8, 1, None)
+        revise_plan(plan, [fast, steady], 8, 1, None)
 
 
 # Scripts that are left to DDP

@@ -19,7 +19,7 @@ from tests.integrations import ddp_scripts as scripts
 from tests.support.hosts import wait_until
 from tests.support.launching import connect, job, start
 from tests.support.loop_ranks import assert_fine, run_ranks
-from tests.support.runtime import EMBEDDED
+from tests.support.runtime import EMBEDDED_STATE_KEY
 
 
 def fresh():
@@ -49,7 +49,7 @@ def interruptions(out):
         if lose_rank_1(optimizer, model):
             with pytest.raises(RunError, match="rank 1 is gone, and DiLoCo needs every rank"):
                 scripts.train(model, optimizer)
-    outer = optimizer.state_dict()["param_groups"][0][EMBEDDED]["outer"]
+    outer = optimizer.state_dict()["param_groups"][0][EMBEDDED_STATE_KEY]["outer"]
     assert outer["theta/momentum_buffer"].any()
     assert not (out / "unfinished.pt").exists(), "the script caught the error"
 

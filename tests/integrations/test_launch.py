@@ -18,7 +18,7 @@ from offbeat import RunError, load_run
 from offbeat.cli import main
 from offbeat.integrations.ddp import __main__ as runner
 from offbeat.integrations.ddp import hooks
-from offbeat.integrations.ddp.environment import KEEPS_DDP, MARKER, Settings
+from offbeat.integrations.ddp.environment import KEEPS_DDP, MARKER_VARIABLE, Settings
 from offbeat.methods import (
     ADPSGD,
     AllReduceSGD,
@@ -208,7 +208,7 @@ def test_launch_keeps_plain_ddp_unless_an_option_needs_the_offbeat_runtime(
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr("offbeat.cli.commands.launch._start_ranks", lambda *_: 0)
     assert main(["launch", "--nproc-per-node=2", "--method", *options.split(), __file__]) == 0
-    assert Settings.inherited().keeps_ddp == keeps_ddp
+    assert Settings.from_environment().keeps_ddp == keeps_ddp
 
 
 def armed_elsewhere(out):
@@ -463,7 +463,7 @@ def test_script_without_ddp_fails_unless_launch_keeps_plain_ddp(tmp_path, monkey
     monkeypatch.setattr(sys, "argv", [])
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.setenv(MARKER, "")
+    monkeypatch.setenv(MARKER_VARIABLE, "")
     (script := tmp_path / "train.py").write_text("raise SystemExit(0)")
     assert runner.main([str(script)]) == 1
     assert "the method was not used" in capsys.readouterr().err

@@ -11,7 +11,7 @@ from offbeat import methods
 from offbeat.methods import METHODS, capabilities
 from offbeat.planning.deployment import deploy
 from offbeat.util.labels import label
-from tests.support.runtime import Options, require_possible
+from tests.support.runtime import Options, require_supported_method
 from website.methods.committed import VARIANTS
 from website.methods.simulations import short_run
 
@@ -36,9 +36,9 @@ def test_planner_runtime_and_docs_agree_on_method_support(method):
     assert ("offbeat.run(" in deployment.code) == (in_script == "No")
     if in_script == "No":
         with pytest.raises(ValueError, match=r"offbeat\.run"):
-            require_possible(method, 8)
+            require_supported_method(method, 8)
         return
-    require_possible(method, 8)
+    require_supported_method(method, 8)
     if not runtime_options(deployment.options).allows_backend:
         assert operation == "No"
     elif gossip := capabilities.gossip_message(method):
@@ -65,7 +65,7 @@ def test_a_subclass_inherits_offloading_but_no_fast_path():
     class DiLoCo(methods.DiLoCo): ...
 
     assert capabilities.can_offload(DiLoCo())
-    assert not capabilities.is_one_of(DiLoCo(), capabilities.PLAIN_LOCAL_STEPS)
+    assert not capabilities.is_one_of(DiLoCo(), capabilities.PLAIN_LOCAL_STEP_METHODS)
     assert capabilities.backend_operation(DiLoCo()) is None
     assert not capabilities.is_built_in(methods.SlowMo(inner=DiLoCo()))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from offbeat.cli.spec import spec_of
+from offbeat.cli.spec import build_from_spec
 from offbeat.cluster import Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.config import build, experiment_parser, parse
@@ -95,7 +95,7 @@ def test_variants_reach_the_target_in_about_the_documented_samples(name: str):
     rate, printed = VARIANTS[name]
     variant = dataclasses.replace(
         experiment("SGD", rate, 80_000 if printed else 60_000),
-        method=spec_of(name, Method),
+        method=build_from_spec(name, Method),
         optimizer=functools.partial(OPTIMIZERS.get(name, torch.optim.SGD), lr=rate),
     )
     reached = simulated(variant).reached(TARGET)

@@ -13,7 +13,7 @@ from offbeat.experiments.simulator.delivery import Post
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import ADPSGD, StochasticGradientPush
 from offbeat.methods.ad_psgd import Difference, Offer
-from offbeat.methods.sgp import LEAST, PushSum, Share
+from offbeat.methods.sgp import MIN_SENDING_WEIGHT, PushSum, Share
 from offbeat.testing import Ledger, audited, check_conservation, check_ledger, random_cluster
 from offbeat.topology import Complete, Graph, Ring
 from tests.support.experiments import small_experiment
@@ -125,7 +125,7 @@ def test_a_worker_that_receives_no_shares_keeps_a_minimum_weight_and_converges(k
     drained = next(node for node in simulation.nodes if node.rank == 3)
     assert drained.round > 350
     weight = drained.state(PushSum).weight
-    assert LEAST / 2 <= weight < LEAST
+    assert MIN_SENDING_WEIGHT / 2 <= weight < MIN_SENDING_WEIGHT
     # Its de-biased parameters, at which it computes gradients, have also converged.
     assert simulation.setup.evaluate(drained.parameters / weight)["loss"] < run.metrics[0].loss / 9
     assert run.metrics[-1].loss < run.metrics[0].loss / 150

@@ -26,7 +26,7 @@ from offbeat.methods import (
     StochasticGradientPush,
     StreamingDiLoCo,
 )
-from offbeat.methods.dc_asgd import Backups, DelayCompensatedSGD, delay_compensated, mean_square
+from offbeat.methods.dc_asgd import Backups, DelayCompensatedSGD, compensate_delay, mean_square
 from offbeat.methods.sgp import PushSum
 from offbeat.methods.slowmo import slow_momentum
 from offbeat.methods.sparse_async_sgd import dense, part_of
@@ -58,7 +58,7 @@ def test_the_topology_field_of_a_custom_method_is_validated():
 
 def test_delay_compensation_matches_its_formula():
     g, x, x_bak = torch.tensor([1.0, -2.0]), torch.tensor([3.0, 3.0]), torch.tensor([1.0, 2.0])
-    assert delay_compensated(g, x, x_bak, 0.5).tolist() == [1 + 0.5 * 1 * 2, -2 + 0.5 * 4 * 1]
+    assert compensate_delay(g, x, x_bak, 0.5).tolist() == [1 + 0.5 * 1 * 2, -2 + 0.5 * 4 * 1]
     assert g.tolist() == [1, -2]
 
 

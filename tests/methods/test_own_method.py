@@ -12,7 +12,7 @@ import torch
 import offbeat
 from offbeat import Budget, Cluster, Experiment
 from offbeat.cli import main
-from offbeat.cli.spec import spec_of
+from offbeat.cli.spec import build_from_spec
 from offbeat.compare import compare, compare_runs
 from offbeat.compression import Compressed, TopK
 from offbeat.core.messages import MessageError, codec_of, unpack
@@ -47,7 +47,7 @@ def test_recorded_values_are_averaged_over_nodes_in_simulations_and_real_runs(tm
 
 def in_a_loop(out):
     model = torch.nn.Linear(4, 1, bias=False)
-    sgd, method = torch.optim.SGD(model.parameters(), 0.1), spec_of(METHOD, offbeat.Method)
+    sgd, method = torch.optim.SGD(model.parameters(), 0.1), build_from_spec(METHOD, offbeat.Method)
     with offbeat.distribute(model, sgd, method=method, out=out / "run") as optimizer:
         model(torch.tensor([3.0, 4.0, 5.0, 6.0])).backward()
         optimizer.step()
@@ -70,7 +70,7 @@ def test_node_record_rejects_a_vector():
 
 
 def test_a_compressed_field_is_sent_saved_and_timed_at_its_own_size():
-    method = spec_of(METHOD, offbeat.Method)
+    method = build_from_spec(METHOD, offbeat.Method)
     check_method(method)
     check_resume(method)
     update = sys.modules[type(method).__module__].Update

@@ -31,7 +31,7 @@ from offbeat.methods import (
     StreamingDiLoCo,
 )
 from offbeat.methods.async_sgd import Push
-from offbeat.methods.dc_asgd import delay_compensated
+from offbeat.methods.dc_asgd import compensate_delay
 from offbeat.methods.slowmo import slow_momentum
 from offbeat.problems import Digits
 from offbeat.schedule import Cosine, Steps
@@ -178,7 +178,7 @@ def test_delay_compensation_is_exact_on_a_parabola_where_lambda_g_squared_is_its
         return
     strength = curvature / gradient**2
     x, x_bak = torch.tensor([now], dtype=torch.double), torch.tensor([backup], dtype=torch.double)
-    compensated = delay_compensated(gradient, x, x_bak, strength)
+    compensated = compensate_delay(gradient, x, x_bak, strength)
     assert compensated.item() == pytest.approx(slope(now), abs=1e-9)
 
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 import offbeat
 from offbeat.methods import SGD
 from offbeat.optim import LAMB, LARS, NormalizedMomentumLARS, without_decay
-from offbeat.optim.layerwise import CHUNK, chunks
+from offbeat.optim.layerwise import CHUNK_BYTES, chunks
 from offbeat.problems import Digits
 from offbeat.schedule import Polynomial
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
@@ -180,12 +180,23 @@ def test_mixed_sizes_and_dtypes_match_stepping_each_tensor_separately(made):
 
 
 def test_chunks_limit_size_on_cpu_and_include_every_tensor():
-    rows = [torch.zeros(n, dtype=torch.uint8) for n in (3, CHUNK, 5, 1, CHUNK - 6, 1, CHUNK + 1, 2)]
+    rows = [
+        torch.zeros(n, dtype=torch.uint8)
+        for n in (3, CHUNK_BYTES, 5, 1, CHUNK_BYTES - 6, 1, CHUNK_BYTES + 1, 2)
+    ]
     found = list(chunks([*rows, torch.zeros(2), *rows[:1]]))
     sizes = [[len(tensor) for tensor in some] for some in found]
-    assert sizes == [[3], [CHUNK], [5, 1, CHUNK - 6], [1], [CHUNK + 1], [2, 3], [2]]
+    assert sizes == [
+        [3],
+        [CHUNK_BYTES],
+        [5, 1, CHUNK_BYTES - 6],
+        [1],
+        [CHUNK_BYTES + 1],
+        [2, 3],
+        [2],
+    ]
     assert list(chunks([])) == []
-    elsewhere = [torch.zeros(CHUNK, device="meta") for _ in range(3)]
+    elsewhere = [torch.zeros(CHUNK_BYTES, device="meta") for _ in range(3)]
     assert [len(some) for some in chunks(elsewhere)] == [3]
 
 

@@ -21,10 +21,10 @@ CLUSTER = offbeat.Cluster(workers=8, parameters="1.3B")
 def test_stored_loss_fit_and_documented_table_match_the_source_data():
     benchmark = importlib.import_module("benchmarks.accuracy.published_losses")
     known = benchmark.results()
-    assert asdict(benchmark.fitted(known)) == pytest.approx(asdict(loss.packaged_fit()), rel=0.01)
+    assert asdict(benchmark.fitted(known)) == pytest.approx(asdict(loss.published_fit()), rel=0.01)
     page = (ROOT / "docs/reference/plan.md").read_text()
     assert "\n".join(benchmark.held_out_table(known)) in page
-    assert loss.DATA.read_text().endswith(
+    assert loss.EVIDENCE_FILE.read_text().endswith(
         benchmark.benchmark_section(load_results("communication"))
     )
 

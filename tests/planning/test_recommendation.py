@@ -10,7 +10,7 @@ import offbeat
 from offbeat import Cluster
 from offbeat import methods as m
 from offbeat.cli.commands import launch
-from offbeat.cli.spec import spec_of
+from offbeat.cli.spec import build_from_spec
 from offbeat.cluster import Lognormal
 from offbeat.compression import E3M0, Half
 from offbeat.planning import links, planner
@@ -145,7 +145,7 @@ def test_plan_with_min_workers_reaches_the_target_and_prints_elastic_commands():
     assert "min_workers=2" in result.snippet
     assert "OFFBEAT_WORKERS=3 torchrun" in result.command
     ((_, comparison),) = text.measurement(result)
-    compared = spec_of(shlex.split(comparison)[3], offbeat.Method)
+    compared = build_from_spec(shlex.split(comparison)[3], offbeat.Method)
     assert compared == replace(result.best.deployment.method, min_workers=None)
 
 
@@ -169,13 +169,13 @@ def test_high_latency_step_time_includes_the_tcp_window_and_bucket_latency():
     methods = {"ddp": m.AllReduceSGD(), "diloco": m.DiLoCo(local_steps=1)}
     methods["elastic"] = m.DiLoCo(local_steps=1, min_workers=1)
     result = plan(methods, cluster=cluster, step_seconds=1e-6, overlap=False, utilization=None)
-    one = 160e6 / (links.WINDOW / 0.2)
+    one = 160e6 / (links.TCP_WINDOW_BYTES / 0.2)
     expected = {"ddp": one / 2 + 0.2, "diloco": one / 16 + 2 * 0.2, "elastic": one / 16 + 0.8}
     for name, seconds in expected.items():
         low, high = result[name].step_range
         assert low < result[name].prediction.step_seconds == pytest.approx(seconds, rel=0.01)
         assert high > seconds
-    assert all(links.connections(t) == stream_count(t) for t in (0, 0.004, 0.011, 0.05, 1))
+    assert all(links.connection_count(t) == stream_count(t) for t in (0, 0.004, 0.011, 0.05, 1))
 
 
 def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkeypatch):

@@ -13,8 +13,8 @@ import torch
 import offbeat
 from offbeat import methods
 from offbeat.cli import main
-from offbeat.cli.spec import spec_of
-from offbeat.compare.kept import kept_target
+from offbeat.cli.spec import build_from_spec
+from offbeat.compare.kept import target_from_tables
 from offbeat.experiments.runs import run_directories
 from offbeat.experiments.scripts import script_run
 from offbeat.planning.scripts.jobs import Jobs, ScriptFailed
@@ -52,7 +52,9 @@ def launches(tmp_path, monkeypatch):
         steps = [Step(n, (n + 1) / 100, 0.01, 0.0, x, rate, 0, 0) for n, x in enumerate(losses)]
         sgd = torch.optim.SGD(torch.nn.Linear(1000, 1000, bias=False).parameters(), rate)
         resumed = "--resume" in jobs.command and is_later
-        run = script_run(spec_of(method, offbeat.Method), sgd, jobs.workers, has_resumed=resumed)
+        run = script_run(
+            build_from_spec(method, offbeat.Method), sgd, jobs.workers, has_resumed=resumed
+        )
         (folder / "run").mkdir()
         history = History(folder / "run", run, None, is_synchronous=True)
         for worker in range(jobs.workers):
@@ -124,7 +126,7 @@ def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeyp
     table = pd.read_csv("out/summary.csv")
     assert table["training_loss"].tolist() == pytest.approx([1, 1.25])
     assert table["loss_gap"].tolist() == pytest.approx([0, 0.25])
-    kept = kept_target(run_directories(Path("out")))
+    kept = target_from_tables(run_directories(Path("out")))
     assert (kept.metric, kept.value) == ("loss", pytest.approx(1.25))
     assert "The target is loss 1.25." in capsys.readouterr().out
     page = Path("out/report.html").read_text()

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from offbeat.problems import DataError
-from offbeat.problems.fetch import PublishedFile, download, obtain
+from offbeat.problems.fetch import PublishedFile, download, obtain_files
 from tests.support.published import idx, one_line, published, sha256
 
 
@@ -20,7 +20,7 @@ def test_damaged_file_fails_checksum_verification(tmp_path, packed, damage):
     expected = sha256(content)
     path.write_bytes(damage(content))
     with pytest.raises(DataError) as caught:
-        obtain("tiny", [file], data_dir=str(tmp_path))
+        obtain_files("tiny", [file], data_dir=str(tmp_path))
     assert one_line(caught) == (
         f"{path} failed checksum verification: {len(damage(content))} bytes with sha256 "
         f"{sha256(damage(content))}, expected {expected}; "
@@ -34,18 +34,18 @@ def test_nothing_is_downloaded_if_data_dir_is_given(tmp_path, site):
     (folder / file.name).write_bytes(packed)
     (tmp_path / "given").mkdir()
     with pytest.raises(DataError, match=f"^tiny is incomplete in {tmp_path}/given: get labels.gz"):
-        obtain("tiny", [file], data_dir=str(tmp_path / "given"))
+        obtain_files("tiny", [file], data_dir=str(tmp_path / "given"))
     assert not list((tmp_path / "given").iterdir())
     with pytest.raises(
         DataError, match=f"incomplete in {tmp_path}/none, which is not a directory: get"
     ):
-        obtain("tiny", [file], data_dir=str(tmp_path / "none"))
+        obtain_files("tiny", [file], data_dir=str(tmp_path / "none"))
 
 
 def test_error_lists_every_missing_file(tmp_path):
     files = [published(name, idx([1]))[0] for name in ("a.gz", "b.gz")]
     with pytest.raises(DataError) as caught:
-        obtain("tiny", files, data_dir=str(tmp_path))
+        obtain_files("tiny", files, data_dir=str(tmp_path))
     for file in files:
         assert f"{file.name} (sha256 {file.sha256}) from {file.urls[0]}" in one_line(caught)
 
@@ -53,9 +53,9 @@ def test_error_lists_every_missing_file(tmp_path):
 def test_decompressed_copy_is_accepted_only_if_it_has_a_checksum(tmp_path):
     file, packed = published("labels.gz", idx([1]))
     (tmp_path / "labels").write_bytes(gzip.decompress(packed))
-    assert obtain("tiny", [file], data_dir=str(tmp_path)) == [tmp_path / "labels"]
+    assert obtain_files("tiny", [file], data_dir=str(tmp_path)) == [tmp_path / "labels"]
     with pytest.raises(DataError, match="incomplete"):
-        obtain("tiny", [replace(file, unpacked_sha256=None)], data_dir=str(tmp_path))
+        obtain_files("tiny", [replace(file, unpacked_sha256=None)], data_dir=str(tmp_path))
 
 
 def test_offbeat_data_is_searched_before_the_cache_and_both_before_downloading(
@@ -68,10 +68,10 @@ def test_offbeat_data_is_searched_before_the_cache_and_both_before_downloading(
         folder.mkdir(parents=True)
         (folder / file.name).write_bytes(packed)
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path / "named"))
-    assert obtain("tiny", [file], subfolders=("sub",)) == [named / file.name]
-    assert obtain("tiny", [file], subfolders=("other",)) == [cache / file.name]
+    assert obtain_files("tiny", [file], subfolders=("sub",)) == [named / file.name]
+    assert obtain_files("tiny", [file], subfolders=("other",)) == [cache / file.name]
     monkeypatch.delenv("OFFBEAT_DATA")
-    assert obtain("tiny", [file], subfolders=("sub",)) == [cache / file.name]
+    assert obtain_files("tiny", [file], subfolders=("sub",)) == [cache / file.name]
 
 
 def test_download_tries_the_next_url_and_leaves_no_partial_file(tmp_path, site):
@@ -100,7 +100,7 @@ def test_failed_download_lists_the_searched_folders(tmp_path, home, monkeypatch)
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
     file, _ = published("labels.gz", idx([1]), "nonsense://")
     with pytest.raises(DataError) as caught:
-        obtain("tiny", [file])
+        obtain_files("tiny", [file])
     assert one_line(caught).startswith(
         f"labels.gz is missing in {tmp_path}, {home}/.cache/offbeat/tiny; cannot download labels.gz"
     )
@@ -122,28 +122,28 @@ def test_file_without_a_published_checksum_is_verified_against_its_first_downloa
     (folder / "plain").write_bytes(b"1 2:3")
     file, cache = unchecked(base), home / ".cache" / "offbeat" / "tiny"
     with pytest.warns(UserWarning, match="no published checksum") as caught:
-        [path] = obtain("tiny", [file])
+        [path] = obtain_files("tiny", [file])
     assert str(caught[0].message) == (
         f"{base}plain has no published checksum, so the download is unverified; its sha256 "
         f"{sha256(b'1 2:3')} is saved in plain.sha256 and verified on later reads"
     )
     assert path == cache / "plain"
     assert sorted(p.name for p in cache.iterdir()) == ["plain", "plain.sha256"]
-    assert obtain("tiny", [file]) == [path]
+    assert obtain_files("tiny", [file]) == [path]
     path.write_bytes(b"1 2:4")
     with pytest.raises(DataError, match=f"failed checksum .* expected {sha256(b'1 2:3')}"):
-        obtain("tiny", [file])
+        obtain_files("tiny", [file])
 
 
 def test_local_file_without_a_published_checksum_is_accepted(tmp_path):
     file = unchecked("http://127.0.0.1:9/")
     with pytest.raises(DataError) as caught:
-        obtain("tiny", [file], data_dir=str(tmp_path))
+        obtain_files("tiny", [file], data_dir=str(tmp_path))
     assert one_line(caught) == (
         f"tiny is incomplete in {tmp_path}: get plain from http://127.0.0.1:9/plain"
     )
     (tmp_path / "plain").write_bytes(b"any")
-    assert obtain("tiny", [file], data_dir=str(tmp_path)) == [tmp_path / "plain"]
+    assert obtain_files("tiny", [file], data_dir=str(tmp_path)) == [tmp_path / "plain"]
 
 
 class CutShort(http.server.BaseHTTPRequestHandler):

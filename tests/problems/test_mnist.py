@@ -114,7 +114,7 @@ def tiny_set(folder, base, *, labels=LABELS, images=WHITE):
     """Return a dataset with this training data and four test images, served from `folder`."""
     arrays = (images, labels, np.zeros((4, 28, 28)), np.arange(4) % 3)
     files = []
-    for name, array in zip(mnist.NAMES, arrays, strict=True):
+    for name, array in zip(mnist.FILE_NAMES, arrays, strict=True):
         file, packed = published(name, idx(array), base)
         (folder / name).write_bytes(packed)
         files.append(file)
@@ -134,8 +134,8 @@ def test_files_are_downloaded_once_to_the_cache(site, home):
     assert data.test.targets.tolist() == [0, 1, 2, 0]
     torch.testing.assert_close(data.train.inputs, torch.full((5, 1, 28, 28), (1 - 0.286) / 0.353))
     cache = home / ".cache" / "offbeat" / "tiny"
-    assert sorted(path.name for path in cache.iterdir()) == sorted(mnist.NAMES)
-    for name in mnist.NAMES:
+    assert sorted(path.name for path in cache.iterdir()) == sorted(mnist.FILE_NAMES)
+    for name in mnist.FILE_NAMES:
         (folder / name).unlink()
     assert len(read(files, limit=3).test) == 3
 
@@ -164,7 +164,7 @@ def test_mismatched_image_and_label_files_are_rejected(site, tmp_path, images):
 def test_available_requires_all_four_files(tmp_path, home):
     problem = FashionMNIST(data_dir=str(tmp_path))
     assert not problem.available()
-    for name in mnist.NAMES[:3]:
+    for name in mnist.FILE_NAMES[:3]:
         (tmp_path / name).touch()
     assert not problem.available()
     (tmp_path / "fashion-mnist").mkdir()
@@ -189,7 +189,7 @@ def test_fashion_mnist_has_the_expected_counts_and_normalization():
 @pytest.mark.parametrize("problem", [MNIST, FashionMNIST])
 def test_other_files_with_the_same_names_fail_checksum_verification(problem, tmp_path, home):
     labels = gzip.compress(idx(np.zeros(4)))
-    for name in mnist.NAMES:
+    for name in mnist.FILE_NAMES:
         (tmp_path / name).write_bytes(labels)
     with pytest.raises(DataError, match="failed checksum verification"):
         problem(data_dir=str(tmp_path)).data()

@@ -24,7 +24,7 @@ from offbeat.problems import (
     Split,
     Supervised,
 )
-from offbeat.problems.classification import class_beyond
+from offbeat.problems.classification import first_invalid_class
 from offbeat.problems.digits import read_digits
 from offbeat.problems.holdout import hold_out
 
@@ -293,5 +293,5 @@ def test_supervised_regression_has_no_accuracy():
     ],
 )
 def test_class_beyond_finds_targets_without_a_logit(outputs, targets, beyond):
-    found = class_beyond(outputs, targets)
+    found = first_invalid_class(outputs, targets)
     assert (found and found[1]) == beyond

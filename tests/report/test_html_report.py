@@ -20,7 +20,7 @@ from offbeat.compare import compare_runs
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD, StochasticGradientPush
 from offbeat.problems import LeastSquares
 from offbeat.report.html import find_runs, write_report
-from offbeat.report.html.arrays import binned
+from offbeat.report.html.arrays import bin_totals
 from offbeat.report.html.network import network_data
 from offbeat.report.html.staleness import gradient_owners
 from offbeat.report.html.timeline import timeline_data
@@ -444,7 +444,7 @@ def test_the_same_runs_give_the_same_file(runs, page_file, tmp_path):
 
 def test_binned_spreads_each_amount_evenly_over_the_bins_of_its_interval():
     edges = np.array([0.0, 1.0, 2.0, 3.0])
-    found = binned(np.array([0.5, 2.5]), np.array([2.0, 2.5]), np.array([3.0, 7.0]), edges)
+    found = bin_totals(np.array([0.5, 2.5]), np.array([2.0, 2.5]), np.array([3.0, 7.0]), edges)
     assert found == pytest.approx([1.0, 2.0, 7.0])
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from offbeat.charts.look import relabeled
+from offbeat.charts.look import relabel_exhibits
 from offbeat.cli import main
 from offbeat.compare import compare, compare_runs
 from offbeat.experiments.naming import group_runs
@@ -136,7 +136,7 @@ def test_a_sweep_shows_default_learning_rates_missed_targets_and_any_metric(caps
     assert table.rows[0][1].endswith(", missed the target")
     assert f"128 samples or training loss 0.01, whichever comes first. {rates}" in table.note
     for labels in (["a", "LAMB"], {"optimizer=LARS": "a"}):
-        (table,) = relabeled(exhibits, labels).tables.values()
+        (table,) = relabel_exhibits(exhibits, labels).tables.values()
         assert table.head == ["batch size", "a", "LAMB"]
 
 
@@ -157,7 +157,7 @@ def test_an_analysis_averages_seeds_in_the_order_of_the_sweep():
     assert main(f"analyze runs {measures} --out out".split()) == 0
     rows = rows_of("out/analysis.csv")
     assert [row["group"] for row in rows] == ["Ring", "Ring", "Complete", "Complete"]
-    exhibits = relabeled(saved_exhibits([Path("out")], None), ["a", "b"])
+    exhibits = relabel_exhibits(saved_exhibits([Path("out")], None), ["a", "b"])
     table, chart = exhibits.tables["analysis"], exhibits.charts["4-top-hessian-eigenvalue"]
     assert table.head == ["", "a", "b"]
     cells = {title: own for title, *own in table.rows}

@@ -11,7 +11,7 @@ from matplotlib.image import imread
 
 from offbeat import Budget, Cluster, simulate
 from offbeat.charts.palette import COLORS
-from offbeat.cli.output import nodes, summary
+from offbeat.cli.output import nodes, summary_lines
 from offbeat.core.trace import Trace
 from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
@@ -107,7 +107,9 @@ def test_the_summary_describes_the_numbers_of_workers_and_servers():
 
 
 def test_the_summary_shows_the_stop_reason_and_notes(asynchronous):
-    lines = dict(summary(dataclasses.replace(asynchronous, stop="error", notes=["node 1 left"])))
+    lines = dict(
+        summary_lines(dataclasses.replace(asynchronous, stop="error", notes=["node 1 left"]))
+    )
     assert lines["stopped"] == "error"
     assert lines["note"] == "node 1 left"
     assert lines["run"] == "AsyncSGD on Digits, simulated: 4 workers + 1 server"

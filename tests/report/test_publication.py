@@ -13,7 +13,7 @@ from offbeat.charts.interactive import plotly_figure
 from offbeat.charts.markup import latex_table, latex_text, markdown_text
 from offbeat.charts.model import Chart, Mark, Panel, Series, Table
 from offbeat.cli import main
-from offbeat.cli.output import summary
+from offbeat.cli.output import summary_lines
 from offbeat.experiments.runs import load_run
 from offbeat.methods import DPSGD, SGD
 from offbeat.report.publication import export_results
@@ -81,7 +81,7 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     )
     assert main(["compare", "SGD", "AsyncSGD", *options.split(), "--out", "out"]) == 0
     assert "spread: the last value of each run" in capsys.readouterr().out
-    assert summary(load_run(Path("out/SGD")))[0][1].startswith("SGD on tiny, ")
+    assert summary_lines(load_run(Path("out/SGD")))[0][1].startswith("SGD on tiny, ")
     figures = ["loss", "spread", "timeline", "train_loss-loss"]
     assert export("out", "document") == sorted(
         [*(f"{name}.pdf" for name in figures), "main.tex", "results.tex"]

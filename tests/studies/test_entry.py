@@ -18,7 +18,7 @@ from offbeat.studies import (
 )
 from offbeat.studies.cells import Planner
 from offbeat.studies.curves import cost_to_finish
-from offbeat.studies.entry import entered_parts, with_entry
+from offbeat.studies.entry import parts_for_entry, with_entry
 from offbeat.studies.grid import points
 from offbeat.studies.validation import example_cells
 from offbeat.textio.csv_output import read_rows
@@ -117,7 +117,7 @@ def test_a_method_from_a_user_file_is_ranked_in_the_communication_study(
 @pytest.mark.parametrize("name", sorted(set(study_names()) - {"delay-rule", "hogwild"}))
 def test_a_method_can_be_entered_against_the_included_results_of_a_study(name):
     saved = load_results(name)
-    study, part = saved.study, entered_parts(saved.study)[0]
+    study, part = saved.study, parts_for_entry(saved.study)[0]
     assert check_study(with_entry(study, {"method": "DANA"}, {}))[part][1] >= 3
     by = study.entry.by or study.parts[part].tune.by
     assert all(isfinite(saved.data.values(part, p, by)).any() for p in points(study.parts[part]))

@@ -6,8 +6,8 @@ import pytest
 
 from offbeat.studies import load_study, study_names
 from offbeat.studies.adapting.parts import with_parts
-from offbeat.studies.adapting.text import described
-from offbeat.studies.adapting.variables import constants, with_variables
+from offbeat.studies.adapting.text import render_study_text
+from offbeat.studies.adapting.variables import settable_variables, with_variables
 
 BUILT_IN = r"MNIST|CIFAR|digits|Shakespeare|Multi30k|WMT17|a9a|LeNet|ResNet-20|[Rr]eal data"
 # Phrases with a number that equals a variable's default, but does not refer to it.
@@ -33,7 +33,7 @@ def templates(name, scale):
 
 
 def text_of(study):
-    study = described(study)
+    study = render_study_text(study)
     texts = [study.question, study.description, *study.notes]
     texts += [part.title for part in study.parts.values()]
     texts += [text for figure in study.figures.values() for text in (figure.title, figure.caption)]
@@ -46,7 +46,7 @@ def text_of(study):
 def test_study_text_contains_no_default_value_after_every_variable_is_changed(name):
     for scale in ("quick", "laptop", "paper"):
         study = templates(name, scale)
-        defaults = {k: v for k, v in constants(study).items() if type(v) in (int, float)}
+        defaults = {k: v for k, v in settable_variables(study).items() if type(v) in (int, float)}
         text = text_of(with_variables(study, {k: 7.77 * v + 7777 for k, v in defaults.items()}))
         text = re.sub(COINCIDENCES.get(name, "$^"), "", text)
         found = re.finditer(r"(?<![\w.,-])\d+(,\d{3})*(\.\d+)?\b", text)
@@ -54,7 +54,7 @@ def test_study_text_contains_no_default_value_after_every_variable_is_changed(na
         assert [text[max(0, m.start() - 12) : m.end() + 12] for m in stale] == []
         own = study.model_copy(update={"overrides": {"problem": "mine.py:cnn"}})
         assert re.findall(BUILT_IN, text_of(own)) == []
-        assert described(own).published == []
+        assert render_study_text(own).published == []
     for part in study.parts:
         text_of(with_parts(study, [part]))
 

@@ -119,7 +119,7 @@ def _carry_out(
     sys.modules.pop("offbeat.system.fork_server", None)
     sys.argv = ["offbeat", *arguments]
     with host.entered() if host else nullcontext():
-        forks._IMPORTED = count_threads(), count_open_files()
+        forks._COUNTS_AT_IMPORT = count_threads(), count_open_files()
         if script is None:
             sys.exit(main())
         runpy.run_path(str(script), run_name="__main__")

@@ -11,7 +11,7 @@ from offbeat.collectives.elastic import COORDINATOR, Verdict
 from offbeat.runtime.engine.causes import Kind
 from offbeat.runtime.engine.clock import SECOND
 from offbeat.runtime.recording.journal import read_journal
-from offbeat.runtime.recording.verdicts import Incarnation, incarnations
+from offbeat.runtime.recording.verdicts import Incarnation, read_incarnations
 from offbeat.testing.observed import ObservedRun, wrong_with_samples
 
 
@@ -44,7 +44,7 @@ class ElasticRun(ObservedRun):
 
     def processes(self) -> list[Incarnation]:
         ranks = range(self.run.experiment.cluster.workers)
-        return [process for rank in ranks for process in incarnations(self.journals, rank)]
+        return [process for rank in ranks for process in read_incarnations(self.journals, rank)]
 
     def wrong(self) -> list[str]:
         found = self.wrong_with_result()

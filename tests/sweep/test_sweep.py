@@ -18,13 +18,13 @@ import torch
 
 from offbeat import Budget, Cluster, Experiment
 from offbeat.cli import main
-from offbeat.cli.parsers import named_values
+from offbeat.cli.parsers import split_name_and_values
 from offbeat.experiments.runs import load_run
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import CSV, Digits, LeastSquares
 from offbeat.sweep import Row, grid, pivot, stable_rates, sweep
-from offbeat.sweep.pivot import markdown
-from offbeat.sweep.stable import chance_of
+from offbeat.sweep.pivot import markdown_table
+from offbeat.sweep.stable import chance_accuracy
 from tests.support.commands import Command
 from tests.support.hosts import wait_until
 
@@ -151,12 +151,12 @@ def test_custom_metrics_of_a_problem_become_columns():
 
 
 def test_labels_are_escaped_in_markdown():
-    assert markdown(["a|b $1 *c* d_e"], []).startswith(r"| a\|b \$1 \*c\* d_e |")
+    assert markdown_table(["a|b $1 *c* d_e"], []).startswith(r"| a\|b \$1 \*c\* d_e |")
 
 
 def test_swept_values_are_not_split_at_commas_inside_brackets_or_quotes():
     def values_of(text):
-        return named_values("--over", f"name={text}")[1]
+        return split_name_and_values("--over", f"name={text}")[1]
 
     assert values_of("1, 2") == ["1", "2"]
     assert values_of("[1, 2]") == ["1", "2"]
@@ -522,7 +522,7 @@ def test_chance_accuracy_is_the_frequency_of_the_most_common_class():
         optimizer=torch.optim.SGD,
         budget=Budget(samples=640),
     )
-    assert chance_of(experiment) == most / len(targets)
+    assert chance_accuracy(experiment) == most / len(targets)
 
 
 # Bad input

@@ -60,7 +60,7 @@ if __name__ == "__main__":
     begun("a thread")
     ended.set()
     thread.join()
-    while forks.count_threads() > forks._IMPORTED[0]:
+    while forks.count_threads() > forks._COUNTS_AT_IMPORT[0]:
         time.sleep(0.01)  # Joined in Python, it may still end in the system.
     with open("opened", "w"):
         begun("a file")
@@ -180,7 +180,8 @@ from offbeat.system import forks
 
 said, saying = os.pipe()
 code = f"import os, sys; os.write({saying}, repr(sys.argv[1:]).encode())"
-os.waitpid(forks._fork("python", ["python", "-B", "-c", code, "run", "--help"], [saying]), 0)
+words = ["python", "-B", "-c", code, "run", "--help"]
+os.waitpid(forks._fork_instead_of_spawn("python", words, [saying]), 0)
 os.close(saying)
 print(os.read(said, 100).decode())
 """
@@ -243,7 +244,10 @@ def fork_while_signalled(found: Connection) -> None:
     """Start a fork server, and raise SIGTERM during its fork."""
     os.register_at_fork(before=lambda: signal.raise_signal(signal.SIGTERM))
     try:
-        with interrupted_by_sigterm(), patch("multiprocessing.util.spawnv_passfds", forks._fork):
+        with (
+            interrupted_by_sigterm(),
+            patch("multiprocessing.util.spawnv_passfds", forks._fork_instead_of_spawn),
+        ):
             start_fork_server()
         found.send("lost")
     except KeyboardInterrupt:

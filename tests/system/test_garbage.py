@@ -12,7 +12,7 @@ class Target:
 
 
 def test_on_collected_calls_back_once_with_its_arguments_and_is_then_released() -> None:
-    waiting = len(garbage._WAITING)
+    waiting = len(garbage._PENDING_FINALIZERS)
     called: list[tuple[int, str]] = []
     target, other = Target(), Target()
     on_collected(target, lambda *said: called.append(said), 1, "a")
@@ -22,10 +22,10 @@ def test_on_collected_calls_back_once_with_its_arguments_and_is_then_released() 
     assert called == [(1, "a")]
     gc.collect()
     assert called == [(1, "a")]
-    assert len(garbage._WAITING) == waiting + 1
+    assert len(garbage._PENDING_FINALIZERS) == waiting + 1
     del other
     assert called == [(1, "a"), (2, "b")]
-    assert len(garbage._WAITING) == waiting
+    assert len(garbage._PENDING_FINALIZERS) == waiting
 
 
 def test_on_collected_runs_in_the_thread_that_collects_a_cycle() -> None:

@@ -240,7 +240,7 @@ def interrupted(out: Path) -> None:
         else:
             wait_until((out / "interrupted").exists)
 
-    stepping.NOTICE = 3600.0  # Only the signal can end the wait.
+    stepping.NOTICE_SECONDS = 3600.0  # Only the signal can end the wait.
     try:
         train(AllReduceSGD(), steps=3, begun=begun)
     except KeyboardInterrupt:
@@ -299,7 +299,7 @@ def stuffed(out: Path) -> None:
             signal.signal(signal.SIGALRM, give_up)
             signal_during_the_next_wait(signal.SIGALRM)
 
-    host.OUTBOX_TIMEOUT = stepping.NOTICE = 3600.0  # Only the signal can end the wait.
+    host.OUTBOX_TIMEOUT = stepping.NOTICE_SECONDS = 3600.0  # Only the signal can end the wait.
     try:
         train(AllReduceSGD(), steps=3, begun=begun)
     except Alarm:

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from offbeat.tensors.fast_paths import functional_step, gradients, is_untouched
-from offbeat.tensors.flat_optimizer import ELEMENTWISE, ParameterOptimizer, _fast_step
+from offbeat.tensors.fast_paths import functional_step, gradients, has_unmodified_step
+from offbeat.tensors.flat_optimizer import ELEMENTWISE_OPTIMIZERS, ParameterOptimizer, _fast_step
 from offbeat.tensors.parameters import Layout
 
 SGDS = [
@@ -26,7 +26,7 @@ SGDS = [
     {"lr": torch.tensor(0.2), "momentum": 0.5},
 ]
 CASES = [
-    *((kind, {}) for kind in ELEMENTWISE),
+    *((kind, {}) for kind in ELEMENTWISE_OPTIMIZERS),
     *((torch.optim.SGD, given) for given in SGDS),
     (torch.optim.Adam, {"amsgrad": True, "betas": (0.5, 0.6), "eps": 0.1, "weight_decay": 0.1}),
     (torch.optim.AdamW, {"fused": True, "maximize": True}),
@@ -153,19 +153,24 @@ def test_a_step_patched_on_the_optimizer_class_is_called(
     monkeypatch.setattr(kind, "step", functools.wraps(own)(patched) if wraps else patched)
     step_of(lambda tensors: kind(tensors, lr=0.1))
     assert len(calls) == 1
-    assert not is_untouched(kind([nn.Parameter(torch.ones(1))], lr=0.1))
+    assert not has_unmodified_step(kind([nn.Parameter(torch.ones(1))], lr=0.1))
 
 
 def test_pytorch_optimizers_count_as_untouched_until_patched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     x = [nn.Parameter(torch.ones(2, 2))]
-    kinds: Any = (*ELEMENTWISE, torch.optim.Adafactor, torch.optim.LBFGS, torch.optim.Muon)
+    kinds: Any = (
+        *ELEMENTWISE_OPTIMIZERS,
+        torch.optim.Adafactor,
+        torch.optim.LBFGS,
+        torch.optim.Muon,
+    )
     for kind in kinds:
-        assert is_untouched(kind(x, lr=0.1)), kind
+        assert has_unmodified_step(kind(x, lr=0.1)), kind
     # PyTorch's own decorator around foreign code.
     monkeypatch.setattr(torch.optim.SGD, "step", torch.no_grad()(lambda optimizer: None))
-    assert not is_untouched(torch.optim.SGD(x, lr=0.1))
+    assert not has_unmodified_step(torch.optim.SGD(x, lr=0.1))
 
 
 def test_a_class_step_patched_after_creation_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,7 +185,7 @@ def test_a_class_step_patched_after_creation_is_called(monkeypatch: pytest.Monke
         return own(*arguments)
 
     monkeypatch.setattr(torch.optim.SGD, "step", patched)
-    assert not is_untouched(optimizer)
+    assert not has_unmodified_step(optimizer)
     step()
     assert len(calls) == 1
 
@@ -192,17 +197,17 @@ def test_global_step_hooks_run_exactly_while_they_are_registered(kind: Any) -> N
     x.grad = torch.ones(3)
     optimizer = kind([x], lr=0.1)
     step = _fast_step(optimizer)
-    assert is_untouched(optimizer)
+    assert has_unmodified_step(optimizer)
     handle = register_optimizer_step_post_hook(lambda optimizer, *_: seen.append(optimizer))
     try:
-        assert not is_untouched(optimizer)
+        assert not has_unmodified_step(optimizer)
         step()
     finally:
         handle.remove()
     assert seen == [optimizer]
     step()
     assert seen == [optimizer]
-    assert is_untouched(optimizer)
+    assert has_unmodified_step(optimizer)
 
 
 def test_a_patched_step_of_a_custom_optimizer_class_is_called() -> None:

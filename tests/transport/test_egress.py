@@ -11,7 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 
 from offbeat.transport import egress
-from offbeat.transport.egress import MAX_WAIT, MIN_BUFFERED, MIN_SCHEDULED_BYTES, LinkScheduler
+from offbeat.transport.egress import (
+    MAX_WAIT,
+    MIN_BUFFERED_BYTES,
+    MIN_SCHEDULED_BYTES,
+    LinkScheduler,
+)
 from offbeat.transport.ingress import Ingress
 from offbeat.transport.wire.framing import Kind, header
 from tests.support.hosts import (
@@ -54,7 +59,7 @@ class Connection:
         return self.written - int(self.on_its_way)
 
     def write(self) -> None:
-        taken = min(self.left, MIN_BUFFERED - self.on_its_way)
+        taken = min(self.left, MIN_BUFFERED_BYTES - self.on_its_way)
         self.left -= taken
         self.on_its_way += taken
         self.written += int(taken)
@@ -379,16 +384,18 @@ def test_advertised_tcp_window_grows_with_the_receive_buffer():
     ours, theirs = tcp_pair()
     with ours, theirs:
         arrivals = Ingress(ours, LinkScheduler(), lambda: None)
-        arrivals._set_buffer(1.5 * MIN_BUFFERED)  # Every system allows this size.
-        assert ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) >= 1.5 * MIN_BUFFERED
+        arrivals._set_buffer(1.5 * MIN_BUFFERED_BYTES)  # Every system allows this size.
+        assert (
+            ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) >= 1.5 * MIN_BUFFERED_BYTES
+        )
 
 
 def test_explicit_receive_buffer_size_is_kept():
     ours, theirs = tcp_pair()
     with ours, theirs:
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MIN_BUFFERED // 4)
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MIN_BUFFERED_BYTES // 4)
         Ingress(ours, LinkScheduler(), lambda: None)
-        assert ours.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == MIN_BUFFERED // 2
+        assert ours.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == MIN_BUFFERED_BYTES // 2
 
 
 def tcp_pair() -> tuple[socket.socket, socket.socket]:

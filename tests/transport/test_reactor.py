@@ -11,7 +11,7 @@ import pytest
 from offbeat.transport import reactor as module
 from offbeat.transport.reactor import Reactor
 from offbeat.transport.shm import queues
-from offbeat.transport.shm.queues import WAKE, QueueFile
+from offbeat.transport.shm.queues import RECEIVER_ASLEEP, QueueFile
 from tests.support.hosts import PATIENCE, wait_until
 
 
@@ -229,7 +229,7 @@ class Reader:
     def has_to_be_woken(self) -> bool:
         """Send a frame and wait for its arrival. Return whether the reader was asleep."""
         self.taken.clear()
-        woken = self._writer.write([b"frame"], 0) == WAKE
+        woken = self._writer.write([b"frame"], 0) == RECEIVER_ASLEEP
         if woken:
             self.reactor.waker.wake()
         assert self.taken.wait(PATIENCE)

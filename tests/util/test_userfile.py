@@ -15,9 +15,9 @@ import torch.nn.functional as F
 
 from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
-from offbeat.experiments.config_diff import differing, settings, without_folders
+from offbeat.experiments.config_diff import differing_settings, settings, without_folders
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.parsing.assignments import expanded
+from offbeat.experiments.parsing.assignments import expand_value
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares
@@ -200,15 +200,15 @@ def test_numpy_scalars_are_saved_as_plain_numbers(tmp_path: Path):
 
 def test_config_comparison_treats_nan_settings_as_equal():
     one, other = ({"problem": {"limits": [float("nan"), last]}} for last in (1.0, 2.0))
-    assert differing(settings(one), settings(json.loads(json.dumps(one)))) == []
-    assert differing(settings(one), settings(other)) == ["problem.limits"]
+    assert differing_settings(settings(one), settings(json.loads(json.dumps(one)))) == []
+    assert differing_settings(settings(one), settings(other)) == ["problem.limits"]
 
 
 def test_file_reference_may_contain_spaces(file: Path):
     assert import_path(f"{file}:Mine") == "own_things.Mine"
-    assert expanded("method", f"{file}:Mine") == "own_things.Mine"
+    assert expand_value("method", f"{file}:Mine") == "own_things.Mine"
     call = {"class_path": "own_things.Mine", "init_args": {"x": 1}}
-    assert expanded("method", f"{file}:Mine(x=1)") == call
+    assert expand_value("method", f"{file}:Mine(x=1)") == call
     assert not is_reference("own_things.Mine")
 
 
@@ -234,7 +234,9 @@ def test_references_to_files_of_the_same_name_differ_unless_one_has_moved(tmp_pa
         (tmp_path / version / "mine.py").touch()
         flat.append({"method": {"class_path": f"{tmp_path / version}/mine.py:Mine"}})
     one, other = flat
-    assert differing(settings(one), settings(other)) == ["method"]
-    assert differing(settings(without_folders(one)), settings(without_folders(other))) == []
+    assert differing_settings(settings(one), settings(other)) == ["method"]
+    assert (
+        differing_settings(settings(without_folders(one)), settings(without_folders(other))) == []
+    )
     (tmp_path / "v1" / "mine.py").unlink()
-    assert differing(settings(one), settings(other)) == []
+    assert differing_settings(settings(one), settings(other)) == []

@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ..problems.batch import Batch, call_model
-from ..tensors.mixed_precision import converted
+from ..tensors.mixed_precision import cast_nested
 
-TOLERANCE = 5e-3
+CHECK_TOLERANCE = 5e-3
 """The relative error up to which a Hessian-vector product agrees with the differences."""
 STEPS = {torch.float64: (1e-7, 1e-8, 1e-6, 1e-9, 1e-4, 1e-3), torch.float32: (1e-3, 3e-4, 1e-4)}
 """The steps that `hessian_error` tries in order, relative to the parameters' root mean square."""
@@ -58,7 +58,7 @@ def hessian_error(loss: Callable[[Tensor], Tensor], center: Tensor) -> float | N
         )
         central = (forward + backward) / 2
         gap, size = float((product - central).norm()), float(max(product.norm(), central.norm()))
-        if gap <= TOLERANCE * size:
+        if gap <= CHECK_TOLERANCE * size:
             return gap / (size or 1.0)
         rounding = torch.finfo(center.dtype).eps * float(point_gradient.norm()) / step
         uncertainty = float((forward - backward).norm()) + rounding
@@ -112,7 +112,7 @@ class BatchLoss(nn.Module):
         super().__init__()
         self.model, self.loss, self.dtype = model, loss, dtype
         self.mode = _DtypePromotion(dtype)
-        self.batch = converted(batch, torch.float32, dtype)
+        self.batch = cast_nested(batch, torch.float32, dtype)
 
     def forward(self) -> Tensor:
         return self.loss(call_model(self.model, self.batch[0]), self.batch[1]).sum()
@@ -122,7 +122,7 @@ class BatchLoss(nn.Module):
         overrides = {f"model.{name}": tensor for name, tensor in parameters.items()}
         model_tensors = dict((*self.named_parameters(), *self.named_buffers()))
         with self.mode:
-            model_tensors = converted(model_tensors, torch.float32, self.dtype)
+            model_tensors = cast_nested(model_tensors, torch.float32, self.dtype)
             return torch.func.functional_call(self, model_tensors | overrides)
 
 
@@ -152,7 +152,7 @@ class _DtypePromotion(TorchFunctionMode):
         try:
             result = func(*args, **(kwargs or {}))
         except RuntimeError:  # The dtypes may be mixed, so convert them and retry.
-            args, kwargs = converted((args, kwargs or {}), torch.float32, self._dtype)
+            args, kwargs = cast_nested((args, kwargs or {}), torch.float32, self._dtype)
             result = func(*args, **kwargs)
         if isinstance(result, Tensor) and result.grad_fn is not None:
             self.has_rounded |= result.dtype.to_real().itemsize < self._dtype.itemsize

@@ -28,7 +28,7 @@ from ..problems.batch import Batch, as_batch, call_model, to_device
 from ..problems.means import BatchMean, batch_dependence, batch_mean, combine, sample_count
 from ..util.patches import replace
 from .differences import (
-    TOLERANCE,
+    CHECK_TOLERANCE,
     BatchLoss,
     ElementaryWeightNorm,
     difference_product,
@@ -62,7 +62,7 @@ class FiniteDifferenceWarning(AnalysisWarning):
 
 
 @contextmanager
-def noting(notes: list[str]) -> Generator[None]:
+def collect_warnings(notes: list[str]) -> Generator[None]:
     """Append the first `AnalysisWarning` of each kind to `notes`. Other warnings pass through."""
     seen_categories, show_warning = set[type](), warnings.showwarning
 
@@ -241,7 +241,7 @@ class Objective:
                 UncheckedHessianWarning,
                 stacklevel=2,
             )
-        elif error > TOLERANCE:
+        elif error > CHECK_TOLERANCE:
             raise RuntimeError(
                 f"autograd's Hessian differs from finite differences of the gradient by {error:.0%}"
                 "; the usual causes are detach(), straight-through estimators, and custom "

@@ -22,12 +22,12 @@ from ..problems.means import CHECKED_BATCHES, batch_dependence
 from ..problems.problem import Problem
 from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
-from ..tensors.mixed_precision import converted
+from ..tensors.mixed_precision import cast_nested
 from .ball import BallSharpness, ball_sharpness
 from .coordinates import sensitivity
 from .hessian import Estimate, SpectralDensity, hessian_eigenvalues, hessian_trace, spectral_density
 from .noise import GradientNoise, gradient_noise_scale
-from .objective import Array, NotFinite, noting, require_at_least, require_positive
+from .objective import Array, NotFinite, collect_warnings, require_at_least, require_positive
 from .slices import LossPath, LossSlice, loss_path, loss_slice
 
 T = TypeVar("T")
@@ -145,12 +145,12 @@ def analyze(
     """
     settings = settings or Settings()
     problem, seed = run.experiment.problem, settings.seed
-    model, samples, batch_size = _prepare(run, settings)
+    model, samples, batch_size = load_model_and_samples(run, settings)
     with torch.no_grad(), GlobalRandomState(seed).active():
         loss = mean_metrics(problem, model, samples, batch_size)["loss"]
     if not math.isfinite(loss):
         raise NotFinite(f"the loss is {loss}; a diverged model cannot be analyzed")
-    batches = _batches(samples, batch_size, seed)
+    batches = seeded_batches(samples, batch_size, seed)
     notes: list[str] = []
 
     def measure(name: Measure, function: Callable[..., T], **options: Any) -> T | None:
@@ -161,7 +161,9 @@ def analyze(
             progress(name)
         data = batches
         if name == "noise":  # The noise scale needs many small batches.
-            data = _batches(samples, min(batch_size, math.ceil(len(samples) / NOISE_BATCHES)), seed)
+            data = seeded_batches(
+                samples, min(batch_size, math.ceil(len(samples) / NOISE_BATCHES)), seed
+            )
         try:
             return function(model, problem.loss, _to_float32(model, data), **options)
         except (RuntimeError, NotFinite) as error:
@@ -171,7 +173,7 @@ def analyze(
     k = min(settings.eigenvalues, len(run.vector))
     fraction = len(samples) / len(getattr(problem.data(), settings.split))
     ball = {"radius": settings.radii, "p": float(settings.p), "directions": settings.directions}
-    with noting(notes):
+    with collect_warnings(notes):
         return Analysis(
             samples=len(samples),
             loss=loss,
@@ -191,12 +193,12 @@ def analyze(
 def path_between(first: Run, second: Run, settings: Settings | None = None) -> LossPath:
     """Evaluate the first run's loss function on the line between the two runs' final models."""
     settings = settings or Settings()
-    model, samples, batch_size = _prepare(first, settings)
-    batches = _to_float32(model, _batches(samples, batch_size, settings.seed))
+    model, samples, batch_size = load_model_and_samples(first, settings)
+    batches = _to_float32(model, seeded_batches(samples, batch_size, settings.seed))
     return loss_path(model, first.experiment.problem.loss, batches, second.state_dict)
 
 
-def _prepare(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
+def load_model_and_samples(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
     """Return the final model, a shuffled sample of the data and the batch size."""
     problem = run.experiment.problem
     with GlobalRandomState(settings.seed).active():
@@ -239,12 +241,12 @@ def _to_float32(model: nn.Module, batches: list[Batch]) -> list[Batch]:
     """Convert 16-bit tensors to float32, in place for the model. Return the converted batches."""
     for dtype in (torch.bfloat16, torch.float16):
         for tensor in (*model.parameters(), *model.buffers()):
-            tensor.data = converted(tensor.data, dtype, torch.float32)
-        batches = converted(batches, dtype, torch.float32)
+            tensor.data = cast_nested(tensor.data, dtype, torch.float32)
+        batches = cast_nested(batches, dtype, torch.float32)
     return batches
 
 
-def _batches(samples: Samples, size: int, seed: int) -> list[Batch]:
+def seeded_batches(samples: Samples, size: int, seed: int) -> list[Batch]:
     with GlobalRandomState(seed).active():
         return list(samples.batches(size))
 
@@ -270,9 +272,13 @@ def sharpness(run: Run) -> dict[str, float]:
         return dict.fromkeys([*names, "normalized"], math.nan)
     analysis = analyze(run, settings)
     summary = analysis.summary()
-    model, samples, batch_size = _prepare(run, settings)
-    arguments = model, run.experiment.problem.loss, _batches(samples, batch_size, settings.seed)
-    with noting(analysis.notes):
+    model, samples, batch_size = load_model_and_samples(run, settings)
+    arguments = (
+        model,
+        run.experiment.problem.loss,
+        seeded_batches(samples, batch_size, settings.seed),
+    )
+    with collect_warnings(analysis.notes):
         slices = [loss_slice(*arguments, extent=0.25, points=3, seed=k).losses for k in range(32)]
     for note in analysis.notes:
         _log.warning("sharpness: %s", note)

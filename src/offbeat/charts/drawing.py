@@ -15,7 +15,7 @@ from matplotlib.backends.backend_agg import RendererAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, literal
+from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, escape_label
 from .model import Chart, Mark, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
 
@@ -83,7 +83,7 @@ def draw_on(axes: Axes, chart: Chart) -> None:
     (panel,) = chart.panels
     if chart.is_map:
         image = _draw_map(axes, chart, panel, _EXISTING_AXES_CHARS)
-        axes.figure.colorbar(image, ax=axes, label=literal(chart.value))
+        axes.figure.colorbar(image, ax=axes, label=escape_label(chart.value))
     else:
         styles_in_use = sum(artist.get_gid() == "series" for artist in axes.get_children())
         symbols: Handles = {}
@@ -119,7 +119,7 @@ def _has_many_categories(chart: Chart) -> bool:
 
 
 def _wrap(text: str, width: int) -> str:
-    return literal(textwrap.fill(text, width, break_long_words=False))
+    return escape_label(textwrap.fill(text, width, break_long_words=False))
 
 
 def _set_labels(axes: Axes, chart: Chart, panel: Panel, x_chars: int, y_chars: int) -> None:
@@ -162,7 +162,7 @@ def _set_category_ticks(axes: Axes, values: list[Any], x_chars: int) -> None:
     longest = max((len(line) for text in wrapped for line in text.split("\n")), default=0)
     slanted: Any = {"rotation": 35, "ha": "right"} if longest * len(labels) > x_chars else {}
     axes.set_xticks(
-        range(len(labels)), list(map(literal, labels)) if slanted else wrapped, **slanted
+        range(len(labels)), list(map(escape_label, labels)) if slanted else wrapped, **slanted
     )
 
 
@@ -195,7 +195,7 @@ def _draw_panel(
         handle = _draw_marks(axes, chart, panel, marks, x, index, slot_width if uses_bars else None)
         if any(mark.is_partial for mark in marks) and chart.kind != "curve":
             symbols[PARTIAL_LEGEND] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
-        handle.set_label(literal(name))
+        handle.set_label(escape_label(name))
         # Tag one artist per series, which `draw_on` counts to find the styles in use.
         (handle[0] if isinstance(handle, tuple) else handle).set_gid("series")
         if name:
@@ -334,11 +334,11 @@ def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> Any:
     for (row, column), mark in cells.items():
         mean = values[row, column]
         text = f"{mean:,.0f}" if 10**digits - 0.5 <= abs(mean) < 1e6 else f"{mean:#.{digits}g}"
-        text = literal(mark.note) if math.isnan(mean) else text.rstrip(".")
+        text = escape_label(mark.note) if math.isnan(mean) else text.rstrip(".")
         color = "white" if mean < (low + high) / 2 else "black"
         axes.text(column, row, text, ha="center", va="center", color=color, fontsize="small")
     _set_category_ticks(axes, columns, x_chars)
-    axes.set_yticks(range(len(rows)), [literal(position_text(row)) for row in rows])
+    axes.set_yticks(range(len(rows)), [escape_label(position_text(row)) for row in rows])
     axes.set_facecolor("#dddddd")
     edges = [np.arange(count + 1) - 0.5 for count in (len(columns), len(rows))]
     return axes.pcolormesh(*edges, values, vmin=low, vmax=high)

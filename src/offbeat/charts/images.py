@@ -34,7 +34,7 @@ _SAVE_SETTINGS: Any = {"pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt
 """Settings that keep text editable in PDF and SVG files, and make the files reproducible."""
 
 
-def literal(text: object) -> str:
+def escape_label(text: object) -> str:
     """Escape a label, in which Matplotlib would read `$...$` as a formula."""
     return str(text).replace("$", r"\$")
 

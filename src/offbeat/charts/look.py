@@ -49,7 +49,7 @@ class Look:
         return replace(chart, panels=panels, x=x, log=log, size=self.size or chart.size)
 
 
-def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
+def resolve_labels(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     """Map each series name to its new name. Raises ValueError if `labels` does not fit them.
 
     For the names "LARS, batch size 32" and "LARS, batch size 64", `labels` may have these forms:
@@ -84,12 +84,12 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     return renamed
 
 
-def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
+def relabel_exhibits(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
     """Return a report's charts and tables with its series renamed wherever they appear.
 
-    `labels` has a form that `renaming` accepts, and refers to the series of the first chart that is
-    not a heat map or contour plot. If that chart has only one unnamed series, a single label names
-    it, and other `labels` rename the categories on its horizontal axis.
+    `labels` has a form that `resolve_labels` accepts, and refers to the series of the first chart
+    that is not a heat map or contour plot. If that chart has only one unnamed series, a single
+    label names it, and other `labels` rename the categories on its horizontal axis.
     """
     first = next((chart for chart in exhibits.charts.values() if not chart.is_map), None)
     if not labels or first is None:
@@ -98,7 +98,7 @@ def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
     is_single = isinstance(labels, str) or (isinstance(labels, Sequence) and len(labels) == 1)
     if old_names == [""] and not is_single:
         old_names = [x for x in first.panels[0].positions if isinstance(x, str)] or old_names
-    new_names = renaming(old_names, labels)
+    new_names = resolve_labels(old_names, labels)
     # Rename the prefixes too, because a chart against the batch size shortens a name such as
     # "LARS, batch size 32" to "LARS".
     new_names = {_prefix(old): _prefix(new) for old, new in new_names.items()} | new_names

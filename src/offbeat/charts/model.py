@@ -18,14 +18,14 @@ from typing import Any, Literal
 
 from ..textio.text import read_text
 from ..util.files import atomic_write
-from ..util.formats import FormatError, stamp, take_format
+from ..util.formats import FormatError, format_entry, pop_format_version
 from .summary import Summary
 
-EXHIBITS = "exhibits.json"
+EXHIBITS_FILE = "exhibits.json"
 
 Position = str | bool | int | float
 Kind = Literal["line", "bar", "scatter", "heatmap", "curve", "contour"]
-NONE = "\u2013"
+EMPTY_CELL = "\u2013"
 """The text of a table cell without a value."""
 
 
@@ -228,7 +228,9 @@ class Table:
         """Keep the stub and the columns in `keys`, or by default those that are not empty."""
         columns = range(self.stub, len(self.head))
         if keys is None:
-            kept = [k for k in columns if any(row[k] not in ("", "-", NONE) for row in self.rows)]
+            kept = [
+                k for k in columns if any(row[k] not in ("", "-", EMPTY_CELL) for row in self.rows)
+            ]
         else:
             kept = [columns[self.keys.index(key)] for key in keys if key in self.keys]
         head, *rows = (
@@ -263,9 +265,9 @@ class Exhibits:
 
     def save(self, directory: Path) -> None:
         """Write exhibits.json, so that an export does not need the code that made the results."""
-        with atomic_write(directory / EXHIBITS) as path:
+        with atomic_write(directory / EXHIBITS_FILE) as path:
             path.write_text(
-                json.dumps(stamp("exhibits") | asdict(self), default=float), encoding="utf-8"
+                json.dumps(format_entry("exhibits") | asdict(self), default=float), encoding="utf-8"
             )
 
     @staticmethod
@@ -274,12 +276,12 @@ class Exhibits:
         # Imported here, because every run imports this module and few need pydantic.
         from pydantic import TypeAdapter
 
-        text = read_text(directory / EXHIBITS)
+        text = read_text(directory / EXHIBITS_FILE)
         try:
-            take_format("exhibits", saved := json.loads(text), directory / EXHIBITS)
+            pop_format_version("exhibits", saved := json.loads(text), directory / EXHIBITS_FILE)
             return TypeAdapter(Exhibits).validate_python(saved)
         except FormatError:
             raise
         except (ValueError, RecursionError) as error:
             advice = "repeat the study's command to write it again"
-            raise ValueError(f"{directory / EXHIBITS} is corrupt; {advice}") from error
+            raise ValueError(f"{directory / EXHIBITS_FILE} is corrupt; {advice}") from error

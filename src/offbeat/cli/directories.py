@@ -14,8 +14,8 @@ from ..experiments import locks
 from .errors import UsageError, one_line, usage_errors
 
 # To "claim" a directory is to lock it. These raise UsageError if another run holds the lock.
-claimed = partial(locks.claimed, error=UsageError)
-require_unclaimed = partial(locks.require_unclaimed, error=UsageError)
+lock_directory = partial(locks.lock_run_directory, error=UsageError)
+require_unclaimed = partial(locks.require_unlocked, error=UsageError)
 
 
 @contextmanager
@@ -56,9 +56,9 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
 
 
 @contextmanager
-def claimed_output(out: str | None, name: str) -> Generator[Path]:
+def locked_output_directory(out: str | None, name: str) -> Generator[Path]:
     """Like `output_directory`, but also lock the directory against other commands."""
-    with output_directory(out, name) as directory, claimed(directory):
+    with output_directory(out, name) as directory, lock_directory(directory):
         _require_empty(directory)  # Another command may have finished before the claim.
         yield directory
 
@@ -100,4 +100,4 @@ def _timestamped_directory(parent: Path, name: str) -> Path:
 
 def is_empty(directory: Path, *ignored: Path) -> bool:
     """Return whether a run directory is empty, apart from its lock and the `ignored` files."""
-    return set(directory.iterdir()) <= {directory / locks.LOCK, *ignored}
+    return set(directory.iterdir()) <= {directory / locks.LOCK_FILE_NAME, *ignored}

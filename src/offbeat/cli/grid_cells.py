@@ -17,11 +17,11 @@ from ..experiments.experiment import Experiment
 from ..experiments.parsing.assignments import with_overrides
 from ..experiments.parsing.command_options import Arguments
 from ..methods.names import with_class_names
-from ..sweep.cells import Cell, cell_name, check_cells, check_over
+from ..sweep.cells import Cell, cell_name, check_cells, check_swept_values
 from ..sweep.results import SEED
-from ..util.call_syntax import config_of, is_call, nearest, setting_name
+from ..util.call_syntax import call_to_config, did_you_mean, is_call, setting_name
 from .errors import UsageError
-from .parsers import named_values
+from .parsers import split_name_and_values
 
 
 def field_name(option: str) -> str:
@@ -30,25 +30,25 @@ def field_name(option: str) -> str:
     return "cluster.workers" if name == "workers" else name
 
 
-def listed_values(option: str, given: Sequence[str]) -> dict[str, list[str]]:
+def parse_setting_values(option: str, given: Sequence[str]) -> dict[str, list[str]]:
     """Parse options of the form `NAME=VALUES` into each setting's values, as text."""
     over: dict[str, list[str]] = {}
     fields = [f.name for f in dataclasses.fields(Experiment)]
     for text in given:
-        name, values = named_values(option, text)
+        name, values = split_name_and_values(option, text)
         name = field_name(name)
         field = name.partition(".")[0]
         if field not in fields:
-            hint = nearest(field, fields, f"; choose from {', '.join(fields)}")
+            hint = did_you_mean(field, fields, f"; choose from {', '.join(fields)}")
             raise UsageError(f"{option} {name}: an experiment has no field {field}{hint}")
         if name in over:
             raise UsageError(f"{option} {name} is given twice; list all its values in one option")
         over[name] = list(map(with_class_names, values)) if name == "method" else values
-    check_over(over, option)
+    check_swept_values(over, option)
     return over
 
 
-def cells_of(
+def build_cells(
     option: str,
     over: Mapping[str, Sequence[str]],
     parser: ArgumentParser,
@@ -95,7 +95,7 @@ def _require_no_conflict(
 ) -> None:
     """Reject `--over 'optimizer=Adam(lr=0.1)' --optimizer.lr 0.2`, which would misname the cell."""
     for name, value in values.items():
-        for setting in config_of(value).get("init_args", {}) if is_call(value) else ():
+        for setting in call_to_config(value).get("init_args", {}) if is_call(value) else ():
             if f"{name}.{setting}" in options:
                 raise UsageError(
                     f"--{name}.{setting} conflicts with {option} {name}={value}; remove one of them"

@@ -19,7 +19,7 @@ from ..problems.tasks.common import note
 from ..system.parallel import WorkerKilled
 from .directories import existing_directory, output_directory
 from .errors import UsageError, usage_errors
-from .training import checked
+from .training import build_and_check_setup
 
 BACKEND_ERRORS = (BackendError, WorkerKilled)
 
@@ -87,7 +87,7 @@ def check_experiment(experiment: Experiment, backend: str) -> None:
     """Raise UsageError if an experiment cannot be built, and print the notes about its setup."""
     # With Ray, this machine need not have the experiment's device, so check it on the CPU.
     local = experiment if backend == "local" else dataclasses.replace(experiment, device="cpu")
-    for text in checked(local).notes:
+    for text in build_and_check_setup(local).notes:
         note(text, once=True)
 
 

@@ -18,9 +18,9 @@ from collections.abc import Generator, Sequence
 from types import FrameType
 
 from ..system.cores import count_threads
-from ..util.call_syntax import nearest, with_underscores
+from ..util.call_syntax import did_you_mean, with_underscores
 from ..util.notices import say
-from ..util.userfile import forget_edited
+from ..util.userfile import unload_edited_modules
 from ..util.version import __version__
 from .help import COMMANDS, overview, short_help
 
@@ -34,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     global _began_with_one_thread
     arguments = list(sys.argv[1:] if argv is None else argv)
     _began_with_one_thread = count_threads() == 1
-    forget_edited()  # The user may have edited their modules since an earlier call.
+    unload_edited_modules()  # The user may have edited their modules since an earlier call.
     if argv is None and isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         # A legacy code page, the default for redirected output on Windows, lacks some characters.
         sys.stdout.reconfigure(errors="replace")
@@ -149,7 +149,7 @@ def _run_command(arguments: Sequence[str], *, is_command: bool) -> int:
     try:
         if module is None:
             choices = f"; choose from {', '.join(COMMANDS)}"
-            raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, choices)}")
+            raise UsageError(f"unknown command {name}{did_you_mean(name, COMMANDS, choices)}")
         # Treat SIGTERM like Ctrl-C, except in a launcher's rank. There it means that another rank
         # has failed, so this one must exit at once.
         is_rank = is_command and name in ("run", "calibrate") and module.is_launched_rank()

@@ -57,7 +57,7 @@ def console(least: int = 80) -> Console:
 
 def print_summary(run: Run, directory: Path | None, command: str | None) -> None:
     """Print a run's results, its directory and the command that repeats it."""
-    lines = summary(run)
+    lines = summary_lines(run)
     if directory is not None:
         lines.append(("saved in", str(directory)))
     if command is not None:
@@ -68,7 +68,7 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
         out.print(f"[bold]{name:<11}[/bold]{escape(text)}", soft_wrap=True, highlight=False)
 
 
-def summary(run: Run) -> list[tuple[str, str]]:
+def summary_lines(run: Run) -> list[tuple[str, str]]:
     """Return the lines of a run's summary as (name, text) pairs."""
     experiment, lines = run.experiment, list[tuple[str, str]]()
     title = f"{type(experiment.method).__name__} on {problem_name(run.description)}"

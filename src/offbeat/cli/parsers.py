@@ -15,7 +15,7 @@ from ..experiments.parsing.argparse_private import Formatter
 from ..experiments.parsing.options import parse_values, read_options
 from ..optim import Delayed
 from ..problems import PROBLEMS, Problem
-from ..tensors.flat_optimizer import UNUSABLE
+from ..tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from ..util.call_syntax import setting_name
 from ..util.labels import label
 from .errors import UsageError, usage_errors
@@ -59,7 +59,7 @@ def can_be_chosen(path: str) -> bool:
         return False
     if issubclass(cls, Problem):
         return name in PROBLEMS or not module.startswith("offbeat.")
-    return cls not in (torch.optim.Optimizer, Delayed) and name not in UNUSABLE
+    return cls not in (torch.optim.Optimizer, Delayed) and name not in UNUSABLE_OPTIMIZERS
 
 
 def command_parser(command: str) -> ArgumentParser:
@@ -79,7 +79,7 @@ def add_names(parser: ArgumentParser, name: str, text: str) -> None:
     parser.add_argument(name, type=str, nargs="*", default=[], help=text)
 
 
-def own_options(add: Callable[[Any], Any], options: Sequence[str]) -> tuple[Any, list[str]]:
+def parse_known_options(add: Callable[[Any], Any], options: Sequence[str]) -> tuple[Any, list[str]]:
     """Parse the options that `add` defines. Return their values and the remaining words."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     add(parser)
@@ -89,7 +89,7 @@ def own_options(add: Callable[[Any], Any], options: Sequence[str]) -> tuple[Any,
         raise UsageError(f"{error.argument_name}: {error.message}") from error
 
 
-def numbers(option: str, text: str, kind: type[float] | type[int]) -> list[Any]:
+def parse_numbers(option: str, text: str, kind: type[float] | type[int]) -> list[Any]:
     """Parse a list of numbers such as `0.03,0.1`, with or without brackets."""
     try:
         return [kind(part) for part in text.strip("[]() ").split(",")]
@@ -110,7 +110,7 @@ def take_no_options(command: str, options: Sequence[str]) -> None:
         raise UsageError(f"`offbeat {command}` takes no options, not {' '.join(options)}")
 
 
-def named_values(option: str, text: str) -> tuple[str, list[str]]:
+def split_name_and_values(option: str, text: str) -> tuple[str, list[str]]:
     """Split `NAME=1,2`, `NAME=[1, 2]` or `NAME=A,B(c=1,d=2)` into its name and values."""
     name, equals, list_text = text.partition("=")
     argument = f"{option} {text}"

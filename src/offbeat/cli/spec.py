@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from ..core.method import Method
-from ..experiments.parsing.assignments import create
+from ..experiments.parsing.assignments import create_from_settings
 from ..methods.names import with_class_names
-from ..util.call_syntax import config_of
+from ..util.call_syntax import call_to_config
 from ..util.labels import label
-from ..util.userfile import imported_in
+from ..util.userfile import import_references
 from .errors import usage_errors
 
 T = TypeVar("T")
 
 
-def spec_of(given: Any, base: type[T]) -> T:
+def build_from_spec(given: Any, base: type[T]) -> T:
     """Build the subclass of `base` that an argument, or an entry of a config file, describes.
 
     Raises:
@@ -23,12 +23,12 @@ def spec_of(given: Any, base: type[T]) -> T:
     """
     with usage_errors():
         given = with_class_names(given) if base is Method else given
-        config = config_of(given) if isinstance(given, str) else imported_in(given)
-        return create(base, base.__name__.lower(), config)
+        config = call_to_config(given) if isinstance(given, str) else import_references(given)
+        return create_from_settings(base, base.__name__.lower(), config)
 
 
 def labeled_method(given: object) -> tuple[str, Method]:
     """Return the label and the method for an argument or an entry of a config file."""
-    method = spec_of(given, Method)
+    method = build_from_spec(given, Method)
     name = with_class_names(given) if isinstance(given, str) else label(method)
     return name, method

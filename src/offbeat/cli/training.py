@@ -21,7 +21,7 @@ from ..experiments.saved import announce_imports
 from ..experiments.training.checkpoint import Checkpoint
 from ..experiments.training.experiment_setup import ExperimentSetup, Progress
 from ..system.forks import start_fork_server_early
-from ..system.interrupts import set_sigterm_callback, uninterrupted
+from ..system.interrupts import ignore_interrupts, set_sigterm_callback
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..util.notices import say
 from .errors import UsageError, one_line, usage_errors
@@ -104,7 +104,7 @@ def parse_experiment(
         return parsed, build(parser, parsed)
 
 
-def checked(experiment: Experiment) -> ExperimentSetup:
+def build_and_check_setup(experiment: Experiment) -> ExperimentSetup:
     """Build the model, data and optimizer once, to report invalid settings before training."""
     with usage_errors():
         setup = ExperimentSetup(experiment)
@@ -168,14 +168,14 @@ def train_and_save(
         return result
     set_sigterm_callback(lambda: None)  # Training is over, so SIGTERM has nothing to stop.
     result.notes += notes
-    with uninterrupted():
+    with ignore_interrupts():
         result.save(directory)
         if result.error is None:
             on_success()
     return result
 
 
-def summarize(command: str, result: Run, directory: Path, *, plots: bool) -> int:
+def print_outcome(command: str, result: Run, directory: Path, *, plots: bool) -> int:
     """Print the outcome of `train_and_save` and return the exit code."""
     if not result.metrics:
         say(one_line(result.error))
@@ -185,7 +185,7 @@ def summarize(command: str, result: Run, directory: Path, *, plots: bool) -> int
 
         plot_run(result, directory)
     repeat = shlex.join(["offbeat", command, "--config", str(directory / "experiment.yaml")])
-    with uninterrupted():  # The summary says where the run was saved.
+    with ignore_interrupts():  # The summary says where the run was saved.
         print_summary(result, directory, repeat)
     if result.error is not None:
         say(f"{one_line(result.error)}; partial results are in {directory}")

@@ -19,7 +19,7 @@ def preset_names() -> list[str]:
     return sorted(file.name.removesuffix(".yaml") for file in _folder().iterdir())
 
 
-def about(name: str) -> str:
+def preset_description(name: str) -> str:
     """Return the one-line description of a preset."""
     return str(_read_preset(name)["about"])
 

@@ -15,7 +15,7 @@ def require_seconds(what: str, value: float) -> None:
         raise ValueError(f"{what} is {value:g} s; it must not be negative")
 
 
-def require_rate(what: str, value: float) -> None:
+def require_bandwidth(what: str, value: float) -> None:
     if not value >= 1:
         raise ValueError(
             f"{what} is {value:g} bytes/s; it must be at least 1 (.inf for unlimited bandwidth)"

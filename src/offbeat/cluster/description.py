@@ -15,7 +15,7 @@ from typing import Literal, get_args
 import numpy as np
 
 from ..util.fields import OMIT_DEFAULT
-from .checks import require_positive, require_rate, require_seconds
+from .checks import require_bandwidth, require_positive, require_seconds
 from .compute import ComputeTime, Lognormal
 from .faults import Fault, check_fault_order, membership_faults
 from .links import Access, Backbone, Outage, Site, check_sites_disjoint
@@ -32,11 +32,11 @@ from .units import (
 AllReduce = Literal["ring", "whole-ring", "direct", "tree", "server", "shared", "gloo", "nccl"]
 """Algorithms available for `node.all_reduce`."""
 ALL_REDUCES: tuple[AllReduce, ...] = get_args(AllReduce)
-MOST_WORKERS = 1_000_000
+MAX_WORKERS = 1_000_000
 """Maximum number of workers; a cluster stores data per worker."""
 DType = Literal["float64", "float32", "bfloat16", "float16"]
 NetworkKind = Literal["tcp", "rdma", "measured"]
-BUCKET_SIZE = 25 << 20
+DDP_BUCKET_BYTES = 25 << 20
 """The default bucket size of `DistributedDataParallel`, in bytes."""
 MAX_PARAMETERS = 10**13
 WORK_FIELDS = (
@@ -116,7 +116,7 @@ class Cluster:
     dtype: DType | None = field(default=None, metadata=OMIT_DEFAULT)
     shapes: tuple[tuple[int, ...], ...] = field(default=(), metadata=OMIT_DEFAULT)
     backward: float = field(default=0.0, metadata=OMIT_DEFAULT)
-    bucket_size: Count = field(default=BUCKET_SIZE, metadata=OMIT_DEFAULT)
+    bucket_size: Count = field(default=DDP_BUCKET_BYTES, metadata=OMIT_DEFAULT)
     optimizer_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
     average_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
     compress_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
@@ -136,12 +136,12 @@ class Cluster:
         self._check_timing()
         if self.workers < 1:
             raise ValueError(f"cluster.workers is {self.workers}; it must be at least 1")
-        if self.workers > MOST_WORKERS:
+        if self.workers > MAX_WORKERS:
             raise ValueError(
-                f"cluster.workers is {self.workers}; it must be at most {MOST_WORKERS:,}"
+                f"cluster.workers is {self.workers}; it must be at most {MAX_WORKERS:,}"
             )
         require_seconds("cluster.latency", self.latency)
-        require_rate("cluster.bandwidth", self.bandwidth)
+        require_bandwidth("cluster.bandwidth", self.bandwidth)
         if not self.server_work >= 0 or not np.isfinite(self.server_work):
             raise ValueError(
                 f"cluster.server_work is {self.server_work:g} s/byte; it must not be negative"

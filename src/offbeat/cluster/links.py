@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from .checks import require_distinct, require_rate, require_seconds
+from .checks import require_bandwidth, require_distinct, require_seconds
 from .units import Quantity, convert_fields, parse_bandwidth, parse_seconds
 
 
@@ -27,9 +27,9 @@ class Access:
         convert_fields(self, "access.", parse_bandwidth, "up", "down")
         convert_fields(self, "access.", parse_seconds, "latency")
         if self.up is not None:
-            require_rate("access.up", self.up)
+            require_bandwidth("access.up", self.up)
         if self.down is not None:
-            require_rate("access.down", self.down)
+            require_bandwidth("access.down", self.down)
         if self.latency is not None:
             require_seconds("access.latency", self.latency)
 
@@ -61,7 +61,7 @@ class Backbone:
         convert_fields(self, "backbone.", parse_seconds, "latency")
         convert_fields(self, "backbone.", parse_bandwidth, "bandwidth")
         require_seconds("backbone.latency", self.latency)
-        require_rate("backbone.bandwidth", self.bandwidth)
+        require_bandwidth("backbone.bandwidth", self.bandwidth)
 
 
 @dataclass(frozen=True, kw_only=True)

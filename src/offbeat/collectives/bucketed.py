@@ -18,9 +18,9 @@ from ..tensors.vectors import concatenate
 from .ring import chunk_bounds
 from .shared import parts_of
 
-LARGE = 128 << 20
+LARGE_MODEL_BYTES = 128 << 20
 """The model size in bytes from which saving memory matters more than avoiding copies."""
-BUCKET = 8 << 20
+BUCKET_BYTES = 8 << 20
 """The target size in bytes of a bucket of `reduce_in_buckets`, for up to eight members."""
 MAX_BUCKETS = 32
 MIN_GRADIENT_BUCKET = 1 << 20
@@ -28,7 +28,7 @@ MIN_GRADIENT_BUCKET = 1 << 20
 MIN_BACKEND_BUCKET = 4 << 20
 """The minimum size of a gradient bucket for Gloo and NCCL."""
 MAX_GRADIENT_BUCKETS = 64
-IN_FLIGHT = 8
+BUCKETS_IN_FLIGHT = 8
 """The number of gradient buckets that are reduced at once, which hides their latency."""
 
 
@@ -44,7 +44,7 @@ def bucket_count(nbytes: float, members: int, streams: int = 1) -> int:
     Args:
         streams: The TCP connections per peer on the longest link. A bucket must fill them all.
     """
-    size = BUCKET * max(1, members / 8) * streams
+    size = BUCKET_BYTES * max(1, members / 8) * streams
     return max(1, min(MAX_BUCKETS, math.ceil(nbytes / size)))
 
 

@@ -17,7 +17,7 @@ from ..tensors.vectors import mean_of
 from .algorithm import Chunk, Tag
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds
-from .shared import joined_to_send, parts_of
+from .shared import concatenate_for_sending, parts_of
 
 
 async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -> None:
@@ -33,7 +33,8 @@ async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -
     own_pieces = shards[index]
     # This member's own entry is never sent, so any tensor serves as its placeholder.
     outgoing = [
-        own_pieces[0] if pieces is own_pieces else joined_to_send(node, pieces) for pieces in shards
+        own_pieces[0] if pieces is own_pieces else concatenate_for_sending(node, pieces)
+        for pieces in shards
     ]
     received = await exchange_each(node, [Chunk(part, *tag) for part in outgoing], group, tag)
     others = [chunk.values for chunk in received[index + 1 :] + received[:index]]

@@ -15,13 +15,13 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
-from ..tensors.parameters import Dense, joined
+from ..tensors.parameters import Dense, as_flat_tensor
 from ..tensors.vectors import concatenate, mean_of
 from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, message_size
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds, ring_mean
 
-WHOLE = 2 << 20
+MAX_UNCHUNKED_BYTES = 2 << 20
 """If the peers' vectors total at most this many bytes, they are sent whole in one exchange."""
 
 
@@ -36,7 +36,7 @@ async def shared_all_reduce(
     `read_only`, the caller must not modify it.
     """
     if len(group) == 1:
-        return joined(x).detach().clone()
+        return as_flat_tensor(x).detach().clone()
     if is_unchunked(len(group), x.nbytes):
         mean = await _reduce_whole(node, x, group, tag)
     else:
@@ -47,7 +47,7 @@ async def shared_all_reduce(
 
 async def _reduce_whole(node: Node, x: Dense, group: Group, tag: Tag) -> Tensor:
     """All-gather the vectors, and sum each chunk locally in the order of the ring."""
-    n, values = len(group), joined(x)
+    n, values = len(group), as_flat_tensor(x)
     if values.dim() != 1 or values.requires_grad:
         values = values.detach().reshape(-1)
     vectors = [chunk.values for chunk in await exchange(node, Chunk(values, *tag), group, tag)]
@@ -71,7 +71,7 @@ async def _reduce_by_chunks(
     own_parts = chunks[index]
     # This member's own entry is never sent, so any tensor serves as its placeholder.
     outgoing = [
-        joined_to_send(node, parts, at=start) if parts is not own_parts else own_parts[0]
+        concatenate_for_sending(node, parts, at=start) if parts is not own_parts else own_parts[0]
         for parts, start in zip(chunks, bounds, strict=False)
     ]
     received = await exchange_each(node, [Chunk(part, *tag) for part in outgoing], group, tag)
@@ -94,7 +94,7 @@ def parts_of(x: Dense, start: int, stop: int) -> list[Tensor]:
     return [x.detach().reshape(-1)[start:stop]] if isinstance(x, Tensor) else x.parts(start, stop)
 
 
-def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
+def concatenate_for_sending(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
     """Concatenate flat tensors in a buffer that can be sent to one member without another copy.
 
     The receiver then owns the buffer and may write to it. A single part that can already be sent
@@ -109,7 +109,7 @@ def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
 
 def is_unchunked(n: int, nbytes: float) -> bool:
     """Return whether n members exchange vectors of this size in bytes without chunking."""
-    return (n - 1) * nbytes <= WHOLE
+    return (n - 1) * nbytes <= MAX_UNCHUNKED_BYTES
 
 
 def shared_price(

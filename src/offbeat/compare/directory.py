@@ -14,17 +14,17 @@ from typing import Any
 from ..experiments.experiment import Experiment
 from ..experiments.runs import run_directories
 from ..experiments.serialization import to_config
-from ..grid.early_stopping import SCREENING, is_stopped
-from ..grid.manifest import changed_settings, claimed, with_saved_data_version
-from ..grid.storage import saving, write_result
+from ..grid.early_stopping import SCREENING_FOLDER, is_stopped
+from ..grid.manifest import changed_settings, lock_manifest, with_saved_data_version
+from ..grid.storage import atomic_folder, write_result
 from ..textio.csv_output import write_rows
-from ..util.files import PART
+from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
-from .kept import kept_entries
+from .kept import entries_from_tables
 from .results import Comparison, Trial
 from .search import tuning_seeds
-from .settings import shown
-from .tasks import TRIALS, Plan
+from .settings import settings_as_text
+from .tasks import TRIALS_FOLDER, Plan
 
 MANIFEST = "comparison.yaml"
 
@@ -44,7 +44,7 @@ def with_data_version_of(experiment: Experiment, directory: Path | str | None) -
 
 
 @contextmanager
-def opened(
+def open_comparison_directory(
     plan: Plan,
     tune: str,
     rates: Sequence[float],
@@ -65,7 +65,7 @@ def opened(
         return
     _require_distinct_folders(plan)
     manifest_path = directory / MANIFEST
-    has_files = any(not file.name.startswith(PART) for file in directory.glob("*"))
+    has_files = any(not file.name.startswith(PARTIAL_PREFIX) for file in directory.glob("*"))
     lacks_manifest = has_files and not manifest_path.exists()
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
@@ -73,12 +73,12 @@ def opened(
     experiments = (plan.final(name, rates[0], 0).experiment for name in plan.entries)
     has_only_manifest = False
     try:
-        with claimed(manifest_path, manifest, filter(None, experiments)):
+        with lock_manifest(manifest_path, manifest, filter(None, experiments)):
             _save_as_finished_tasks(plan, old_trials)
             try:
                 yield
             finally:
-                for name in (TRIALS, SCREENING):
+                for name in (TRIALS_FOLDER, SCREENING_FOLDER):
                     with suppress(OSError):  # Removes the folder only if it is empty.
                         (directory / name).rmdir()
                 has_only_manifest = list(directory.iterdir()) == [manifest_path]
@@ -108,7 +108,9 @@ def _build_manifest(
         "experiment": shared | {"method": to_config(methods)},
     }
     if over:
-        manifest["over"] = [[name, text] for name, text in shown(tuple(over.items())).items()]
+        manifest["over"] = [
+            [name, text] for name, text in settings_as_text(tuple(over.items())).items()
+        ]
     return manifest
 
 
@@ -116,12 +118,12 @@ def _save_as_finished_tasks(plan: Plan, trials: Sequence[Trial]) -> None:
     """Give each trial from an old comparison's tables its own folder, so that it is not rerun."""
     for trial in trials:
         if folder := plan.trial(trial.label, trial.rate, trial.seed).folder:
-            with saving(folder) as temporary:
+            with atomic_folder(folder) as temporary:
                 write_result(temporary, to_config(trial))
 
 
 def _require_distinct_folders(plan: Plan) -> None:
-    taken = {"", ".", "..", TRIALS, SCREENING, MANIFEST}
+    taken = {"", ".", "..", TRIALS_FOLDER, SCREENING_FOLDER, MANIFEST}
     for label in plan.entries:
         name = file_name(label).lower()
         if name in taken:
@@ -144,7 +146,7 @@ def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[flo
             f"{directory} contains a different comparison: {what}; choose another directory"
         )
 
-    entries = {entry.label: entry for entry in kept_entries(directory).values()}
+    entries = {entry.label: entry for entry in entries_from_tables(directory).values()}
     if entries.keys() != plan.entries.keys():
         raise mismatch_error(f"its methods are {', '.join(entries)}")
     trials = [trial for entry in entries.values() for trial in entry.trials]
@@ -186,7 +188,7 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
         {
             "method": trial.label,
             "rate": trial.rate,
-            **shown(trial.settings),
+            **settings_as_text(trial.settings),
             "seed": trial.seed,
             "validation_accuracy": trial.accuracy,
             "validation_loss": trial.loss,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from ..charts.summary import Summary
 from ..experiments.metrics import REQUIRED_COLUMNS
-from ..experiments.naming import RATE, group_runs
+from ..experiments.naming import LR_SETTING, group_runs
 from ..experiments.runs import Metrics, Run
 from .settings import Settings
 from .target import Mode, Target
@@ -152,7 +152,7 @@ def entry_names(entries: Sequence[Entry]) -> list[str]:
     """Return the name of each entry in tables and legends."""
     with_runs = [entry for entry in entries if entry.runs]
     # If settings were varied, names show those settings and omit the tuned learning rate.
-    tuned = [RATE] if any(entry.key for entry in entries) else []
+    tuned = [LR_SETTING] if any(entry.key for entry in entries) else []
     groups = group_runs(
         [e.runs[0] for e in with_runs], [e.label for e in with_runs], tuned=tuned, by_problem=False
     )

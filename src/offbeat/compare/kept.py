@@ -20,7 +20,7 @@ from .results import Entry, Trial
 from .target import Target
 
 
-def kept_entries(folder: Path) -> dict[str, Entry]:
+def entries_from_tables(folder: Path) -> dict[str, Entry]:
     """Return the entries of the comparison in `folder`, if any, keyed by run directory name.
 
     The entries are in the order of comparison.csv, and their runs are not loaded. `error` is set
@@ -64,7 +64,7 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
     by_run: dict[Path, Entry] = {}
     without_runs: list[Entry] = []
     for folder in dict.fromkeys(resolved.parent for resolved in by_resolved_path):
-        entries = kept_entries(folder)
+        entries = entries_from_tables(folder)
         by_run |= {
             run: entries[resolved.name]
             for resolved, run in by_resolved_path.items()
@@ -75,7 +75,7 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
     return by_run, without_runs
 
 
-def kept_target(runs: Iterable[Path]) -> Target | None:
+def target_from_tables(runs: Iterable[Path]) -> Target | None:
     """Return the target of the comparisons that saved these runs, if they agree on one."""
     targets = {_read_target(folder) for folder in {run.resolve().parent for run in runs}} - {None}
     return targets.pop() if len(targets) == 1 else None

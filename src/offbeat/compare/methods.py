@@ -23,14 +23,21 @@ from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
-from .directory import opened, with_data_version_of, write_csv
+from .directory import open_comparison_directory, with_data_version_of, write_csv
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import HALF_DECADES, RateSearch, best_trial, rate_search, score_rate, tuning_seeds
-from .settings import Settings, Varying, candidates, equal_grids, shown, spaces
+from .settings import (
+    Settings,
+    Varying,
+    build_candidates,
+    equal_grids,
+    search_spaces,
+    settings_as_text,
+)
 from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
 
-EXTEND = 6
+DEFAULT_EXTRA_RATES = 6
 """The default number of learning rates that may be added to the grid if the optimizer varies."""
 
 
@@ -104,14 +111,16 @@ def compare(
             raise ValueError("two methods have the same name; pass a dict keyed by display name")
         methods = by_label
     # There is one contender for each method and combination of the settings in `varying`.
-    contenders = candidates(methods, with_data_version_of(experiment, directory), varying or {})
+    contenders = build_candidates(
+        methods, with_data_version_of(experiment, directory), varying or {}
+    )
     base_rate = learning_rate(experiment)
     rate_grid = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
     _check_arguments(methods, rate_grid, seeds, trials)
     if extend is None:
         can_extend = tune == "grid" and len(rate_grid) > 1
         varies_optimizer = any("optimizer" in each.values for each in contenders.values())
-        extend = EXTEND if can_extend and varies_optimizer else 0
+        extend = DEFAULT_EXTRA_RATES if can_extend and varies_optimizer else 0
     if extend < 0 or (extend and (tune != "grid" or len(rate_grid) < 2)):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
@@ -129,7 +138,7 @@ def compare(
     )
     if over and tune == "none":
         raise ValueError(f"cannot tune {next(iter(over))} when tune is none; use grid or optuna")
-    other_spaces = spaces(over or {}, contenders)  # Each contender's part of `over`.
+    other_spaces = search_spaces(over or {}, contenders)  # Each contender's part of `over`.
     for name, space in other_spaces.items():  # Build every run now, so that invalid ones raise.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
@@ -148,7 +157,7 @@ def compare(
     interrupted = False
     try:
         with (
-            opened(plan, tune, rate_grid, trials, over),
+            open_comparison_directory(plan, tune, rate_grid, trials, over),
             count_runs(progress, "compare", total) as advance,
             Executor(execution, plan.directory, advance) as executor,
         ):
@@ -179,7 +188,7 @@ def compare(
             family=candidate.method.family,
             rate=best_rates[name],
             at_edge=best_rates[name] is not None and "rate" in searches[name].edges,
-            varying={**candidate.values, **shown(best_settings[name])},
+            varying={**candidate.values, **settings_as_text(best_settings[name])},
             trials=trials_of[name],
             runs=runs_of[name],
             target=goal.value,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Table
-from ..experiments.curves import main_metric, plot_curves, recorded
+from ..experiments.curves import main_metric, plot_curves, recorded_columns
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
 from .entries import Entry as Entry
@@ -81,7 +81,7 @@ class Comparison:
     def measure(self) -> str:
         """The metric that runs are compared on: `metric`, or the loss if it was not recorded."""
         rows = [row for entry in self.entries for run in entry.runs for row in run.metrics]
-        recorded_names = recorded(rows)
+        recorded_names = recorded_columns(rows)
         if self.metric in recorded_names or not rows:
             return self.metric
         return "loss" if "loss" in recorded_names else main_metric(rows)

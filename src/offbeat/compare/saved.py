@@ -7,19 +7,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..experiments.config_diff import differing, shown, within
+from ..experiments.config_diff import differing_settings, format_setting, is_within
 from ..experiments.naming import group_runs, settings_of
 from ..experiments.runs import Run, load_run, run_directories
 from ..experiments.saved import held_experiment
-from .kept import kept_target, saved_entries_of
+from .kept import saved_entries_of, target_from_tables
 from .methods import check_goals
 from .results import Comparison, Entry, common_seconds, incomplete
 from .target import DEFAULT_TARGET, Target
 
-FREE = ("method", "optimizer.lr", "seed")
+FREE_SETTINGS = ("method", "optimizer.lr", "seed")
 """Settings that may always differ between the runs of a comparison."""
 
-NOTED = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv")
+MINOR_SETTINGS = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv")
 """Settings that affect only rounding or the evaluation interval. A note reports differences."""
 
 MAX_LISTED_DIFFERENCES = 3
@@ -63,26 +63,26 @@ def compare_runs(
     if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
     if target is None:
-        goal = kept_target(saved.where for saved in loaded) or goal
+        goal = target_from_tables(saved.where for saved in loaded) or goal
     if goal.metric != "accuracy":
         goal.require(*(row for saved in loaded for row in saved.run.metrics))
     goal = goal.resolve([saved.run for saved in loaded])
     first = loaded[0]
     setting_names = set[str]().union(*(saved.flat for saved in loaded))
     for field in varying:
-        if not any(within(name, field) for name in setting_names):
+        if not any(is_within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
     stored, without_runs = saved_entries_of(saved.where for saved in loaded)
     # Settings that a saved comparison varied or tuned may differ too.
     saved_varying = [name for entry in stored.values() for name in entry.varying]
     _require_alike(loaded, [*varying, *saved_varying])
     groups = _group_by_experiment(loaded)
-    if not any(within("seed", field) for field in varying):
+    if not any(is_within("seed", field) for field in varying):
         _require_same_seeds(groups)
     varied_names = [
         name
-        for name in dict.fromkeys(n for s in loaded for n in differing(first.flat, s.flat))
-        if name != "seed" and any(within(name, field) for field in varying)
+        for name in dict.fromkeys(n for s in loaded for n in differing_settings(first.flat, s.flat))
+        if name != "seed" and any(is_within(name, field) for field in varying)
     ]
     entries = [
         _build_entry(group, varied_names, goal, stored.get(group[0].where)) for group in groups
@@ -90,7 +90,7 @@ def compare_runs(
     entries += without_runs
     minor_differences = [
         name
-        for name in NOTED
+        for name in MINOR_SETTINGS
         if len({str(saved.flat.get(name)) for saved in loaded}) > 1 and name not in varied_names
     ]
     return Comparison(
@@ -137,13 +137,18 @@ def _load(where: Path) -> _SavedRun:
 
 
 def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
-    """Raise ValueError if the runs differ in a setting outside `FREE`, `NOTED` and `varying`."""
+    """Raise ValueError if the runs differ in a setting that is not free, minor or in `varying`."""
     first = loaded[0]
     differences: dict[str, str] = {}
     for saved in loaded[1:]:
-        for name in differing(first.flat, saved.flat):
-            if not any(within(name, field) for field in (*FREE, *NOTED, *varying)):
-                expected, actual = shown(first.flat, name), shown(saved.flat, name)
+        for name in differing_settings(first.flat, saved.flat):
+            if not any(
+                is_within(name, field) for field in (*FREE_SETTINGS, *MINOR_SETTINGS, *varying)
+            ):
+                expected, actual = (
+                    format_setting(first.flat, name),
+                    format_setting(saved.flat, name),
+                )
                 differences.setdefault(
                     name, f"{name} is {expected} in {first.where} and {actual} in {saved.where}"
                 )
@@ -158,9 +163,11 @@ def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
 
 
 def _group_by_experiment(loaded: Sequence[_SavedRun]) -> list[list[_SavedRun]]:
-    """Group the runs that differ only in their seed and in the `NOTED` settings."""
+    """Group the runs that differ only in their seed and in the `MINOR_SETTINGS` settings."""
     runs = [saved.run for saved in loaded]
-    groups = [[loaded[k] for k in group.members] for group in group_runs(runs, ignored=NOTED)]
+    groups = [
+        [loaded[k] for k in group.members] for group in group_runs(runs, ignored=MINOR_SETTINGS)
+    ]
     for group in groups:
         by_seed: dict[int, Path] = {}
         for saved in group:
@@ -200,7 +207,10 @@ def _build_entry(
         metric=goal.metric,
         mode=goal.mode,
         error=next(filter(None, map(incomplete, runs)), stored and stored.error),
-        varying={**(stored.varying if stored else {}), **{n: shown(flat, n) for n in varied_names}},
+        varying={
+            **(stored.varying if stored else {}),
+            **{n: format_setting(flat, n) for n in varied_names},
+        },
         key=stored.key if stored else "",
         varied=stored.varied if stored else (),
     )

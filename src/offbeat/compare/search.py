@@ -10,9 +10,9 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from ..grid.search import FIRST_SEED, SEEDS, Range, Score, Search
+from ..grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Search
 from .results import Trial, Tune
-from .settings import Space, shown
+from .settings import Space, settings_as_text
 
 HALF_DECADES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 """The default grid of learning rates."""
@@ -32,8 +32,8 @@ class RateSearch(Search):
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:
     """Return one tuning seed per final seed, but at least three. None of them is in `seeds`."""
-    first = max(seeds) + FIRST_SEED
-    return list(range(first, first + max(SEEDS, len(seeds))))
+    first = max(seeds) + FIRST_TUNING_SEED
+    return list(range(first, first + max(MIN_TUNING_SEEDS, len(seeds))))
 
 
 def rate_search(
@@ -92,7 +92,7 @@ def best_trial(trials: Iterable[Trial]) -> Trial | None:
     # Optuna may propose the same values twice, which must not count their seeds twice.
     groups: dict[object, dict[int, Trial]] = {}
     for trial in trials:
-        point = (trial.rate, *shown(trial.settings).items())
+        point = (trial.rate, *settings_as_text(trial.settings).items())
         groups.setdefault(point, {})[trial.seed] = trial
     by_point = [list(by_seed.values()) for by_seed in groups.values()]
     scored = [(score_rate(group), group[0]) for group in by_point]

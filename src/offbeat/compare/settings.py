@@ -17,7 +17,7 @@ import numpy as np
 
 from ..core.method import Method
 from ..experiments.experiment import Experiment
-from ..experiments.naming import RATE, value_label
+from ..experiments.naming import LR_SETTING, value_label
 from ..experiments.overrides import replaced
 from ..util.labels import label, optimizer_class
 
@@ -28,7 +28,7 @@ Space = dict[str, list[Any]]
 MISSING = object()
 _NOT_VARIABLE = {
     "method": "list each variant as a method, such as 'DPSGD(topology=Complete)'",
-    RATE: "it is tuned, so list its values as rates",
+    LR_SETTING: "it is tuned, so list its values as rates",
     "seed": "results are averaged over the seeds, so list its values as seeds",
     "evaluate_on": "it tunes on the validation set and reports on the test set",
 }
@@ -57,7 +57,7 @@ class Candidate(NamedTuple):
     experiment: Experiment
 
 
-def candidates(
+def build_candidates(
     methods: Mapping[str, Method], experiment: Experiment, varying: Varying
 ) -> dict[str, Candidate]:
     """Return every method with every combination of the varied settings, by a unique name.
@@ -72,7 +72,8 @@ def candidates(
             _require_distinct(name, values)
         combinations = [tuple(zip(names, row, strict=True)) for row in product(*varying.values())]
         variants = [
-            (shown(settings), replaced(experiment, dict(settings))) for settings in combinations
+            (settings_as_text(settings), replaced(experiment, dict(settings)))
+            for settings in combinations
         ]
     else:
         variants = [(variant.values, variant.experiment) for variant in varying]
@@ -96,7 +97,7 @@ def _require_distinct(setting: str, values: Sequence[Any]) -> None:
         raise ValueError(f"the values of {setting} are {label(values)}; list distinct ones")
 
 
-def current(method: Method, name: str) -> Any:
+def get_method_setting(method: Method, name: str) -> Any:
     """Return the value of a setting such as "method.compressor.fraction", or `MISSING`."""
     value: Any = method
     for part in name.split(".")[1:]:
@@ -105,20 +106,22 @@ def current(method: Method, name: str) -> Any:
     return value
 
 
-def changed(value: Any, path: str, new: Any) -> Any:
+def replace_nested(value: Any, path: str, new: Any) -> Any:
     """Return a copy of a dataclass with another value at a dotted path."""
     name, _, rest = path.partition(".")
     return dataclasses.replace(
-        value, **{name: changed(getattr(value, name), rest, new) if rest else new}
+        value, **{name: replace_nested(getattr(value, name), rest, new) if rest else new}
     )
 
 
-def shown(settings: Settings) -> dict[str, str]:
+def settings_as_text(settings: Settings) -> dict[str, str]:
     """Return each setting's value as text."""
     return {name: label(value) for name, value in settings}
 
 
-def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) -> dict[str, Space]:
+def search_spaces(
+    over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]
+) -> dict[str, Space]:
     """Return each candidate's search space: the tuned settings (`over`) that it has.
 
     Raises:
@@ -128,7 +131,7 @@ def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) 
     def has_setting(entry: Candidate, setting: str) -> bool:
         owner, _, path = setting.partition(".")
         if owner == "method" and path:
-            return current(entry.method, setting) is not MISSING
+            return get_method_setting(entry.method, setting) is not MISSING
         arguments = inspect.signature(optimizer_class(entry.experiment.optimizer)).parameters
         return owner == "optimizer" and path in arguments.keys() - {"lr", "params"}
 

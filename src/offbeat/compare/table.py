@@ -7,9 +7,16 @@ import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from ..charts.model import NONE, Table
+from ..charts.model import EMPTY_CELL, Table
 from ..charts.summary import Summary
-from ..experiments.curves import AXES, FRACTIONS, failure, metric_label, own_metrics, recorded
+from ..experiments.curves import (
+    PERCENT_METRICS,
+    PROGRESS_COLUMNS,
+    extra_metric_names,
+    failure_label,
+    metric_label,
+    recorded_columns,
+)
 from ..experiments.description import has_staleness
 from ..experiments.naming import setting_label
 from ..experiments.outcome import shortfall_note
@@ -18,13 +25,13 @@ from ..experiments.setting_text import setup_text
 from .entries import Entry, entry_names, evaluation_at, final_metrics
 from .target import Target
 
-EDGE = "* at the edge of the grid: a better learning rate may lie outside it"
+GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
 BASELINES = ("AllReduceSGD", "SGD")
 """Default baselines, in order of preference. Without either, the first method is used."""
 
 Cell = tuple[str, float]
 """A table cell's text and sort value. If the value is NaN, a numeric text is used to sort."""
-_BLANK: Cell = (NONE, math.nan)
+_BLANK: Cell = (EMPTY_CELL, math.nan)
 
 
 @dataclass(frozen=True)
@@ -66,20 +73,26 @@ class ResultsTable:
         self._summaries = [entry.summaries() for entry in entries]
         self.baseline = _choose_baseline(entries, baseline)
         last_rows = [final_metrics(run) for run in self.runs if run.metrics]
-        self.own = [name for name in own_metrics(last_rows) if name != measure]
-        metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded(last_rows)])
-        self.columns = {name: self._metric_column(name) for name in metrics if name not in AXES}
+        self.own = [name for name in extra_metric_names(last_rows) if name != measure]
+        metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded_columns(last_rows)])
+        self.columns = {
+            name: self._metric_column(name) for name in metrics if name not in PROGRESS_COLUMNS
+        }
         self.columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
         for name in self.varying:
             self.columns[name] = Column(
-                setting_label(name), [(e.varying.get(name, NONE), math.nan) for e in entries]
+                setting_label(name), [(e.varying.get(name, EMPTY_CELL), math.nan) for e in entries]
             )
 
-    def filled(self, *names: str) -> list[str]:
+    def nonempty_columns(self, *names: str) -> list[str]:
         """Return the given names whose columns exist and are not empty."""
         known = (name for name in dict.fromkeys(names) if name in self.columns)
-        return [name for name in known if any(text != NONE for text, _ in self.columns[name].cells)]
+        return [
+            name
+            for name in known
+            if any(text != EMPTY_CELL for text, _ in self.columns[name].cells)
+        ]
 
     def table(self, columns: Sequence[str] | None = None, notes: Sequence[str] = ()) -> Table:
         """Return a table of `columns` with a caption. Defaults to the non-empty main columns.
@@ -97,7 +110,7 @@ class ResultsTable:
                 main_columns.append("speedup")
         # The varied settings follow the method's label, and identify a row together with it.
         key_columns = self.varying if self._has_repeated_labels or not columns else []
-        names = self.filled(*key_columns, *(columns or [*main_columns, "sent"]))
+        names = self.nonempty_columns(*key_columns, *(columns or [*main_columns, "sent"]))
         rows = [
             [entry.label, *(self.columns[name].cells[k][0] for name in names)]
             for k, entry in enumerate(self.entries)
@@ -115,7 +128,7 @@ class ResultsTable:
         if "speedup" in names:
             sentences.append(f"Speedups refer to {self.baseline.label}.")
         if "*" in cell_text:
-            sentences.append(f"{EDGE}.")
+            sentences.append(f"{GRID_EDGE_NOTE}.")
         if "†" in cell_text:
             sentences.append(f"{self.ended_note}.")
         return " ".join(filter(None, sentences))
@@ -167,13 +180,13 @@ class ResultsTable:
         """Return a metric's column. The main metric and the loss also show how runs failed."""
         cells = _metric_cells(name, [self.summary(entry, name) for entry in self.entries])
         for k, entry in enumerate(self.entries):
-            problem = "interrupted" if entry.error == "interrupted" else failure(entry.runs)
+            problem = "interrupted" if entry.error == "interrupted" else failure_label(entry.runs)
             if problem.endswith("diverged") and name in (self.measure, "loss"):
                 cells[k] = (problem, math.nan)
             elif (entry.error or problem) and entry.runs and name == self.measure:
                 # Append the problem to the value, as in "91.0%, interrupted", or replace a blank.
                 text, value = cells[k]
-                cells[k] = (f"{text}, {problem or 'failed'}".removeprefix(f"{NONE}, "), value)
+                cells[k] = (f"{text}, {problem or 'failed'}".removeprefix(f"{EMPTY_CELL}, "), value)
         return Column(metric_label(name, self.split), cells)
 
     def _cost_columns(self) -> dict[str, Column]:
@@ -232,7 +245,9 @@ class ResultsTable:
             summary = self.summary(entry, "seconds_to_target")
             if reached := len(summary.finite.values):
                 text = f"{reached} of {len(entry.runs)} seeds"
-                return duration(summary) if reached == len(entry.runs) else text, summary.mean
+                return format_duration(summary) if reached == len(
+                    entry.runs
+                ) else text, summary.mean
             return "not reached", math.nan
 
         def samples(entry: Entry) -> Cell:
@@ -275,7 +290,7 @@ def _choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
     return next(iter([*requested, *preferred, *with_runs, *entries]))
 
 
-def duration(seconds: Summary) -> str:
+def format_duration(seconds: Summary) -> str:
     """Format seconds with two decimals, or more if two significant digits need them."""
     decimals = 1 - math.floor(math.log10(seconds.mean)) if 0 < seconds.mean < 0.1 else 2
     return seconds.text(f".{decimals}f")
@@ -286,7 +301,7 @@ def _metric_cells(metric: str, column: Sequence[Summary]) -> list[Cell]:
     typical = statistics.median([abs(s.mean) for s in column if 1e-4 <= abs(s.mean) < 1e6] or [1])
 
     def text(stats: Summary) -> str:
-        if metric in FRACTIONS:
+        if metric in PERCENT_METRICS:
             return stats.text(".1%")
         if stats.mean and not 1e-4 <= abs(stats.mean) < 1e6:
             return stats.text(".3g")

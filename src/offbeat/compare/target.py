@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from ..experiments.curves import AXES, FRACTIONS, metric_label, recorded
+from ..experiments.curves import PERCENT_METRICS, PROGRESS_COLUMNS, metric_label, recorded_columns
 from ..experiments.metrics import higher_is_better
-from ..experiments.reaching import sustained, time_to_target
+from ..experiments.reaching import sustained_scores, time_to_target
 from ..experiments.runs import Metrics, Run
 
 Mode = Literal["min", "max"]
@@ -20,7 +20,7 @@ Mode = Literal["min", "max"]
 DEFAULT_TARGET = 0.93
 """The accuracy to reach if no target is given."""
 
-MODES: dict[str, Mode] = {
+METRIC_MODES: dict[str, Mode] = {
     "accuracy": "max",
     "train_accuracy": "max",
     "bleu": "max",
@@ -73,7 +73,7 @@ class Target:
                 f"target is {given!r}; expected an accuracy such as 0.9, or a metric and a "
                 "finite value such as loss=0.3 or 'f1>=0.8'"
             )
-        usual_mode = MODES.get(metric)
+        usual_mode = METRIC_MODES.get(metric)
         mode = "min" if "<" in relation else "max" if ">" in relation else usual_mode
         if mode is None and higher_is_better(metric):
             mode = "max"
@@ -87,7 +87,7 @@ class Target:
             raise ValueError(
                 f"target is {given!r}, but {better} {metric} is better; use {metric}={number}"
             )
-        if relation and metric in FRACTIONS and not 0 < value <= 1:
+        if relation and metric in PERCENT_METRICS and not 0 < value <= 1:
             raise ValueError(f"target is {value:g}; an accuracy must be above 0 and at most 1")
         return cls(metric=metric, value=value, mode=mode)
 
@@ -105,12 +105,12 @@ class Target:
     @property
     def threshold(self) -> str:
         """The value for display, such as "93%" or "0.3"."""
-        return f"{100 * self.value:g}%" if self.metric in FRACTIONS else f"{self.value:g}"
+        return f"{100 * self.value:g}%" if self.metric in PERCENT_METRICS else f"{self.value:g}"
 
     def describe(self, split: str) -> str:
         """Return a phrase such as "93% test accuracy" or "test loss 0.3"."""
         name = metric_label(self.metric, split)
-        if self.metric in FRACTIONS:
+        if self.metric in PERCENT_METRICS:
             return f"{self.threshold} {name}"
         return f"{name} {self.threshold}"
 
@@ -134,7 +134,7 @@ class Target:
         for run in runs:
             _, scores = self._scores(run)
             # Count a score only if the run holds it for as long as `first` requires.
-            held_scores = list(filter(math.isfinite, sustained(scores)))
+            held_scores = list(filter(math.isfinite, sustained_scores(scores)))
             if held_scores and max(held_scores) > scores[0] and not incomplete(run):
                 best_scores.append(max(held_scores))
         if not best_scores:
@@ -146,7 +146,7 @@ class Target:
 
     def require(self, *rows: Metrics) -> None:
         """Raise MissingMetric unless these evaluations include the target's metric."""
-        names = [name for name in recorded(rows) if name not in AXES]
+        names = [name for name in recorded_columns(rows) if name not in PROGRESS_COLUMNS]
         # Also look in `extra`: a custom metric, such as precision, may be NaN before training.
         if self.metric not in names and not any(self.metric in row.extra for row in rows):
             raise MissingMetric(

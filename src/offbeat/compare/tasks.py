@@ -22,10 +22,10 @@ from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
 from ..util.labels import file_name, optimizer_class
 from .results import Trial
-from .settings import Candidate, Settings, changed, shown
+from .settings import Candidate, Settings, replace_nested, settings_as_text
 from .target import Target
 
-TRIALS = "trials"
+TRIALS_FOLDER = "trials"
 _NEVER = 1 << 61
 """An evaluation interval that no run reaches."""
 
@@ -46,12 +46,12 @@ class Plan:
         experiment = self._experiment(label, rate, seed, "validation", settings)
         if not self.timed:  # Only the last evaluation counts, so skip the intermediate ones.
             experiment = dataclasses.replace(experiment, evaluate_every=_NEVER)
-        suffix = "".join(f",{file_name(f'{k}={v}')}" for k, v in shown(settings).items())
+        suffix = "".join(f",{file_name(f'{k}={v}')}" for k, v in settings_as_text(settings).items())
         name = f"{file_name(label)}{suffix},lr={float(rate)},seed={seed}"
         return TuningRun(
             name=label,
             search=label,
-            folder=self.directory and self.directory / TRIALS / name,
+            folder=self.directory and self.directory / TRIALS_FOLDER / name,
             experiment=experiment,
             blank=Trial(label=label, rate=rate, seed=seed, settings=settings),
             goal=self.goal,
@@ -76,7 +76,7 @@ class Plan:
         for name, value in settings:
             owner, _, path = name.partition(".")  # The owner is "method" or "optimizer".
             if owner == "method":
-                method = changed(method, path, value)
+                method = replace_nested(method, path, value)
             else:
                 keywords[path] = value
         optimizer = functools.partial(optimizer_class(base.optimizer), **keywords)

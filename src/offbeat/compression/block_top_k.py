@@ -21,11 +21,11 @@ from .blocks import Blocks, blocks_of
 from .compressor import Compressed, Compressor
 from .packing import BitFields
 
-MAX_BLOCK = 1024
+MAX_BLOCK_SIDE = 1024
 """The largest block side. A field then has at most 20 + 8 bits, within the limit of `BitFields`."""
 
 
-def binned(values: Tensor, bins: int) -> tuple[Tensor, Tensor]:
+def quantize_to_bins(values: Tensor, bins: int) -> tuple[Tensor, Tensor]:
     """Return the bin (k,) of each value and the mean (bins,) of each bin.
 
     The bins divide six standard deviations around the mean evenly.
@@ -73,8 +73,8 @@ class BlockTopK(Compressor):
     def __post_init__(self) -> None:
         if self.k < 1:
             raise ValueError(f"k is {self.k}; it must be at least 1")
-        if not 1 <= self.block <= MAX_BLOCK:
-            raise ValueError(f"block is {self.block}; it must be from 1 to {MAX_BLOCK}")
+        if not 1 <= self.block <= MAX_BLOCK_SIDE:
+            raise ValueError(f"block is {self.block}; it must be from 1 to {MAX_BLOCK_SIDE}")
         if self.bits is not None and not 1 <= self.bits <= 8:
             raise ValueError(f"bits is {self.bits}; it must be from 1 to 8, or None")
 
@@ -104,7 +104,9 @@ class BlockTopK(Compressor):
             indices = rows.abs().topk(self.kept(blocks), sorted=False).indices
             values, indices = rows.gather(1, indices).view(-1), indices.view(-1)
             if self.bits:
-                codes, values = binned(values, 1 << self.bits)  # Send the bins' means as values.
+                codes, values = quantize_to_bins(
+                    values, 1 << self.bits
+                )  # Send the bins' means as values.
                 indices = (indices << self.bits) | codes
             coded.append(values)
             fields.append(indices)

@@ -64,7 +64,7 @@ class Compressor(ABC):
         return True
 
 
-def kept_of(size: int, fraction: float) -> int:
+def kept_count(size: int, fraction: float) -> int:
     """Return k, the number of coordinates to keep. It is rounded up, so at least one is sent."""
     # The epsilon prevents floating-point error from rounding a whole number up.
     return min(size, math.ceil(size * fraction - 1e-9))
@@ -76,6 +76,6 @@ def require_fraction(fraction: float) -> None:
         raise ValueError(f"fraction is {fraction:g}; it must be above 0 and at most 1")
 
 
-def generator_of(seed: int) -> torch.Generator:
+def seeded_generator(seed: int) -> torch.Generator:
     """Return a seeded CPU generator, so that random draws are the same for every device."""
     return torch.Generator().manual_seed(seed)

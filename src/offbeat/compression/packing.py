@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-WIDTHS = (1, 2, 4, 8)
+BIT_WIDTHS = (1, 2, 4, 8)
 """The bit widths that divide a byte evenly."""
 
 

@@ -12,11 +12,11 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from ..tensors.parameters import Layout
-from .compressor import Compressed, Compressor, generator_of
-from .packing import WIDTHS, pack, unpack
+from .compressor import Compressed, Compressor, seeded_generator
+from .packing import BIT_WIDTHS, pack, unpack
 
 
-def quantized(x: Tensor, norm: Tensor, levels: int, uniform: Tensor) -> Tensor:
+def quantize_stochastically(x: Tensor, norm: Tensor, levels: int, uniform: Tensor) -> Tensor:
     """Round s x / |x| stochastically to integer levels l in [-s, s], so that E l = s x / |x|.
 
     `x` (b, n) has one bucket per row, with norms (b, 1). s is `levels`, and `uniform` (b, n) is
@@ -56,7 +56,7 @@ class QSGD(Compressor):
     quantizes: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        if self.bits not in WIDTHS[1:]:
+        if self.bits not in BIT_WIDTHS[1:]:
             raise ValueError(f"bits is {self.bits}; it must be 2, 4 or 8")
         if self.bucket < 1:
             raise ValueError(f"bucket is {self.bucket}; it must be at least 1")
@@ -78,10 +78,10 @@ class QSGD(Compressor):
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         # Use at least float32: 16 bits cannot hold 127 levels and the probability of rounding up.
         rows = self._rows(x.to(torch.promote_types(x.dtype, torch.float32)))
-        generator = generator_of(rng.getrandbits(63))
+        generator = seeded_generator(rng.getrandbits(63))
         uniform = torch.rand(rows.shape, generator=generator, dtype=rows.dtype).to(x.device)
         norms = rows.norm(dim=1, keepdim=True).to(x.dtype)  # Rounded as the receiver gets them.
-        signed = quantized(rows, norms, self.levels, uniform)
+        signed = quantize_stochastically(rows, norms, self.levels, uniform)
         shifted = (signed + self.levels).to(torch.uint8).view(-1)[: len(x)]
         return Compressed(pack(shifted, self.bits), norms.view(-1))
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ..tensors.parameters import Layout
-from .compressor import Compressed, Compressor, generator_of, kept_of, require_fraction
+from .compressor import Compressed, Compressor, kept_count, require_fraction, seeded_generator
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,5 +52,5 @@ class RandomK(Compressor):
 
     def _sample_indices(self, seed: Tensor, size: int) -> Tensor:
         """Return the k distinct int64 indices that `seed` selects."""
-        order = torch.randperm(size, generator=generator_of(int(seed)))
-        return order[: kept_of(size, self.fraction)]
+        order = torch.randperm(size, generator=seeded_generator(int(seed)))
+        return order[: kept_count(size, self.fraction)]

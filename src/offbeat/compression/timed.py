@@ -14,7 +14,7 @@ from ..core.costs import TimedModel, charge, timed_model
 from ..core.node import Node
 from ..tensors.parameters import Layout
 from .block_top_k import BlockTopK
-from .compressor import Compressed, Compressor, kept_of
+from .compressor import Compressed, Compressor, kept_count
 from .e3m0 import E3M0
 from .half import Half
 from .identity import Identity
@@ -81,10 +81,10 @@ def compressed_bytes(
         case Half():
             return size * 2, 0
         case TopK(fraction=fraction):
-            kept = kept_of(size, fraction)
+            kept = kept_count(size, fraction)
             return kept * itemsize, kept * index_bytes(size)
         case RandomK(fraction=fraction):
-            return kept_of(size, fraction) * itemsize, 8  # `side` is an int64 seed.
+            return kept_count(size, fraction) * itemsize, 8  # `side` is an int64 seed.
         case Sign():
             return -(-size // 8), tensors * itemsize
         case E3M0():

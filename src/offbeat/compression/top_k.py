@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ..tensors.parameters import Layout
 from ..util.fields import OMIT_DEFAULT
-from .compressor import Compressed, Compressor, kept_of, require_fraction
+from .compressor import Compressed, Compressor, kept_count, require_fraction
 
 INT32 = torch.iinfo(torch.int32)
 
@@ -47,7 +47,7 @@ class TopK(Compressor):
 
     def _top_k(self, x: Tensor) -> Tensor:
         """Return the indices of the k largest magnitudes, in ascending order."""
-        return x.abs().topk(kept_of(len(x), self.fraction), sorted=False).indices.sort().values
+        return x.abs().topk(kept_count(len(x), self.fraction), sorted=False).indices.sort().values
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
         x = compressed.coded.new_zeros(layout.size)

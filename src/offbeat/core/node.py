@@ -18,14 +18,14 @@ import torch
 from torch import Tensor
 
 from ..schedule import Schedule
-from ..tensors.clipping import clipped_dense
+from ..tensors.clipping import clip_dense_gradient
 from ..tensors.flat_optimizer import OptimizerFactory, OuterOptimizer, ParameterOptimizer
 from ..tensors.missing import SkippingOptimizer
 from ..tensors.mixed_precision import MixedPrecisionOptimizer
 from ..tensors.parameters import COPIED, Dense, Layout
 from ..tensors.vectors import copy_into, mix, scaled
 from ..topology import Neighbors, Topology, neighbors
-from .rng import Draws
+from .rng import RewindableRandom
 from .suspensions import Gradient, GradientRequest, Group, Receive, Reduction, Sleep, Started
 
 if TYPE_CHECKING:
@@ -220,9 +220,9 @@ class Node:
     # State
 
     @cached_property
-    def rng(self) -> Draws:
+    def rng(self) -> RewindableRandom:
         """This node's `random.Random` generator. Its sequence is the same in every runtime."""
-        return Draws(f"{self.seed}/{self.rank}")
+        return RewindableRandom(f"{self.seed}/{self.rank}")
 
     def state(self, state_type: type[S]) -> S:
         """Return this node's checkpointed state, calling `state_type()` on first use."""
@@ -411,7 +411,7 @@ class Node:
         mixes = self._mixes - self._mixes_at_snapshot
         optimizer = self._optimizer or self.optimizer
         if self.clip_norm is not None:
-            values = clipped_dense(values, self.clip_norm)
+            values = clip_dense_gradient(values, self.clip_norm)
         optimizer.step(values, self.schedule.factor(self.samples) * lr_scale)
         # On an asynchronous worker, count each `mix` since the gradient's request as one step of
         # staleness. A synchronous method's averaging is part of its step, so it does not count.
@@ -629,7 +629,7 @@ class Node:
         """Return the message tag for the group's next collective with this key."""
         sequence = self._collectives.get((members, key), 0)
         self._collectives[members, key] = sequence + 1
-        return hash_of((members, key)), sequence
+        return stable_hash((members, key)), sequence
 
     def barrier(self) -> Awaitable[Tensor]:
         """Wait until every worker has reached the barrier: `await node.barrier()`."""
@@ -695,6 +695,6 @@ class SharedParameters(Protocol):
 
 
 @lru_cache(maxsize=256)
-def hash_of(value: object) -> int:
+def stable_hash(value: object) -> int:
     """Return a hash that is the same in every process."""
     return zlib.crc32(repr(value).encode())

@@ -10,7 +10,7 @@ import random
 from typing import Any
 
 
-class Draws(random.Random):
+class RewindableRandom(random.Random):
     """A `random.Random` that generates the same numbers and can snapshot its state lazily.
 
     Copying the state's 625 integers takes longer than handling a typical message. The copy is

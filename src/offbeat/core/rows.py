@@ -15,7 +15,7 @@ import numpy as np
 from numpy.lib.format import dtype_to_descr, write_array_header_1_0
 from numpy.typing import NDArray
 
-PACKED = 4096
+ROWS_PER_ARRAY = 4096
 """The number of rows that are packed into an array at a time."""
 MAX_BYTES = 8 << 20
 """The size in bytes above which packed rows move to the file."""
@@ -40,7 +40,7 @@ class Rows:
 
     def append(self, row: tuple[float, ...]) -> None:
         self._latest.append(row)
-        if len(self._latest) >= PACKED:
+        if len(self._latest) >= ROWS_PER_ARRAY:
             self._pack()
             self._spill(MAX_BYTES)
 

@@ -87,7 +87,7 @@ def communicating_methods() -> list[str]:
     return [name for name in vars(dist.ProcessGroup) if name.startswith(_METHOD_PREFIXES)]
 
 
-def world_collectives() -> int:
+def count_world_collectives() -> int:
     """Count the collectives of the default group, including those that bypass Python."""
     with suppress(RuntimeError):  # Only some backends count them.
         return SEQUENCE_NUMBER.of(dist.group.WORLD)() if dist.is_initialized() else 0

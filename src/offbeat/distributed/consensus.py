@@ -19,13 +19,13 @@ from ..encoding import decode, encode
 from ..runtime.engine.in_flight import unread_model_messages
 from ..runtime.engine.status import Snapshot
 from ..system.allocator import release_freed_memory
-from ..tensors.parameters import ALIGNED, PiecewiseVector
+from ..tensors.parameters import CUT_MULTIPLE, PiecewiseVector
 from .protocol.channel import Channel
 from .protocol.control_messages import Copied, Copy
-from .protocol.transfer import shareable
+from .protocol.transfer import copy_to_shared_buffer
 from .state_dict import as_bytes, as_tensor
 
-GATHERED = 16 << 20
+MAX_GATHERED_BYTES = 16 << 20
 """The maximum bytes of parameters, summed over all nodes, that a rank holds at a time."""
 
 
@@ -43,8 +43,11 @@ def consensus_model(
     host, method = channel.host, channel.host.scheduler.method
     worker = host.scheduler.nodes[channel.rank]
     layout, template = worker.layout, worker.parameters
-    # The number of elements per node, rounded down to a multiple of `ALIGNED`.
-    slice_size = max(1, GATHERED // (worker.size * template.itemsize * ALIGNED)) * ALIGNED
+    # The number of elements per node, rounded down to a multiple of `CUT_MULTIPLE`.
+    slice_size = (
+        max(1, MAX_GATHERED_BYTES // (worker.size * template.itemsize * CUT_MULTIPLE))
+        * CUT_MULTIPLE
+    )
     if layout.size <= slice_size or not _is_elementwise(method):
         model, ranks = _gather_model(channel, host.final_snapshots(), what, without)
         return [view.to(template, copy=True) for view in layout.views(model)], ranks
@@ -57,7 +60,9 @@ def consensus_model(
         for offset, whole in contributions:
             # A server holds only the elements from `offset` on, so its slice may be empty.
             values = whole.parameters[max(0, start - offset) : max(0, start + slice_size - offset)]
-            slices.append(dataclasses.replace(whole, parameters=shareable(channel, values)))
+            slices.append(
+                dataclasses.replace(whole, parameters=copy_to_shared_buffer(channel, values))
+            )
         model, ranks = _gather_model(channel, slices, what, without)
         parts = result.parts(start, start + slice_size)
         for part, values in zip(parts, model.split([len(part) for part in parts]), strict=True):

@@ -11,14 +11,14 @@ import math
 from ..collectives import BACKENDS
 from ..methods.capabilities import is_built_in
 from ..runtime.rendezvous.rendezvous import Rendezvous
-from .checkpointing.continuation import Continuation, agree, checksum, final_states
+from .checkpointing.continuation import Continuation, agree_on_continuation, checksum, final_states
 from .checkpointing.optimizer_state import broadcast_states, gather_states
 from .method_trainer import Membership
-from .protocol.absences import UNFINISHED
+from .protocol.absences import STEPS_LOST
 from .protocol.rank_host import RankHost
 from .protocol.torch_collectives import TorchCollectives, default_backend
 from .rank_trainer import Phase
-from .startup import broadcast_model, connected
+from .startup import broadcast_model, connect_ranks
 from .step.nodes import applies_mean_gradient
 from .worker.layout import shard_group
 
@@ -48,7 +48,7 @@ class FixedMembership(Membership):
         if algorithm in BACKENDS and options.allows_backend:
             algorithm = "ring"  # A placeholder, since the backend will compute all means.
         settings, device = trainer.job_settings, trainer.trained.device
-        rank_host = connected(trainer.job, options, settings, trainer.record, algorithm, device)
+        rank_host = connect_ranks(trainer.job, options, settings, trainer.record, algorithm, device)
         try:
             if trainer.size > 1 and options.allows_backend:
                 self._connect_backend(rank_host)
@@ -75,7 +75,7 @@ class FixedMembership(Membership):
         broadcast_model(trainer.channel, trained)
         if method.replicated:
             broadcast_states(trainer.channel, trainer.optimizer, trained.named)
-        previous, is_exact = agree(
+        previous, is_exact = agree_on_continuation(
             trainer.job,
             Continuation.take(trainer.optimizer, trainer.job_settings),
             trainer.job_settings,
@@ -124,7 +124,7 @@ class FixedMembership(Membership):
         with trainer.checkpoints.collective():
             rank_host.departures.leave_loop()
             if trainer.absences is not None:
-                trainer.absences.report(UNFINISHED)
+                trainer.absences.report(STEPS_LOST)
             rank_host.quiescence.drain_last("the final synchronization")
             trainer.load_consensus("the final synchronization", rank_host.quiescence.pause_number())
             node_states = final_states(rank_host)

@@ -42,21 +42,21 @@ from .model.trained_parameters import TrainedParameters
 from .model.write_guard import WriteGuard
 from .monitoring.counters import WAITING
 from .options import Options
-from .protocol.absences import TAKEN_OVER, UNUSED, AbsenceReporter
+from .protocol.absences import BATCHES_TAKEN_OVER, DATA_UNUSED, AbsenceReporter
 from .protocol.channel import RankGone, RankLeft
 from .protocol.operation_counts import OperationCounts
 from .protocol.rank_host import RankHost
 from .rank_trainer import REFUSALS, Phase, RankTrainer
-from .sharing.loop import LOOPS
+from .sharing.loop import OPEN_LOOPS
 from .sharing.speeds import Speeds
-from .startup import JobSettings, require_possible
+from .startup import JobSettings, require_supported_method
 from .state_dict import Stateful, saved_steps
 from .step.averaging import GradientAverager
 from .step.discarded import GradientCheck, all_finite
 from .step.gradients import UserGradients
 from .step.hyperparameters import Hyperparameters
 from .step.nodes import LoopNode, NodeFactory, applies_mean_gradient
-from .step.own_optimizer import modes
+from .step.own_optimizer import mode_flags
 from .step.stepping import Stepper
 from .step.uneven import UnevenInputs
 from .worker.layout import report_single_worker, require_shardable
@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from .step.gradient_log import GradientLog
 
 
-def unsupported(what: str, advice: str) -> NoReturn:
+def raise_unsupported(what: str, advice: str) -> NoReturn:
     raise ValueError(f"min_workers does not support {what}; {advice}")
 
 
@@ -116,7 +116,7 @@ class Membership(ABC):
 
     def skips_step(self, *, overflow: bool) -> bool:
         """Return whether to skip a step, given whether this rank's GradScaler found an overflow."""
-        return self.trainer.gradients.are_skipped(overflow=overflow)
+        return self.trainer.gradients.should_skip_step(overflow=overflow)
 
     def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
         self.trainer.stepper.step(loss, is_averaged=is_averaged, has_data=has_data)
@@ -169,7 +169,7 @@ class MethodTrainer(RankTrainer):
             self.record /= f"shard-{trained.shard}"
         if self.size == 1 and previous is None:
             report_single_worker(method, is_sharded=options.ranks_per_worker is None)
-        require_possible(method, self.size)
+        require_supported_method(method, self.size)
         if trained.mesh is not None:
             require_shardable(method, optimizer)
         require_backend_supports_device(all_reduce := options.all_reduce or "ring", trained.device)
@@ -191,7 +191,7 @@ class MethodTrainer(RankTrainer):
 
                 self.log = GradientLog(self.record, self.rank, self.host.records.incarnation)
             self._build_components()
-            loaded = self.checkpoints.take_loaded()
+            loaded = self.checkpoints.pop_embedded_state()
             set_synchronizer(module, None)
             membership.start()
             self.checkpoints.start()
@@ -344,10 +344,10 @@ class MethodTrainer(RankTrainer):
                 self.settings.update()
                 self.membership.step(loss, is_averaged=is_averaged, has_data=True)
         self.completed_steps += 1
-        # `LOOPS` is non-empty while the ranks share their batches.
+        # `OPEN_LOOPS` is non-empty while the ranks share their batches.
         if self.host.router.departed and self.absences is not None:
-            self.absences.report(TAKEN_OVER if LOOPS else UNUSED)
-        if self._may_advise_sharing and not LOOPS:
+            self.absences.report(BATCHES_TAKEN_OVER if OPEN_LOOPS else DATA_UNUSED)
+        if self._may_advise_sharing and not OPEN_LOOPS:
             self._speeds.count_step()
         return is_taken
 
@@ -355,7 +355,7 @@ class MethodTrainer(RankTrainer):
         if not self._in_lockstep or self.phase is not Phase.TRAINING or not self.stepper.pending:
             return
         only_step_communicates = self.averager.discard()
-        if only_step_communicates and self._discarded.is_due() and may_step:
+        if only_step_communicates and self._discarded.discards_whole_step() and may_step:
             # The loop skips a step for which the other ranks wait, so take it without data.
             with self._stepping():
                 self.settings.update()
@@ -367,7 +367,7 @@ class MethodTrainer(RankTrainer):
 
     def require_joinable(self) -> None:
         if self.membership.is_elastic:
-            unsupported("join()", "loop over step numbers, from optimizer.completed_steps")
+            raise_unsupported("join()", "loop over step numbers, from optimizer.completed_steps")
 
     def join(self) -> None:
         self.uneven.join()
@@ -376,7 +376,7 @@ class MethodTrainer(RankTrainer):
 
     def require_restartable(self, change: str) -> None:
         if self.membership.is_elastic:
-            unsupported(change, "exit the block and call distribute() again")
+            raise_unsupported(change, "exit the block and call distribute() again")
         if self.log is not None:
             raise ValueError(
                 f"a recorded job does not support {change}; exit the block and call distribute() "
@@ -385,7 +385,7 @@ class MethodTrainer(RankTrainer):
 
     def restarted(self) -> MethodTrainer:
         module, optimizer, options = self.trained.module, self.optimizer, self.options
-        self.require_restartable(self.trained.addition() or "")
+        self.require_restartable(self.trained.describe_new_parameters() or "")
         TrainedParameters(module, optimizer, options.method)  # Validate before closing anything.
         try:
             self.membership.finish()
@@ -401,10 +401,10 @@ class MethodTrainer(RankTrainer):
 
     def state_dict(self, *, exact: bool | None) -> dict[str, Any]:
         if self.membership.is_elastic:
-            if exact or dcp.is_calling():
-                unsupported("checkpoints that need all ranks", "save one rank's state_dict()")
+            if exact or dcp.is_called_by_dcp():
+                raise_unsupported("checkpoints that need all ranks", "save one rank's state_dict()")
             exact = False
-        if self.phase is not Phase.CONSENSUS and (exact or dcp.is_calling()):
+        if self.phase is not Phase.CONSENSUS and (exact or dcp.is_called_by_dcp()):
             self.require_training("state_dict()")
         if self._stopped_state is not None:
             return self._stopped_state.state_dict()
@@ -435,7 +435,7 @@ class MethodTrainer(RankTrainer):
         with restoring_buffers(module), self.averager.paused():
             try:
                 if own_optimizer is not None:
-                    own_optimizer.hidden_modes = modes(self.optimizer)
+                    own_optimizer.hidden_modes = mode_flags(self.optimizer)
                 with self.collective():
                     self.membership.enter_consensus()
                 self.phase = Phase.CONSENSUS
@@ -550,7 +550,9 @@ class MethodTrainer(RankTrainer):
                 self.host.abort()
                 has_failed = self._has_started and self.phase is Phase.STOPPED
                 if has_failed and self._stopped_state is None:
-                    self._stopped_state = self.checkpoints.remains(self.completed_steps)
+                    self._stopped_state = self.checkpoints.capture_stopped_state(
+                        self.completed_steps
+                    )
                 if self.rank_host.backends is not None:
                     self.rank_host.backends.close(succeeded=self.phase is Phase.FINISHED)
                 if self.log is not None:

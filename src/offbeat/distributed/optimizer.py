@@ -30,7 +30,13 @@ from ..runtime.rendezvous.store import find_store
 from ..runtime.rendezvous.torchrun import Rank, is_single_rank
 from ..util.errors import RunError
 from ..util.private_names import require
-from ..util.torch_private import UNSCALES, enable_hooks, has_step_hooks, hooks_of, is_profiling
+from ..util.torch_private import (
+    STEP_UNSCALES_GRADIENTS,
+    enable_hooks,
+    has_step_hooks,
+    hooks_of,
+    is_profiling,
+)
 from . import at_exit
 from .balancing.settings import Balance, require_balanceable
 from .membership import FixedMembership
@@ -42,9 +48,9 @@ from .options import Options
 from .rank_trainer import Phase, RankTrainer
 from .sharing.iterables import Shared
 from .sharing.job import SharingJob
-from .sharing.loop import LOOPS, require_outside_loop, stepping
+from .sharing.loop import OPEN_LOOPS, require_outside_loop, step_context
 from .state_dict import Stateful
-from .worker.layout import split, with_worker_size, worker_rendezvous
+from .worker.layout import split_into_workers, with_worker_size, worker_rendezvous
 
 if TYPE_CHECKING:
     from .balancing.balancer import Balancer
@@ -77,7 +83,7 @@ class DistributedOptimizer(Optimizer):
         self, module: nn.Module, optimizer: Optimizer, method: Method, **options: Any
     ) -> None:
         checked_options = Options(method=method, **options)
-        require(UNSCALES)
+        require(STEP_UNSCALES_GRADIENTS)
         self._user_optimizer = optimizer
         # Do not call the base class's constructor, which would create new groups and state.
         self.defaults = getattr(optimizer, "defaults", {})
@@ -197,10 +203,12 @@ class DistributedOptimizer(Optimizer):
             with torch.enable_grad():
                 loss = closure()
         trainer = self._current_trainer("step()")
-        if not (LOOPS or STEP_OBSERVERS or self._sharing.schedule):  # No sharing or monitoring.
+        if not (
+            OPEN_LOOPS or STEP_OBSERVERS or self._sharing.schedule
+        ):  # No sharing or monitoring.
             self.step_was_skipped = not trainer.step(loss)
             return loss
-        with stepping(self._user_optimizer, self._sharing) as is_surplus:
+        with step_context(self._user_optimizer, self._sharing) as is_surplus:
             if is_surplus:  # Another worker has already trained on this batch; see `BatchLoop`.
                 self.step_was_skipped = False
                 return loss
@@ -218,7 +226,7 @@ class DistributedOptimizer(Optimizer):
     def _current_trainer(self, what: str) -> RankTrainer:
         """Return the trainer, after restarting it if the optimizer has new parameters."""
         self._trainer.require_training(what)
-        if self._trainer.trained.addition() is not None:
+        if self._trainer.trained.describe_new_parameters() is not None:
             require_outside_loop("step() with new parameters")
             old_host = self.host if self.local_rank == 0 else None
             self._trainer = self._trainer.restarted()
@@ -552,7 +560,7 @@ def _open_trainer(
             worker, worker_ranks = worker_rendezvous(connect, worker_size, options.timeout)
         else:
             all_ranks = Rendezvous.of_job(options.timeout, options.access)
-            worker_ranks, leaders = split(all_ranks, worker_size)
+            worker_ranks, leaders = split_into_workers(all_ranks, worker_size)
             worker, membership = leaders.rank, FixedMembership(leaders)
         open_leader = functools.partial(MethodTrainer, *arguments, options, membership)
         trainer = DDPGroupTrainer(

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..util.callers import marked
+from ..util.callers import set_context_var
 from ..util.notices import say
 from ..util.patches import wrap
 
-LOGS = ("tensorboard", "wandb", "wandb-online")
+LOG_CHOICES = ("tensorboard", "wandb", "wandb-online")
 _NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|nan|inf)", re.IGNORECASE)
 _TERMINAL_CODE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]")
 _RESERVED_NAMES = (
@@ -30,7 +30,7 @@ class Output:
     """Where rank 0 records a job.
 
     Args:
-        log: One of `LOGS`.
+        log: One of `LOG_CHOICES`.
         metrics: For each name, a regular expression whose group matches a number.
     """
 
@@ -39,8 +39,8 @@ class Output:
     metrics: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def __post_init__(self) -> None:
-        if self.log is not None and self.log not in LOGS:
-            raise ValueError(f"log is {self.log!r}; choose from {', '.join(LOGS)}")
+        if self.log is not None and self.log not in LOG_CHOICES:
+            raise ValueError(f"log is {self.log!r}; choose from {', '.join(LOG_CHOICES)}")
         for name, pattern in self.metrics.items():
             if not name.isidentifier() or name in _RESERVED_NAMES:
                 raise ValueError(f"a metric cannot be called {name!r}; use a name like val_loss")
@@ -55,7 +55,7 @@ class Output:
                 )
 
 
-class Recorder:
+class ErrorGuard:
     """A context in which errors become one warning, since recording must never end a job."""
 
     def __init__(self, name: str) -> None:
@@ -79,7 +79,9 @@ def parse_metrics(options: list[str]) -> dict[str, str]:
     return {name: pattern for name, _, pattern in (each.partition("=") for each in options)}
 
 
-def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | None], None]) -> None:
+def watch_output(
+    patterns: Mapping[str, str], on_value: Callable[[str, float | None], None]
+) -> None:
     """From now on, search each line that Python code writes to standard output or error.
 
     For each match of a pattern, `on_value` gets its name and the number in its group, or None.
@@ -106,7 +108,7 @@ def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | No
             *lines, partial_line = re.split(r"[\r\n]", partial_line[-10_000:] + text)
             for line in lines:
                 search(_TERMINAL_CODE.sub("", line))
-            with marked(is_writing):
+            with set_context_var(is_writing):
                 return original(text)
 
         # Patch `write` instead of replacing the stream, which logging handlers already hold.

@@ -16,7 +16,7 @@ from ..runtime.host.host import Host
 from ..util.errors import RunError
 from ..util.torch_private import WAS_STEPPED
 from .model.ddp import DisabledWrappers
-from .model.inner_optimizer import nested
+from .model.inner_optimizer import nested_optimizers
 from .model.trained_parameters import TrainedParameters
 from .options import Options
 from .state_dict import Stateful
@@ -70,7 +70,7 @@ class RankTrainer(ABC):
         self.consensus_ranks: list[int] = []
         self.cleanup = contextlib.ExitStack()
         """Closed when training stops on this rank."""
-        self._unstepped = [proxy, *nested(optimizer)]
+        self._unstepped = [proxy, *nested_optimizers(optimizer)]
         """The optimizers that `mark_stepped` has yet to mark."""
 
     def _install_hooks(self, averager: BackwardAverager, *, has_peers: bool) -> None:

@@ -16,17 +16,17 @@ from ..core.method import Method
 from ..encoding import decode, encode
 from ..methods.capabilities import why_not_in_script
 from ..runtime.rendezvous import torchrun
-from ..runtime.rendezvous.access import UNREACHABLE
+from ..runtime.rendezvous.access import UNREACHABLE_ADVICE
 from ..runtime.rendezvous.rendezvous import Rendezvous, listening, machine, numbered, reachable
 from ..tensors.checks import require_same_layout
 from ..tensors.parameters import Layout
-from ..transport.wire.addresses import socket_names
+from ..transport.wire.addresses import new_socket_prefix
 from ..transport.wire.handshake import HandshakeError
 from ..util.errors import RunError, Unreachable
 from ..util.labels import label
-from ..util.notices import noticed, say
+from ..util.notices import remind_while_waiting, say
 from .model.dtensors import local
-from .model.inner_optimizer import members
+from .model.inner_optimizer import unpack_combined
 from .model.trained_parameters import IMPLEMENTATION_FLAGS, TrainedParameters, settings_of
 from .model.write_guard import is_distributed
 from .options import Options
@@ -65,7 +65,7 @@ class JobSettings:
             tensors={name: _dtype_and_shape(tensor) for name, tensor in tensors.items()},
             # Drop memory addresses, which differ between processes.
             method=re.sub(r" at 0x[0-9a-f]+", "", label(method)),
-            optimizer=" + ".join(type(member).__name__ for member in members(optimizer)),
+            optimizer=" + ".join(type(member).__name__ for member in unpack_combined(optimizer)),
             seed=seed,
             all_reduce=all_reduce,
             hyperparameters=_hyperparameters(optimizer)
@@ -118,7 +118,7 @@ def _dtype_and_shape(tensor: Tensor) -> str:
     return f"{str(tensor.dtype).removeprefix('torch.')} of shape {tuple(tensor.shape)}"
 
 
-def require_possible(method: Method, ranks: int) -> None:
+def require_supported_method(method: Method, ranks: int) -> None:
     """Raise ValueError unless `distribute` supports the method at this number of ranks."""
     method.validate(ranks)
     if reason := why_not_in_script(method):
@@ -130,7 +130,7 @@ def require_possible(method: Method, ranks: int) -> None:
         )
 
 
-def connected(
+def connect_ranks(
     job: Rendezvous,
     options: Options,
     settings: JobSettings,
@@ -160,7 +160,7 @@ def connected(
             "the secret and TLS do not cover the connections of torchrun or torch.distributed, "
             "including the store at MASTER_PORT; keep those on a private network"
         )
-    listen = listening(job, machines, f"{socket_names()}/{job.rank}", access)
+    listen = listening(job, machines, f"{new_socket_prefix()}/{job.rank}", access)
     rank_host = RankHost(
         job, options, listen, numbered(machines), secret, record, device, all_reduce
     )
@@ -189,12 +189,14 @@ def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> 
         return f"rank {rank} has no connection to {ranks}"
 
     try:
-        with noticed(notice):
+        with remind_while_waiting(notice):
             rank_host.host.connect(addresses, timeout)
     except ConnectionError as error:
         is_remote = any(address.startswith("tcp:") for address in unconnected().values())
         may_be_blocked = is_remote and not isinstance(error, HandshakeError)
-        raise Unreachable(f"{error}; {UNREACHABLE}" if may_be_blocked else str(error)) from None
+        raise Unreachable(
+            f"{error}; {UNREACHABLE_ADVICE}" if may_be_blocked else str(error)
+        ) from None
 
 
 def broadcast_model(channel: Channel, trained: TrainedParameters) -> None:

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..core.messages import message
-from ..util.notices import named, say
+from ..util.notices import format_numbered, say
 from .model.trained_parameters import changed_settings, settings_of
 from .protocol.channel import Channel
 from .protocol.snapshot_vote import Part
@@ -139,7 +139,7 @@ def _has_part_of_this_rank(saved: Mapping[str, Any], channel: Channel) -> bool:
     return "nodes" in saved and (saved["rank"], saved["world_size"]) == (channel.rank, channel.size)
 
 
-def own_part(saved: Mapping[str, Any], channel: Channel) -> dict[int, bytes] | None:
+def node_states_of_this_rank(saved: Mapping[str, Any], channel: Channel) -> dict[int, bytes] | None:
     """Return the states of this rank's nodes, if the state dict has them.
 
     Raises:
@@ -165,10 +165,12 @@ def saved_steps(saved: Mapping[str, Any]) -> int:
 def steps_by_rank(origins: Origins) -> str:
     counts = sorted({steps for _, steps in origins.values()}, reverse=True)
     groups = {n: [rank for rank, (_, steps) in origins.items() if steps == n] for n in counts}
-    return " and ".join(f"step {n} on {named('rank', ranks)}" for n, ranks in groups.items())
+    return " and ".join(
+        f"step {n} on {format_numbered('rank', ranks)}" for n, ranks in groups.items()
+    )
 
 
-def different_saves(origins: Origins) -> str | None:
+def describe_save_mismatch(origins: Origins) -> str | None:
     """Describe the mismatch if the ranks have loaded one rank's state from different saves."""
     known = {(saver, steps) for saver, steps in origins.values() if saver is not None}
     # The dict is smaller than the set only if one saver appears with two step counts.
@@ -190,7 +192,7 @@ def all_have_parts(channel: Channel, saved: Mapping[str, Any], *, has_part: bool
     loadings = {channel.rank: here, **others}
     if any(message.save == _NO_PART for message in loadings.values()):
         origins = {rank: (m.saver, m.steps) for rank, m in loadings.items() if m.saver >= 0}
-        if channel.rank == 0 and (text := different_saves(origins)):
+        if channel.rank == 0 and (text := describe_save_mismatch(origins)):
             say(text)  # Not an error: the loop may also take its position from rank 0.
         return False
     for rank, other in others.items():
@@ -208,7 +210,7 @@ def is_loader(stateful: Stateful) -> bool:
     return isinstance(stateful, Iterable) and not isinstance(stateful, torch.nn.Module)
 
 
-def encodable(value: Any) -> Any:
+def to_encodable(value: Any) -> Any:
     """Convert a value in a user's state dict to a type that `encode` supports."""
     if isinstance(value, torch.nn.Parameter):
         return value.detach()

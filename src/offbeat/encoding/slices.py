@@ -22,7 +22,7 @@ def byte_view(tensor: Tensor) -> Tensor:
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
-def slices(tensors: Iterable[Tensor], size: int) -> list[Slice]:
+def cut_into_slices(tensors: Iterable[Tensor], size: int) -> list[Slice]:
     """Cut contiguous tensors into slices of `size` bytes. Only the last may be shorter."""
     result: list[list[Tensor]] = []
     room = 0

@@ -25,22 +25,41 @@ from ..cluster.catalogue import preset_config
 from ..methods.names import with_class_names
 from ..problems import Problem, Supervised
 from ..util.notices import say
-from ..util.userfile import forget_edited, import_path, imported_in, is_reference, reference_to
+from ..util.userfile import (
+    import_path,
+    import_references,
+    is_reference,
+    reference_to,
+    unload_edited_modules,
+)
 from .experiment import DEFAULT_SAMPLES, Experiment, OptimizerClass
 from .parsing.argparse_private import actions_of, options_of
-from .parsing.assignments import CLASSES, Assignment, applied, create, expanded, instantiate
+from .parsing.assignments import (
+    CLASS_SETTINGS,
+    Assignment,
+    apply_assignments,
+    create_from_settings,
+    expand_value,
+    instantiate,
+)
 from .parsing.classes import SettingError
 from .parsing.command_options import (
     COMMAND_DEFAULTS,
-    FIELDS,
+    EXPERIMENT_FIELDS,
     Arguments,
     read_arguments,
     take_options,
 )
-from .parsing.config_file import Config, class_name, has_data_version_1, merged, read_user_settings
+from .parsing.config_file import (
+    Config,
+    class_name,
+    has_data_version_1,
+    merge_settings,
+    read_user_settings,
+)
 from .parsing.options import parse_values
-from .parsing.validation import Missing, require_complete, validated
-from .serialization import Unwritable, in_order, key_of, scalar
+from .parsing.validation import Missing, require_complete, validate_setting
+from .serialization import Unwritable, serialize_key, serialize_scalar, sort_set
 
 DEFAULTS: Config = {
     "problem": {"class_path": "offbeat.problems.Digits"},
@@ -114,21 +133,23 @@ def resolve(
     other_options: list[Assignment] = []  # The command's own options, such as `--out`.
     for name, value in arguments.options:
         name = "cluster.workers" if name == "workers" else name
-        if name.partition(".")[0] in FIELDS:
-            options.append((name, expanded(name, value)))
+        if name.partition(".")[0] in EXPERIMENT_FIELDS:
+            options.append((name, expand_value(name, value)))
         elif name == "methods":
             other_options.append((name, [import_path(v) if is_reference(v) else v for v in value]))
         else:
             other_options.append((name, value))
     config, options = _merge_files(defaults, arguments.files, options)
     config = {key: value for key, value in config.items() if key not in ignored}
-    settings: Config = applied(options, Experiment, old=validated(config, Experiment, ""))
+    settings: Config = apply_assignments(
+        options, Experiment, old=validate_setting(config, Experiment, "")
+    )
     prints_config = "print_config" in dict(other_options)
     if prints_config:
         for action in actions_of(parser):
             action.required = False
     # A required field may stay unset if the config is only printed, or the command supplies it.
-    for key in FIELDS:
+    for key in EXPERIMENT_FIELDS:
         is_optional = prints_config or f"--{key}" not in options_of(parser)
         if is_optional and isinstance(settings.get(key), Missing):
             del settings[key]
@@ -156,13 +177,13 @@ def _merge_files(
     """
     config: Config = dict(defaults)
     workers = None  # The last `workers:` of a file, unless a later cluster has its own number.
-    for settings in map(imported_in, files):
+    for settings in map(import_references, files):
         if isinstance(cluster := settings.get("cluster"), dict) and "workers" in cluster:
             workers = None
         if "method" in settings:
             settings["method"] = with_class_names(settings["method"])
         workers = settings.pop("workers", workers)
-        config = merged(config, settings)
+        config = merge_settings(config, settings)
     # A preset or file name for `--cluster` merges like one more file. `--budget FILE` is expanded.
     rest: list[Assignment] = []
     for name, value in options:
@@ -170,7 +191,7 @@ def _merge_files(
         if name == "cluster" and is_name:
             section = _read_cluster(str(value))
             workers = None if isinstance(section, dict) and "workers" in section else workers
-            config = merged(config, {name: section})
+            config = merge_settings(config, {name: section})
         else:
             rest.append((name, _read_budget(str(value)) if name == "budget" and is_name else value))
     if workers is not None:
@@ -178,10 +199,12 @@ def _merge_files(
     last_values = dict(rest)
     config["cluster"] = _with_preset(config.get("cluster", {}), last_values.get("cluster.workers"))
     _drop_replaced(config["cluster"], "compute", last_values.get("cluster.compute"), {})
-    for key in CLASSES:
+    for key in CLASS_SETTINGS:
         _drop_replaced(config, key, last_values.get(key), defaults)
     # The problem of an old saved run keeps splitting its data as it did then.
-    old_problems = (imported_in(file["problem"]) for file in files if has_data_version_1(file))
+    old_problems = (
+        import_references(file["problem"]) for file in files if has_data_version_1(file)
+    )
     if class_name(config.get("problem")) in map(class_name, old_problems):
         config.setdefault("data_version", 1)
     _add_default_budget(config, last_values)
@@ -201,7 +224,7 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
     without_optimizer = parsed.clone()
     without_optimizer.pop("optimizer")
     fields = instantiate(parser, without_optimizer)
-    values = {name: fields[name] for name in FIELDS if name in fields} | given
+    values = {name: fields[name] for name in EXPERIMENT_FIELDS if name in fields} | given
     values["optimizer"] = _optimizer_partial(parsed.optimizer)
     problem = parsed.problem
     if not isinstance(values["problem"], Problem):
@@ -220,7 +243,7 @@ def load_experiment(path: Path | str) -> Experiment:
     Raises:
         ValueError: If the file is missing or invalid.
     """
-    forget_edited()
+    unload_edited_modules()
     settings = read_user_settings(Path(path))
     for key, default in COMMAND_DEFAULTS.items():
         if settings.pop(key, None) not in (None, default):
@@ -237,7 +260,9 @@ def load_cluster(given: Cluster | Path | str) -> Cluster:
     if not isinstance(given, str | Path):
         return given
     try:
-        return create(Cluster, "cluster", _with_preset(_read_cluster(str(given)), None))
+        return create_from_settings(
+            Cluster, "cluster", _with_preset(_read_cluster(str(given)), None)
+        )
     except SettingError as error:
         raise ValueError(f"{given} is not a valid cluster: {error}") from error
 
@@ -264,7 +289,7 @@ def read_config(path: Path) -> Config:
     Raises:
         ValueError: If the file cannot be read or parsed.
     """
-    return imported_in(read_user_settings(path))
+    return import_references(read_user_settings(path))
 
 
 def _optimizer_partial(parsed: Namespace) -> OptimizerClass:
@@ -297,16 +322,16 @@ def _as_plain_data(parsed: Any) -> Any:
                 result[key] = _as_plain_data(value)
         return result
     if isinstance(parsed, Mapping):
-        return {key_of(key): _as_plain_data(value) for key, value in parsed.items()}
+        return {serialize_key(key): _as_plain_data(value) for key, value in parsed.items()}
     if isinstance(parsed, set | frozenset):
-        parsed = in_order(parsed)
+        parsed = sort_set(parsed)
     if isinstance(parsed, list | tuple):
         return [_as_plain_data(value) for value in parsed]
-    return _with_file_references(scalar(parsed))
+    return _with_file_references(serialize_scalar(parsed))
 
 
 def _with_file_references(config: Any) -> Any:
-    """Undo `imported_in`: turn `my_file.Name` back into `/folder/my_file.py:Name`."""
+    """Undo `import_references`: turn `my_file.Name` back into `/folder/my_file.py:Name`."""
     if isinstance(config, dict):
         return {key: _with_file_references(value) for key, value in config.items()}
     if isinstance(config, list):
@@ -358,7 +383,7 @@ def _with_preset(cluster: Any, workers: Any) -> Config:
         return data
     count = int(workers) if str(workers).isdecimal() else data.get("workers")
     valid_count = count if isinstance(count, int) and count > 0 else None
-    return merged(preset_config(str(data.pop("preset")), valid_count), data)
+    return merge_settings(preset_config(str(data.pop("preset")), valid_count), data)
 
 
 def _drop_replaced(config: Config, key: str, chosen: Any, defaults: Mapping[str, Any]) -> None:

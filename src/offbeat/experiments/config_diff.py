@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..util.userfile import is_moved, is_reference, within_its_folder
+from ..util.userfile import is_moved_reference, is_reference, without_folder
 
 ABSENT = object()
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -31,7 +31,7 @@ def settings(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
+def differing_settings(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
     """Return the names of the settings in which two experiments differ, in order.
 
     If two classes differ, their arguments are not listed as well. A user's file that was moved to
@@ -39,9 +39,11 @@ def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
     """
     names: list[str] = []
     for name in {**one, **other}:
-        parent_differs = any(within(name, parent) for parent in names)
+        parent_differs = any(is_within(name, parent) for parent in names)
         ours, theirs = one.get(name, ABSENT), other.get(name, ABSENT)
-        moved = isinstance(ours, str) and isinstance(theirs, str) and is_moved(ours, theirs)
+        moved = (
+            isinstance(ours, str) and isinstance(theirs, str) and is_moved_reference(ours, theirs)
+        )
         # `repr` makes NaNs equal, also in lists.
         same = ours == theirs or repr(ours) == repr(theirs)
         if not (parent_differs or same or moved):
@@ -50,13 +52,13 @@ def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
 
 
 def differing_beyond_addresses(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """Like `differing`, but ignore memory addresses in the `repr` of lambdas and other objects.
+    """Like `differing_settings`, but ignore memory addresses in the `repr` of objects.
 
     Such objects are compared by their checksums instead; see `inputs_of`.
     """
     return [
         name
-        for name in differing(one, other)
+        for name in differing_settings(one, other)
         if without_addresses(one.get(name, ABSENT)) != without_addresses(other.get(name, ABSENT))
     ]
 
@@ -72,7 +74,7 @@ def without_folders(config: Any) -> Any:
         return {key: without_folders(value) for key, value in config.items()}
     if isinstance(config, list):
         return [without_folders(value) for value in config]
-    return within_its_folder(config) if isinstance(config, str) else config
+    return without_folder(config) if isinstance(config, str) else config
 
 
 def files_of(config: Any) -> Iterator[Path]:
@@ -86,12 +88,12 @@ def files_of(config: Any) -> Iterator[Path]:
         yield Path(config.rpartition(":")[0])
 
 
-def within(name: str, field: str) -> bool:
+def is_within(name: str, field: str) -> bool:
     """Return whether the dotted setting `name` is `field` or is nested under it."""
     return name == field or name.startswith(f"{field}.")
 
 
-def shown(flat: Mapping[str, Any], name: str) -> str:
+def format_setting(flat: Mapping[str, Any], name: str) -> str:
     """Format a setting's value. Classes are shown without their module."""
     if name not in flat:
         return "not set"

@@ -15,21 +15,27 @@ from ..charts.model import Chart, Mark, Panel, Series
 from ..charts.summary import Summary
 from .description import SCRIPT_SPLIT
 from .metrics import Metrics, ceiling_of, higher_is_better
-from .outcome import History, tally
+from .outcome import History, summarize_labels
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-AXES = ("seconds", "samples", "epoch", "steps", "bytes")
+PROGRESS_COLUMNS = ("seconds", "samples", "epoch", "steps", "bytes")
 """Columns that measure the progress of a run rather than its model."""
 
-FRACTIONS = ("accuracy", "train_accuracy")
+PERCENT_METRICS = ("accuracy", "train_accuracy")
 """Metrics between 0 and 1, displayed as percentages."""
 
-MONITORED = ("worker_loss", "learning_rate", "compute_seconds", "wait_seconds", "staleness")
+DIAGNOSTIC_METRICS = (
+    "worker_loss",
+    "learning_rate",
+    "compute_seconds",
+    "wait_seconds",
+    "staleness",
+)
 """Diagnostics recorded by `distribute` and `offbeat launch`. They are shown only on request."""
 
-COMPUTED = ("simulated", "predicted")
+UNMEASURED_MODES = ("simulated", "predicted")
 """The modes of runs whose times were not measured."""
 
 _MEASURED_ON_SPLIT = ("loss", "accuracy", "perplexity", "bleu")
@@ -47,7 +53,7 @@ Groups = Mapping[str, Sequence[History]]
 """The runs of each series, one per seed."""
 
 
-def recorded(rows: Iterable[Metrics]) -> list[str]:
+def recorded_columns(rows: Iterable[Metrics]) -> list[str]:
     """Return the names of the columns that have at least one value."""
     names = (name for row in rows for name, value in row.as_dict().items() if not math.isnan(value))
     return list(dict.fromkeys(names))
@@ -55,14 +61,14 @@ def recorded(rows: Iterable[Metrics]) -> list[str]:
 
 def main_metric(rows: Iterable[Metrics]) -> str:
     """Return the metric to show by default: BLEU, perplexity, accuracy, loss or training loss."""
-    names, order = recorded(rows), ("bleu", "perplexity", "accuracy", "loss", "train_loss")
+    names, order = recorded_columns(rows), ("bleu", "perplexity", "accuracy", "loss", "train_loss")
     return next((name for name in order if name in names), "loss")
 
 
-def own_metrics(rows: Iterable[Metrics]) -> list[str]:
+def extra_metric_names(rows: Iterable[Metrics]) -> list[str]:
     """Return the names of the metrics that the problem or the method added."""
     names = (name for row in rows for name, value in row.extra.items() if not math.isnan(value))
-    return [name for name in dict.fromkeys(names) if name not in MONITORED]
+    return [name for name in dict.fromkeys(names) if name not in DIAGNOSTIC_METRICS]
 
 
 def metric_label(metric: str, split: str = "") -> str:
@@ -76,7 +82,7 @@ def metric_label(metric: str, split: str = "") -> str:
     return f"{split} {name}" if split and metric in _MEASURED_ON_SPLIT else name
 
 
-def failure(runs: Sequence[History]) -> str:
+def failure_label(runs: Sequence[History]) -> str:
     """Return a phrase such as "diverged" or "1 of 3 never updated", or "" if all ended well."""
     errors = [run.error for run in runs if run.error]
     word = "diverged" if all(error.startswith("diverged") for error in errors) else "failed"
@@ -86,7 +92,7 @@ def failure(runs: Sequence[History]) -> str:
             labels.append(run.shortfall.label)
         else:
             labels.append(word if run.error else None)
-    return tally(labels)
+    return summarize_labels(labels)
 
 
 def curve_chart(
@@ -103,7 +109,7 @@ def curve_chart(
         ValueError: if a metric or `x` was not recorded.
     """
     runs = [run for group in groups.values() for run in group]
-    available = recorded(row for run in runs for row in run.metrics)
+    available = recorded_columns(row for run in runs for row in run.metrics)
     if not available:
         raise ValueError("nothing to plot: no evaluations were recorded")
     for name in (*metrics, x):
@@ -133,7 +139,7 @@ def curve_chart(
             y=pair_label if is_pair else panel_label,
             series=series,
             log=log,
-            percent=all(name in FRACTIONS for name in names),
+            percent=all(name in PERCENT_METRICS for name in names),
             ceiling=ceiling_of(names[0]),
             limits=limits,
             references={"target": targets[with_target[0]]} if with_target else {},
@@ -147,9 +153,11 @@ def _x_axis(runs: Sequence[History], x: str, split: str) -> tuple[str, bool]:
     """Return the label of the x axis, and whether the runs' lengths call for a log scale."""
     last_rows = [run.metrics[-1] for run in runs if run.metrics and not run.error]
     ends = [row.get(x) for row in last_rows if row.get(x) > 0]
-    clocks = {run.mode if run.mode in COMPUTED else "wall-clock" for run in runs}
+    clocks = {run.mode if run.mode in UNMEASURED_MODES else "wall-clock" for run in runs}
     label = f"{' or '.join(sorted(clocks))} time (s)" if x == "seconds" else metric_label(x, split)
-    return label, x in AXES and max(ends, default=0) >= _LOG_X_RATIO * min(ends, default=1)
+    return label, x in PROGRESS_COLUMNS and max(ends, default=0) >= _LOG_X_RATIO * min(
+        ends, default=1
+    )
 
 
 def _y_scale(
@@ -191,8 +199,8 @@ def _series(
     if finite:
         top = limits[1] if limits else math.inf
         last = next((mark for mark in finite if mark.mean > top), finite[-1])
-        events.append(Mark(last.x, [min(last.mean, top)], failure(used)))
-    return Series(name, marks, failure(runs), events)
+        events.append(Mark(last.x, [min(last.mean, top)], failure_label(used)))
+    return Series(name, marks, failure_label(runs), events)
 
 
 def plot_curves(

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from ..cluster.description import MOST_WORKERS
+from ..cluster.description import MAX_WORKERS
 from ..methods import METHODS as METHODS  # Imports the classes for `_builtin`.
 from ..util.labels import label, optimizer_class
 from ..util.moved import current_path
@@ -25,7 +25,7 @@ from .experiment import Experiment
 from .parsing.config_file import Config
 from .serialization import to_config
 
-BUILTIN = ("offbeat.", "torch.optim.")
+BUILTIN_PREFIXES = ("offbeat.", "torch.optim.")
 """The prefixes of class paths that are not the user's code."""
 
 SCRIPT_SPLIT = "training"
@@ -117,7 +117,7 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
     rate = record["learning_rate"]
     recorded: dict[str, Any] = {name: kind(record[name]) for name, kind in _RECORD_TYPES.items()}
     workers = int(config["cluster"]["workers"])
-    if not (1 <= workers <= MOST_WORKERS and 0 <= recorded["servers"] <= MOST_WORKERS):
+    if not (1 <= workers <= MAX_WORKERS and 0 <= recorded["servers"] <= MAX_WORKERS):
         raise ValueError(f"it has {workers} workers and {recorded['servers']} servers")
     if config["evaluate_on"] not in ("validation", "test", SCRIPT_SPLIT):
         raise ValueError(f"evaluate_on must be validation or test, not {config['evaluate_on']!r}")
@@ -166,7 +166,7 @@ def _canonical(config: Any) -> Any:
 def _builtin(config: Any) -> type | None:
     """Return the built-in class that a setting selects. Nothing is imported or constructed."""
     path = config.get("class_path") if isinstance(config, dict) else None
-    if not isinstance(path, str) or not path.startswith(BUILTIN):
+    if not isinstance(path, str) or not path.startswith(BUILTIN_PREFIXES):
         return None
     module, _, name = path.rpartition(".")
     cls = getattr(sys.modules.get(current_path(module)), "__dict__", {}).get(name)

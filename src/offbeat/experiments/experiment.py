@@ -21,7 +21,7 @@ from ..problems import IID, Partition, Problem
 from ..problems.tasks.common import note
 from ..problems.tasks.user_data import DataVersion, UserData
 from ..schedule import Constant, Schedule
-from ..tensors.flat_optimizer import UNUSABLE
+from ..tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from ..util.arguments import require_instance
 from ..util.fields import OMIT_DEFAULT, Default
 from ..util.labels import optimizer_class
@@ -181,8 +181,8 @@ class Experiment:
         name = getattr(optimizer_class(self.optimizer), "__name__", "")
         if optimizer_class(self.optimizer) is Delayed:
             raise ValueError("Delayed wraps another optimizer; select that one and set --delay")
-        if name in UNUSABLE:
-            raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE[name]}")
+        if name in UNUSABLE_OPTIMIZERS:
+            raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE_OPTIMIZERS[name]}")
         workers = self.cluster.workers
         self.method.validate(workers)
         nodes = workers + self.method.server_count

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ..util.files import hold
 
-LOCK = ".lock"
+LOCK_FILE_NAME = ".lock"
 """A file that exists in a run directory during a run, or after the run was killed.
 
 Runs lock this file because, over NFS and Lustre, a directory's lock holds on one machine only.
@@ -18,9 +18,9 @@ Runs lock this file because, over NFS and Lustre, a directory's lock holds on on
 
 
 @contextmanager
-def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[None]:
+def lock_run_directory(directory: Path, error: type[ValueError] = ValueError) -> Generator[None]:
     """Lock a run directory until the `with` block or the process ends, or raise `error`."""
-    path = directory / LOCK
+    path = directory / LOCK_FILE_NAME
     try:
         # Make the file private, because anyone who can open it can also hold the lock.
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -44,9 +44,9 @@ def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[
                 path.unlink()
 
 
-def require_unclaimed(directory: Path, error: type[ValueError] = ValueError) -> None:
+def require_unlocked(directory: Path, error: type[ValueError] = ValueError) -> None:
     """Raise `error` if a run holds the lock. A lock file that cannot be opened counts as free."""
-    with suppress(OSError), (directory / LOCK).open("r+b") as file:
+    with suppress(OSError), (directory / LOCK_FILE_NAME).open("r+b") as file:
         if not hold(file.fileno()):
             raise error(_in_progress_message(directory))
 

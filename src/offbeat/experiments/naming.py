@@ -14,18 +14,18 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..util.labels import label
-from .config_diff import settings, shown, within, without_folders
+from .config_diff import format_setting, is_within, settings, without_folders
 from .description import config_label, default_of
 from .outcome import History
 
-RATE = "optimizer.lr"
+LR_SETTING = "optimizer.lr"
 NOT_IN_NAMES = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.arguments")
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
 MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
 """The suffix that each mode adds to a group's name."""
 MAX_SETTINGS_IN_NAME = 4
 
-_SETTING_LABELS = {RATE: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
+_SETTING_LABELS = {LR_SETTING: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
 _BETWEEN_OPTIONS = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)")
 
 
@@ -104,7 +104,7 @@ def setting_label(name: str) -> str:
 def value_label(name: str, text: str) -> str:
     """Return a setting's value in words, such as "batch size 64", "lr 0.1" or "Ring"."""
     is_name = name == "method" or _is_class_label(text)
-    return text if is_name else f"{'lr' if name == RATE else setting_label(name)} {text}"
+    return text if is_name else f"{'lr' if name == LR_SETTING else setting_label(name)} {text}"
 
 
 def _is_class_label(text: str) -> bool:
@@ -154,7 +154,7 @@ def _differences(
     those runs share are appended to the class name, as in "SGD(momentum=0.9)".
     """
     names = dict.fromkeys(name for flat in flats for name in flat)
-    names = [n for n in names if not any(within(n, field) for field in (*NOT_IN_NAMES, *hidden))]
+    names = [n for n in names if not any(is_within(n, field) for field in (*NOT_IN_NAMES, *hidden))]
     values_seen: dict[object, set[str]] = defaultdict(set)
     rows: list[list[tuple[str, object, str]]] = []
     for flat, category in zip(flats, categories, strict=True):
@@ -171,7 +171,7 @@ def _differences(
         {name: text for name, key, text in row if len(values_seen[key]) > 1} for row in rows
     ]
     for flat, varied in zip(flats, differences, strict=True):
-        shared = [name for name in names if name not in varied and name != RATE]
+        shared = [name for name in names if name not in varied and name != LR_SETTING]
         for owner in (name for name, text in varied.items() if _is_class_label(text)):
             changed = [
                 f"{name.rpartition('.')[2]}={label(flat[name])}"
@@ -193,7 +193,7 @@ def _value_text(flat: Mapping[str, Any], name: str) -> str:
     value = flat[name] if name in flat else default_of(flat, name)
     if value is None or value in ("", [], {}):
         return ""
-    return shown({name: value}, name) if isinstance(value, str) else config_label(value)
+    return format_setting({name: value}, name) if isinstance(value, str) else config_label(value)
 
 
 def _labels_with_defaults(

@@ -19,9 +19,13 @@ UNFINISHED = "unfinished"
 """The `stop` of a script's job that is still running, or was killed."""
 NEVER_UPDATED, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed the target"
 
-HALTS = {"interrupted": "interrupted", "early": "stopped early", UNFINISHED: UNFINISHED}
+EXTERNAL_STOP_LABELS = {
+    "interrupted": "interrupted",
+    "early": "stopped early",
+    UNFINISHED: UNFINISHED,
+}
 """The `stop` values of runs that were stopped externally, and their labels."""
-_STOP_TEXTS = HALTS | {
+_STOP_TEXTS = EXTERNAL_STOP_LABELS | {
     "samples": "sample budget reached",
     "seconds": "time budget reached",
     "accuracy": "target accuracy reached",
@@ -59,8 +63,11 @@ def shortfall_of(run: History) -> Shortfall | None:
     """Implement `Run.shortfall` from stored values, so that it also applies to loaded runs."""
     if run.error or run.stop == "journal":  # A replay stops where its recording does.
         return None
-    if run.stop in HALTS:
-        return Shortfall(HALTS[run.stop], f"the run is incomplete: {HALTS[run.stop]}")
+    if run.stop in EXTERNAL_STOP_LABELS:
+        return Shortfall(
+            EXTERNAL_STOP_LABELS[run.stop],
+            f"the run is incomplete: {EXTERNAL_STOP_LABELS[run.stop]}",
+        )
     if not run.metrics or run.description.is_script:
         return None
     last, budget = run.metrics[-1], run.description.config["budget"]
@@ -106,7 +113,7 @@ def stop_text(run: History) -> str:
     return text + suffixes.get(label or "", "")
 
 
-def tally(labels: Sequence[str | None]) -> str:
+def summarize_labels(labels: Sequence[str | None]) -> str:
     """Summarize one label per seed, or None, in a phrase such as "2 of 3 missed the target"."""
     return ", ".join(
         f"{count} of {len(labels)} {label}" if count < len(labels) else label

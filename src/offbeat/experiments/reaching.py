@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-HOLD = 3
+HOLD_EVALUATIONS = 3
 """The number of consecutive evaluations that must meet a target, so that a spike does not count."""
 
 
-def sustained(scores: Sequence[float], hold: int = HOLD) -> list[float]:
+def sustained_scores(scores: Sequence[float], hold: int = HOLD_EVALUATIONS) -> list[float]:
     """Return the minimum of each score and the next `hold - 1`, or fewer near the end."""
     return [min(scores[k : k + hold]) for k in range(len(scores))]
 
@@ -18,7 +18,7 @@ def time_to_target(
     scores: Sequence[float],
     target: float,
     *,
-    hold: int = HOLD,
+    hold: int = HOLD_EVALUATIONS,
     interpolate: bool = False,
     stopped: int | None = None,
 ) -> float | None:
@@ -37,7 +37,7 @@ def time_to_target(
         raise ValueError(f"hold is {hold!r}; it must be at least 1")
     # Treat the stop as the end of the run, so that later scores cannot undo a target met before it.
     end = len(scores) if stopped is None else stopped
-    held = sustained(scores[:end], hold) + sustained(scores[end:], hold)
+    held = sustained_scores(scores[:end], hold) + sustained_scores(scores[end:], hold)
     k = next((k for k, score in enumerate(held) if score >= target), None)
     if k is None:
         return None

@@ -29,18 +29,18 @@ from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
-from ..util.files import PART, atomic_write
-from ..util.formats import stamp, take_format
+from ..util.files import PARTIAL_PREFIX, atomic_write
+from ..util.formats import format_entry, pop_format_version
 from ..util.version import __version__
-from .curves import AXES, main_metric, metric_label, plot_curves, recorded
+from .curves import PROGRESS_COLUMNS, main_metric, metric_label, plot_curves, recorded_columns
 from .description import Description, describe, describe_saved
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
-from .outcome import HALTS, Shortfall, shortfall_of
+from .outcome import EXTERNAL_STOP_LABELS, Shortfall, shortfall_of
 from .outcome import UNFINISHED as UNFINISHED
 from .parsing.config_file import read_settings
 from .reaching import time_to_target
-from .saved import NO_MODEL, LazyExperiment, SavedExperiment, held_experiment
+from .saved import NO_MODEL_MESSAGE, LazyExperiment, SavedExperiment, held_experiment
 from .setting_text import problem_name, setup_text
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class Run:
         blank = dict.fromkeys((name for row in self.metrics for name in row.extra), math.nan)
         if any(len(row.extra) < len(blank) for row in self.metrics):
             self.metrics = [replace(row, extra={**blank, **row.extra}) for row in self.metrics]
-        shortfall = None if self.stop in HALTS else self.shortfall
+        shortfall = None if self.stop in EXTERNAL_STOP_LABELS else self.shortfall
         if shortfall and shortfall.text not in self.notes:
             self.notes = [*self.notes, shortfall.text]
 
@@ -120,7 +120,7 @@ class Run:
     def parameters(self) -> dict[str, Tensor]:
         """The final model's parameters by name."""
         if self.layout.size and not len(self.vector):
-            raise ValueError(NO_MODEL.format("this run"))
+            raise ValueError(NO_MODEL_MESSAGE.format("this run"))
         views = self.layout.views(self.vector)
         return dict(zip(self.layout.names, views, strict=True))
 
@@ -169,7 +169,7 @@ class Run:
 
     def _repr_html_(self) -> str:
         description, first_and_last = self.description, self.metrics[:1] + self.metrics[-1:]
-        names = sorted(recorded(first_and_last), key=lambda name: name in AXES)
+        names = sorted(recorded_columns(first_and_last), key=lambda name: name in PROGRESS_COLUMNS)
         rows = [
             [metric_label(name, description.evaluate_on)]
             + [_number_text(row.get(name)) for row in first_and_last]
@@ -243,7 +243,7 @@ class Run:
                 # safetensors makes the file private to its owner. Give it the other files' mode.
                 shutil.copymode(directory / "experiment.yaml", path)
         record = {
-            **stamp("run"),
+            **format_entry("run"),
             "mode": self.mode,
             "seconds": self.seconds,
             "stop": self.stop,
@@ -261,7 +261,7 @@ class Run:
             record |= {"evaluations": 0, "bytes": None}
             record |= {"dtype": str(self.vector.dtype), "summary": self.summary}
         else:
-            record["bytes"] = {name: (directory / name).stat().st_size for name in FILES}
+            record["bytes"] = {name: (directory / name).stat().st_size for name in RUN_FILES}
         with atomic_write(directory / "run.json") as path:
             path.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
 
@@ -298,7 +298,7 @@ def _write_metrics(path: Path, rows: Sequence[Metrics]) -> list[str]:
     return names
 
 
-FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors")
+RUN_FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors")
 """The files of a run directory, apart from run.json, which is written last."""
 
 
@@ -312,7 +312,7 @@ def load_run(directory: Path | str) -> Run:
     require_finished(folder)
     with _reading(folder / "run.json") as path:
         record = json.loads(path.read_text(encoding="utf-8"))
-        take_format("run", record, "it")
+        pop_format_version("run", record, "it")
         names, shapes = record["layout"]["names"], record["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
         sizes = record["bytes"]
@@ -380,7 +380,9 @@ def run_directories(folder: Path) -> list[Path]:
     if (folder / "run.json").is_file():
         return [folder]
     below = [*folder.glob("*/run.json"), *folder.glob("cells/*/run.json")]
-    return sorted((p.parent for p in below if not p.parent.name.startswith(PART)), key=_by_numbers)
+    return sorted(
+        (p.parent for p in below if not p.parent.name.startswith(PARTIAL_PREFIX)), key=_by_numbers
+    )
 
 
 def _by_numbers(path: Path) -> tuple[list[str | float], Path]:

@@ -18,12 +18,12 @@ from typing import Any
 from ..util.notices import say
 from ..util.userfile import is_reference
 from .config import experiment_of
-from .description import BUILTIN, SCRIPT_SPLIT, Description
+from .description import BUILTIN_PREFIXES, SCRIPT_SPLIT, Description
 from .experiment import Experiment
-from .parsing.command_options import FIELDS
+from .parsing.command_options import EXPERIMENT_FIELDS
 from .parsing.config_file import Config, read_settings
 
-NO_MODEL = (
+NO_MODEL_MESSAGE = (
     "{} was recorded from a script, so it has no model, data or journals; use it with offbeat "
     "report, compare, export or calibrate"
 )
@@ -67,7 +67,7 @@ def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
     """
     settings = read_settings(path) if settings is None else settings
     if settings.get("evaluate_on") == SCRIPT_SPLIT:
-        raise ValueError(NO_MODEL.format(path.parent))
+        raise ValueError(NO_MODEL_MESSAGE.format(path.parent))
     announce_imports(path, settings)
     return experiment_of(settings, path)
 
@@ -78,7 +78,7 @@ def announce_imports(path: Path, settings: Config) -> None:
     Raises:
         ValueError: if it sets a command's option, such as `rsh`, which no run saves.
     """
-    if unknown := [key for key in settings if key not in FIELDS]:
+    if unknown := [key for key in settings if key not in EXPERIMENT_FIELDS]:
         raise ValueError(f"{path} is not a valid experiment: unknown setting {unknown[0]}")
     if names := dict.fromkeys(_code_in(settings)):
         say(f"importing {', '.join(names)}, named by {path}")
@@ -92,8 +92,10 @@ def _code_in(value: Any, key: object = None) -> Iterator[str]:
     elif isinstance(value, str):
         if is_reference(value):  # Such as "my_file.py:MyMethod".
             yield value
-        elif key == "class_path" or key in FIELDS:  # Such as `method: my_package.MyMethod`.
-            if "." in value and not value.startswith(BUILTIN):
+        elif (
+            key == "class_path" or key in EXPERIMENT_FIELDS
+        ):  # Such as `method: my_package.MyMethod`.
+            if "." in value and not value.startswith(BUILTIN_PREFIXES):
                 yield value
         # Any other string may be unparsed YAML that selects a class, or a dotted name.
         elif "class_path" in value or _is_importable(value):

@@ -21,19 +21,21 @@ from ..core.trace import Trace
 from ..tensors.parameters import Layout
 from ..util.labels import label
 from .description import SCRIPT_SPLIT, Description
-from .locks import claimed
-from .runs import FILES, UNFINISHED, Metrics, Run, load_run
+from .locks import lock_run_directory
+from .runs import RUN_FILES, UNFINISHED, Metrics, Run, load_run
 from .saved import SavedExperiment
 from .serialization import to_config
 
-RUNNING = "the job is still running or was killed"
-RESUMED = "the script resumed from a checkpoint, and steps count from there"
-CONTINUED = (
+RUNNING_NOTE = "the job is still running or was killed"
+RESUMED_NOTE = "the script resumed from a checkpoint, and steps count from there"
+CONTINUED_NOTE = (
     "the job resumed from a checkpoint at {:,.1f} s. The curves include the earlier attempts, with "
     "the steps that were lost and repeated; the timeline and the waiting times cover the last one"
 )
-ESTIMATED = "the training loss is an estimate for the consensus; worker_loss is the measured one"
-_JOB_FILES = ("run.json", *FILES, "workers.csv", "tensorboard", "wandb")
+ESTIMATED_LOSS_NOTE = (
+    "the training loss is an estimate for the consensus; worker_loss is the measured one"
+)
+_JOB_FILES = ("run.json", *RUN_FILES, "workers.csv", "tensorboard", "wandb")
 
 
 def script_run(method: Method, optimizer: Optimizer, workers: int, *, has_resumed: bool) -> Run:
@@ -72,7 +74,7 @@ def script_run(method: Method, optimizer: Optimizer, workers: int, *, has_resume
         layout=Layout(tuple(map(str, range(len(shapes)))), shapes),
         seconds=0.0,
         stop=UNFINISHED,
-        notes=[RUNNING, RESUMED] if has_resumed else [RUNNING],
+        notes=[RUNNING_NOTE, RESUMED_NOTE] if has_resumed else [RUNNING_NOTE],
     )
 
 
@@ -90,7 +92,7 @@ def require_recordable(folder: Path) -> None:
 def script_directory(folder: Path) -> Generator[Path | None]:
     """Lock a directory, and move any earlier job's record to earlier/N. Yield that path or None."""
     require_recordable(folder)
-    with claimed(folder):
+    with lock_run_directory(folder):
         earlier = None
         if existing := [name for name in _JOB_FILES if (folder / name).exists()]:
             places = (folder / "earlier" / str(number) for number in itertools.count(1))

@@ -25,7 +25,7 @@ from ..problems import Problem, Split
 from ..problems.tasks.user_data import UserData
 from ..util.fields import Default
 from ..util.labels import optimizer_class
-from ..util.userfile import is_named, reference
+from ..util.userfile import is_importable_by_name, reference
 from .experiment import Budget, Experiment
 
 _SPLITS = WeakKeyDictionary[Split, dict[str, Any]]()
@@ -73,20 +73,20 @@ def _serialize(value: Any) -> Any:
             return _serialize_fields(value)
         return {"class_path": reference(type(value)), "init_args": _serialize_fields(value)}
     if isinstance(value, Mapping):
-        return {key_of(key): to_config(item) for key, item in value.items()}
+        return {serialize_key(key): to_config(item) for key, item in value.items()}
     if isinstance(value, set | frozenset):
-        value = in_order(value)
+        value = sort_set(value)
     if isinstance(value, list | tuple):
         return [to_config(item) for item in value]
-    return scalar(value)
+    return serialize_scalar(value)
 
 
-def in_order(values: set[Any] | frozenset[Any]) -> list[Any]:
+def sort_set(values: set[Any] | frozenset[Any]) -> list[Any]:
     """Sort a set, so that every process of a run serializes it in the same order."""
     return sorted(values, key=repr)
 
 
-def key_of(key: Any) -> Any:
+def serialize_key(key: Any) -> Any:
     """Serialize a mapping's key.
 
     Raises:
@@ -94,10 +94,10 @@ def key_of(key: Any) -> Any:
     """
     if isinstance(key, Enum) or not isinstance(key, int | float | str | np.generic | None):
         raise Unwritable(key)
-    return scalar(key)
+    return serialize_scalar(key)
 
 
-def scalar(value: Any) -> Any:
+def serialize_scalar(value: Any) -> Any:
     """Serialize a value that is not a container.
 
     Raises:
@@ -114,7 +114,7 @@ def scalar(value: Any) -> Any:
             return plain(value)
     if isinstance(value, torch.dtype | PurePath):
         return str(value)
-    if isinstance(value, type) or (callable(value) and is_named(value)):
+    if isinstance(value, type) or (callable(value) and is_importable_by_name(value)):
         return reference(value)
     # Leave other types, such as bytes or times, to jsonargparse, which also reads them back.
     with warnings.catch_warnings(action="ignore"):

@@ -28,7 +28,7 @@ from .tasks import Outcome, Task, TrialTask
 
 STOPPED_PREFIX = "stopped early"
 """The start of a skipped trial's error message."""
-SCREENING = "screening"
+SCREENING_FOLDER = "screening"
 """The name of the folder that holds the results of screening runs."""
 BUDGET_FRACTION = 0.25
 PROGRESS_FRACTION = 0.5
@@ -165,7 +165,9 @@ class EarlyStopping:
         samples = BUDGET_FRACTION * (experiment.sample_budget or math.inf)
         seconds = BUDGET_FRACTION * (experiment.budget.seconds or math.inf)
         interval = math.ceil(samples) if seconds == math.inf else None
-        folder = self._directory and self._directory / SCREENING / _folder_name(task, experiment)
+        folder = self._directory and self._directory / SCREENING_FOLDER / _folder_name(
+            task, experiment
+        )
         return _Screening(
             name=task.name,
             folder=folder,

@@ -15,11 +15,11 @@ from typing import Any, get_args
 import yaml
 
 from ..experiments.config_diff import (
-    differing,
     differing_beyond_addresses,
+    differing_settings,
+    format_setting,
+    is_within,
     settings,
-    shown,
-    within,
 )
 from ..experiments.description import _canonical
 from ..experiments.experiment import Experiment
@@ -29,14 +29,16 @@ from ..problems.tasks.user_data import DataVersion
 from ..textio import yaml12
 from ..textio.text import read_text
 from ..util.files import atomic_write, hold
-from ..util.formats import stamp, take_format
+from ..util.formats import format_entry, pop_format_version
 from ..util.notices import say
 
 Settings = Mapping[str, Any]
 
 
 @contextmanager
-def claimed(path: Path, manifest: Settings, experiments: Iterable[Experiment]) -> Generator[None]:
+def lock_manifest(
+    path: Path, manifest: Settings, experiments: Iterable[Experiment]
+) -> Generator[None]:
     """Write a manifest to `path` or check that the saved one matches, and lock it for the block.
 
     The library versions and the inputs of the `experiments` are added to it. Messages use the
@@ -53,7 +55,8 @@ def claimed(path: Path, manifest: Settings, experiments: Iterable[Experiment]) -
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as partial:
             partial.write_text(
-                yaml12.dump({**stamp("grid"), **manifest, "inputs": inputs}), encoding="utf-8"
+                yaml12.dump({**format_entry("grid"), **manifest, "inputs": inputs}),
+                encoding="utf-8",
             )
     with path.open("r+", encoding="utf-8") as file:
         if not hold(file.fileno()):
@@ -71,7 +74,7 @@ def read_flat(path: Path) -> Settings:
         document = yaml12.load(read_text(path))
         if not isinstance(document, dict):
             raise ValueError("expected a mapping of settings")
-        take_format("grid", document, "it")
+        pop_format_version("grid", document, "it")
         return settings(_canonical(document))
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise ValueError(f"cannot read {path}: {' '.join(str(error).split())}") from error
@@ -103,15 +106,15 @@ def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
     """Raise ValueError if the saved manifest differs. Return whether it lists its inputs."""
     directory, kind, version_key = path.parent, path.stem, "versions.offbeat"
     saved, requested = read_flat(path), _flatten_as_saved(manifest)
-    has_inputs = any(within(name, "inputs") for name in saved)
+    has_inputs = any(is_within(name, "inputs") for name in saved)
     # Up to version 0.2.0, only the source files that the settings name had a checksum.
     prefix = "inputs." if has_inputs else "files."
     old_inputs = {key.removeprefix(prefix): saved[key] for key in saved if key.startswith(prefix)}
-    find_differences = differing_beyond_addresses if has_inputs else differing
+    find_differences = differing_beyond_addresses if has_inputs else differing_settings
     changed_names = [
         name
         for name in find_differences(saved, requested)
-        if name != version_key and not (within(name, "files") or within(name, "inputs"))
+        if name != version_key and not (is_within(name, "files") or is_within(name, "inputs"))
     ]
     if has_inputs:
         change = changed_inputs(old_inputs, inputs)
@@ -128,8 +131,8 @@ def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
         say_unverified(directory, inputs.keys() - old_inputs.keys())
     if saved.get(version_key) != requested[version_key]:
         say(
-            f"{directory} was started with offbeat {shown(saved, version_key)}; finished cells are "
-            f"kept, and any others run with {requested[version_key]}"
+            f"{directory} was started with offbeat {format_setting(saved, version_key)}; "
+            f"finished cells are kept, and any others run with {requested[version_key]}"
         )
     return has_inputs
 
@@ -142,5 +145,5 @@ def _flatten_as_saved(config: Settings) -> Settings:
 def _describe_difference(saved: Settings, requested: Settings, names: Sequence[str]) -> str:
     name = names[0]
     more = f" (and {len(names) - 1} more settings differ)" if len(names) > 1 else ""
-    before = f"{name.removeprefix('experiment.')} was {shown(saved, name)}"
-    return f"{before} and is now {shown(requested, name)}{more}"
+    before = f"{name.removeprefix('experiment.')} was {format_setting(saved, name)}"
+    return f"{before} and is now {format_setting(requested, name)}{more}"

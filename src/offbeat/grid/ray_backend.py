@@ -15,7 +15,7 @@ from torch import Tensor
 from ..system.pickling import RemoteCall
 from ..util.notices import say
 from .backends import BackendError, Finished, Ray, Submit
-from .ray_cluster import ORIGINAL_HOME, connected, require_reachable
+from .ray_cluster import ORIGINAL_HOME_VARIABLE, connected, require_reachable
 from .shipping import UserCode, run_remotely, save_files
 from .tasks import Batch
 
@@ -145,7 +145,7 @@ def _entry_point() -> Callable[..., bytes]:
 
     # A nested function is sent by value, so a node without offbeat reports a plain ImportError.
     def offbeat_cells(code: bytes, request: bytes, *tensors: Any) -> bytes:
-        if home := os.environ.get(ORIGINAL_HOME):
+        if home := os.environ.get(ORIGINAL_HOME_VARIABLE):
             os.environ.update(HOME=home, USERPROFILE=home)
         from offbeat.system.pickling import RemoteCall
 

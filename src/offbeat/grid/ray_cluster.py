@@ -26,7 +26,7 @@ LIBRARY = Library("ray", "2.60")
 LIBRARY.declare("ray._private.services", "get_ray_address_from_environment")
 LIBRARY.declare("ray._raylet", "AuthenticationTokenLoader")
 CONNECT_SECONDS = 10.0
-ORIGINAL_HOME = "OFFBEAT_ORIGINAL_HOME"
+ORIGINAL_HOME_VARIABLE = "OFFBEAT_ORIGINAL_HOME"
 """The environment variable from which a local instance's workers restore their home directory."""
 
 
@@ -99,7 +99,7 @@ def _local_instance(ray: Any, cpus: int, options: dict[str, Any]) -> Generator[N
         # reporting is disabled. Its TPU detection does too, which `{"TPU": 0}` below prevents.
         Path(home, "ray_bootstrap_config.yaml").write_bytes(b"provider: {type: local}\n")
         environment = {
-            ORIGINAL_HOME: str(Path.home()),
+            ORIGINAL_HOME_VARIABLE: str(Path.home()),
             "HOME": home,
             "USERPROFILE": home,
             "PYTHONUSERBASE": site.getuserbase(),

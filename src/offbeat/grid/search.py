@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
-FIRST_SEED = 1000
+FIRST_TUNING_SEED = 1000
 """The offset of tuning seeds. Reusing them for the reported runs would bias the result."""
-SEEDS = 3
+MIN_TUNING_SEEDS = 3
 """The minimum number of tuning seeds. With fewer, a value that usually diverges often wins."""
 MAX_TRIALS = 100_000
 EDGE_FRACTION = 0.05

@@ -23,7 +23,7 @@ from typing import Any
 from ..experiments.runs import versions
 from ..util.user_code import is_user_file
 from .backends import BackendError
-from .storage import saving
+from .storage import atomic_folder
 from .tasks import Batch
 
 Files = dict[Path, dict[str, bytes]]
@@ -131,7 +131,7 @@ def run_remotely(batch: Batch) -> tuple[list[Any], Files]:
 
 def save_files(folder: Path, files: Mapping[str, bytes]) -> None:
     """Save a cell that `run_remotely` returned."""
-    with saving(folder) as partial:
+    with atomic_folder(folder) as partial:
         for name, content in files.items():
             (partial / name).parent.mkdir(parents=True, exist_ok=True)
             (partial / name).write_bytes(content)

@@ -10,17 +10,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ..util.files import PART
+from ..util.files import PARTIAL_PREFIX
 
-CELLS, RESULT = "cells", "cell.json"
-CHECKPOINTS = ".checkpoints-"
+CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
+CHECKPOINTS_PREFIX = ".checkpoints-"
 """The prefix of the folders that hold the checkpoints of unfinished cells."""
 
 
 @contextmanager
-def saving(folder: Path) -> Generator[Path]:
+def atomic_folder(folder: Path) -> Generator[Path]:
     """Yield a temporary folder that replaces `folder` if the block succeeds and writes to it."""
-    partial = folder.with_name(f"{PART}{folder.name}")
+    partial = folder.with_name(f"{PARTIAL_PREFIX}{folder.name}")
     partial.mkdir(parents=True)
     yield partial
     if any(partial.iterdir()):
@@ -32,19 +32,19 @@ def saving(folder: Path) -> Generator[Path]:
 
 def drop_partial(parent: Path) -> None:
     """Delete the cells in `parent` that were interrupted while being saved."""
-    for partial in parent.glob(f"{PART}*"):
+    for partial in parent.glob(f"{PARTIAL_PREFIX}*"):
         shutil.rmtree(partial, ignore_errors=True)
 
 
 def write_result(folder: Path | None, result: Any) -> None:
     """Write a cell's result as JSON, if it has a folder."""
     if folder is not None:
-        (folder / RESULT).write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
+        (folder / RESULT_FILE).write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
 
 
 def read_result(folder: Path) -> Any:
     """Return what `write_result` wrote, or None if it is missing or is not JSON."""
     try:
-        return json.loads((folder / RESULT).read_bytes())
+        return json.loads((folder / RESULT_FILE).read_bytes())
     except (FileNotFoundError, ValueError):
         return None

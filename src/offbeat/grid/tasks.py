@@ -23,7 +23,7 @@ from ..experiments.runs import Metrics, Run
 from ..experiments.serialization import to_config
 from ..replicas import simulate_group
 from ..util.file_cache import checksum
-from .storage import CHECKPOINTS, saving
+from .storage import CHECKPOINTS_PREFIX, atomic_folder
 
 Result = TypeVar("Result")
 
@@ -102,8 +102,8 @@ class Batch:
         """Return the results of the missing tasks.
 
         Args:
-            save: replaces `saving` on a machine that cannot access the cells' folders. It also
-                disables checkpoints.
+            save: replaces `atomic_folder` on a machine that cannot access the cells' folders. It
+                also disables checkpoints.
         """
         for path, expected in self.files.items():
             if os.path.exists(os.path.expanduser(path)) and checksum(path) != expected:
@@ -113,7 +113,7 @@ class Batch:
                 )
         checkpoints = None if save else self._checkpoint_folder()
         outcomes = self._simulate(checkpoints) if self.experiments else {}
-        save = save or saving
+        save = save or atomic_folder
         results: list[Any] = []
         for task in self.missing:
             with nullcontext() if task.folder is None else save(task.folder) as folder:
@@ -130,7 +130,7 @@ class Batch:
         names = [task.folder and task.folder.name for task in self.tasks]
         optimizers = [to_config(experiment.optimizer) for experiment in self.experiments]
         digest = hashlib.sha256(without_addresses((names, optimizers)).encode())
-        return folder.with_name(f"{CHECKPOINTS}{digest.hexdigest()[:16]}")
+        return folder.with_name(f"{CHECKPOINTS_PREFIX}{digest.hexdigest()[:16]}")
 
     def _simulate(self, checkpoints: Path | None) -> dict[Task[Any], Outcome]:
         start = time.process_time()

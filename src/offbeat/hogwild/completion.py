@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from .hypergraph import Hypergraph
 from .kernels.kinds import FactorCosts
-from .problem import Instance, SparseProblem, at_least
+from .problem import Instance, SparseProblem, require_at_least
 from .ratings import Ratings, read_ratings
 
 
@@ -64,8 +64,10 @@ class MatrixCompletion(SparseProblem):
     step: ClassVar[float] = 0.05
 
     def __post_init__(self) -> None:
-        at_least(1, rows=self.rows, columns=self.columns, entries=self.entries, rank=self.rank)
-        at_least(0, noise=self.noise, penalty=self.penalty)
+        require_at_least(
+            1, rows=self.rows, columns=self.columns, entries=self.entries, rank=self.rank
+        )
+        require_at_least(0, noise=self.noise, penalty=self.penalty)
         if not 0 <= self.held_out < 1:
             raise ValueError(f"held_out is {self.held_out:g}; it must be at least 0 and below 1")
         if self.entries > self.rows * self.columns:

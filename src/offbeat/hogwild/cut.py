@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike, NDArray
 from .graphs import Graph, grid, read_dimacs, read_image
 from .hypergraph import Hypergraph
 from .kernels.kinds import CutCosts
-from .problem import Instance, SparseProblem, at_least
+from .problem import Instance, SparseProblem, require_at_least
 
 MAX_EXACT_SIZE = 50_000
 """The most vertices for which the exact minimum cut is computed. Larger graphs take seconds."""
@@ -65,9 +65,9 @@ class GraphCut(SparseProblem):
     step: ClassVar[float] = 0.01
 
     def __post_init__(self) -> None:
-        at_least(1, rows=self.rows, columns=self.columns, depth=self.depth)
-        at_least(2, ways=self.ways)
-        at_least(0, noise=self.noise)
+        require_at_least(1, rows=self.rows, columns=self.columns, depth=self.depth)
+        require_at_least(2, ways=self.ways)
+        require_at_least(0, noise=self.noise)
         if self.image is not None and self.graph is not None:
             raise ValueError(f"image {self.image} and graph {self.graph} are mutually exclusive")
         if self.graph is not None and self.ways != 2:

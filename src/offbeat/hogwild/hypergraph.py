@@ -159,14 +159,16 @@ def pattern_for(omega: int, vertices: int, rho: float) -> NDArray[np.int64]:
         consecutive = (low + high) // 2
         pattern = _spread_pattern(omega, vertices, consecutive)
         candidates.append(pattern)
-        if differences(pattern, vertices) > rho * vertices:
+        if count_differences(pattern, vertices) > rho * vertices:
             low = consecutive + 1
         else:
             high = consecutive - 1
-    return min(candidates, key=lambda pattern: abs(differences(pattern, vertices) - rho * vertices))
+    return min(
+        candidates, key=lambda pattern: abs(count_differences(pattern, vertices) - rho * vertices)
+    )
 
 
-def differences(pattern: NDArray[np.int64], vertices: int) -> int:
+def count_differences(pattern: NDArray[np.int64], vertices: int) -> int:
     """Count the pattern's distinct pairwise differences modulo `vertices`, including 0."""
     has_difference = np.zeros(vertices, bool)
     # Loop, because all differences at once would take Omega^2 memory.

@@ -12,11 +12,11 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from ..problems.libsvm import SETS, Name, files_of
+from ..problems.libsvm import DATASETS, Name, files_of
 from ..problems.svmlight import SparseRows, read_svmlight_files
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
-from .problem import Errors, Instance, SparseProblem, at_least
+from .problem import Errors, Instance, SparseProblem, require_at_least
 
 TEST_FRACTION = 0.2
 """The size of the synthetic test set, as a fraction of the training set."""
@@ -84,8 +84,8 @@ class LinearProblem(SparseProblem):
     """Whether synthetic labels are the classes -1 and 1, instead of real-valued scores."""
 
     def __post_init__(self) -> None:
-        at_least(1, rows=self.rows, features=self.features, nonzeros=self.nonzeros)
-        at_least(0, skew=self.skew, noise=self.noise, l2=self.l2)
+        require_at_least(1, rows=self.rows, features=self.features, nonzeros=self.nonzeros)
+        require_at_least(0, skew=self.skew, noise=self.noise, l2=self.l2)
         if self.nonzeros > self.features:
             raise ValueError(
                 f"nonzeros is {self.nonzeros:,}, which is more than the {self.features:,} features"
@@ -115,7 +115,7 @@ class LinearProblem(SparseProblem):
         """Return the training set, the test set if any, and the optimal objective if known."""
         if self.name is not None:
             paths = files_of(self.name, self.data_dir)
-            return *self._read(paths, SETS[self.name].features), None
+            return *self._read(paths, DATASETS[self.name].features), None
         if self.train is not None:
             files = [Path(path).expanduser() for path in (self.train, self.test) if path]
             return *self._read(files, None), None

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from ..system.cores import available_cores
 from ..util.files import atomic_write
-from ..util.formats import FormatError, stamp, take_format
+from ..util.formats import FormatError, format_entry, pop_format_version
 from .hypergraph import Sparsity
 from .schemes import Settings
 
@@ -193,7 +193,7 @@ def save(outcomes: list[Outcome], directory: Path | str) -> None:
     with atomic_write(directory / ARRAYS_FILE) as partial, partial.open("wb") as file:
         np.savez_compressed(file, **arrays)
     with atomic_write(directory / JSON_FILE) as partial:
-        saved = [stamp("hogwild") | _to_json(outcome) for outcome in outcomes]
+        saved = [format_entry("hogwild") | _to_json(outcome) for outcome in outcomes]
         partial.write_text(json.dumps(saved, indent=1), encoding="utf-8")
 
 
@@ -209,7 +209,7 @@ def load(directory: Path | str) -> list[Outcome]:
         written: Any = json.loads(path.read_text(encoding="utf-8"))
         if not isinstance(written, list) or not written:
             raise ValueError("expected a list of outcomes")
-        take_format("hogwild", written[0], path)
+        pop_format_version("hogwild", written[0], path)
         with np.load(directory / ARRAYS_FILE) as arrays:
             outcomes = list[Outcome]()
             for k, data in enumerate(written):

@@ -10,7 +10,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from ..problems.digits import read_digits
 from .kernels.kinds import PerceptronCosts
-from .problem import Instance, SparseProblem, at_least
+from .problem import Instance, SparseProblem, require_at_least
 
 TESTED = 0.2
 """The fraction of the samples used as the test set."""
@@ -36,7 +36,7 @@ class Perceptron(SparseProblem):
     step: ClassVar[float] = 0.05
 
     def __post_init__(self) -> None:
-        at_least(1, hidden=self.hidden)
+        require_at_least(1, hidden=self.hidden)
 
     def build(self, precision: DTypeLike) -> Instance:
         pixels, labels = read_digits()

@@ -105,7 +105,7 @@ def _build_cached(problem: SparseProblem, precision: np.dtype[Any]) -> Instance:
     return problem.build(precision)
 
 
-def at_least(least: float, **values: float) -> None:
+def require_at_least(least: float, **values: float) -> None:
     """Raise ValueError, naming the setting, if any of `values` is below `least`."""
     for name, value in values.items():
         if not value >= least:

@@ -13,7 +13,7 @@ from typing import Literal, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from .kernels.loops import EDGE, NOTHING, TURNS, VECTOR
+from .kernels.loops import LOCK_EDGE, LOCK_NOTHING, LOCK_ROUND_ROBIN, LOCK_VECTOR
 
 Scheme = Literal[
     "serial", "hogwild", "hogwild++", "locked", "round-robin", "vector-lock", "averaging"
@@ -29,13 +29,13 @@ ABOUT: dict[Scheme, str] = {
     "averaging": "each thread trains a replica on all edges; the replicas are averaged",
 }
 LOCKING_MODES: dict[Scheme, int] = {
-    "serial": NOTHING,
-    "hogwild": NOTHING,
-    "hogwild++": NOTHING,
-    "locked": EDGE,
-    "round-robin": TURNS,
-    "vector-lock": VECTOR,
-    "averaging": NOTHING,
+    "serial": LOCK_NOTHING,
+    "hogwild": LOCK_NOTHING,
+    "hogwild++": LOCK_NOTHING,
+    "locked": LOCK_EDGE,
+    "round-robin": LOCK_ROUND_ROBIN,
+    "vector-lock": LOCK_VECTOR,
+    "averaging": LOCK_NOTHING,
 }
 """What each scheme locks during an update, as a locking mode of the compiled loop."""
 UNWATCHED: tuple[Scheme, ...] = ("hogwild++", "averaging")
@@ -142,7 +142,9 @@ class Settings:
         return LOCKING_MODES[self.scheme], self.adds == "atomic", round(self.delay * 1e9)
 
 
-def orders(edges: int, settings: Settings, rng: np.random.Generator) -> list[NDArray[np.int64]]:
+def shuffle_edges(
+    edges: int, settings: Settings, rng: np.random.Generator
+) -> list[NDArray[np.int64]]:
     """Return the edge order for one epoch; "averaging" has one order per worker."""
     count = settings.workers if settings.scheme == "averaging" else 1
     return [_shuffle_blocks(edges, settings.block, rng) for _ in range(count)]
@@ -157,8 +159,10 @@ def _shuffle_blocks(edges: int, block: int, rng: np.random.Generator) -> NDArray
     return order if edges % block == 0 else order[order < edges]
 
 
-def dealt(edge_orders: list[NDArray[np.int64]], settings: Settings) -> list[NDArray[np.int64]]:
-    """Partition the result of `orders` among the workers, keeping blocks together.
+def split_among_workers(
+    edge_orders: list[NDArray[np.int64]], settings: Settings
+) -> list[NDArray[np.int64]]:
+    """Partition the result of `shuffle_edges` among the workers, keeping blocks together.
 
     In round-robin order, each worker gets every n-th edge.
     """

@@ -17,17 +17,17 @@ from numpy.typing import NDArray
 from .kernels.interleaving import (
     COUNTS,
     NO_LOCK,
-    NOBODY,
+    NO_WORKER,
     VERTEX,
     WORKER,
     Times,
     Workers,
     interleave,
 )
-from .kernels.ring import go_round, ring_of
+from .kernels.ring import exchange_around_ring, ring_of
 from .outcome import Collisions, Outcome
 from .problem import Instance, SparseProblem
-from .schemes import Settings, dealt, orders
+from .schemes import Settings, shuffle_edges, split_among_workers
 from .training import Report, Training
 
 MAX_JITTER = 10.0
@@ -104,7 +104,9 @@ def simulate(
     jitter_rng = np.random.default_rng([settings.seed, 1])
 
     def run_epoch(step: Any, rng: np.random.Generator) -> float:
-        edges_by_worker = dealt(orders(instance.edges, settings, rng), settings)
+        edges_by_worker = split_among_workers(
+            shuffle_edges(instance.edges, settings, rng), settings
+        )
         factors = np.exp(times.jitter * jitter_rng.standard_normal(sum(map(len, edges_by_worker))))
         return workers.epoch(step, edges_by_worker, factors)
 
@@ -138,7 +140,7 @@ class Interleaved:
         self.times = Times(*map(float, Times(**fields, delay=settings.delay)))
         # One record per vertex of each replica, with its counters, last writer and lock holder.
         self.memory = np.zeros(instance.vertices * len(x), VERTEX)
-        self.memory["writer"] = self.memory["holder"] = NOBODY
+        self.memory["writer"] = self.memory["holder"] = NO_WORKER
         self.counts = np.zeros(1, COUNTS)
 
     def epoch(
@@ -152,7 +154,7 @@ class Interleaved:
             slower: the factor on each edge's gradient time, in the order of `shares`.
         """
         # Reset the number of completed edges, and the previous and current holder of the lock.
-        self.counts[["left", "had", "has"]] = 0, NOBODY, NOBODY
+        self.counts[["left", "had", "has"]] = 0, NO_WORKER, NO_WORKER
         seconds = interleave(
             self.instance.costs,
             self.x.reshape(-1),
@@ -167,7 +169,7 @@ class Interleaved:
             self.exchanging,
         )
         if self.exchanging:
-            go_round(self.instance.costs, self.ring)
+            exchange_around_ring(self.instance.costs, self.ring)
             seconds += self.times.exchange * self.x.size
         return float(seconds)
 

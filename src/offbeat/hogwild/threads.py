@@ -15,11 +15,11 @@ import numpy as np
 
 from ..system.cores import available_cores
 from .kernels.loops import COLLIDED, LAG_MAX, LAG_SUM, UPDATES, Rules, Shared, Watch, work
-from .kernels.ring import go_round, ring_of
+from .kernels.ring import exchange_around_ring, ring_of
 from .outcome import Collisions, Outcome, machine
 from .problem import Instance, SparseProblem
-from .schemes import Settings, orders
-from .training import Report, Training, no_watch, shared_by_threads, train_serially
+from .schemes import Settings, shuffle_edges
+from .training import Report, Training, new_shared_state, no_watch, train_serially
 
 MAX_BLOCKS_PER_CHUNK = 64
 MAX_THREADS = 1024
@@ -61,10 +61,10 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
 
     def run_epoch(step: Any, rng: np.random.Generator) -> float:
         start = time.perf_counter()
-        edge_orders = orders(instance.edges, settings, rng)
+        edge_orders = shuffle_edges(instance.edges, settings, rng)
         # Threads with separate orders ("averaging") also get separate locks and counters.
         shared_states = [
-            shared_by_threads(instance.vertices)._replace(stop=stop) for _ in edge_orders
+            new_shared_state(instance.vertices)._replace(stop=stop) for _ in edge_orders
         ]
         jobs = [
             pool.submit(
@@ -79,7 +79,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
         ]
         wait(jobs)
         if len(ring.x) > 1:
-            go_round(instance.costs, ring)
+            exchange_around_ring(instance.costs, ring)
         seconds = time.perf_counter() - start
         for job in jobs:
             job.result()
@@ -89,7 +89,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
         try:
             # Compile the kernels on empty inputs, so that compilation is not timed.
             train_serially(instance, np.empty(0, np.int64), training.x[0], training.x.dtype.type(0))
-            go_round(instance.costs, ring_of(training.x[:, :0], 0))
+            exchange_around_ring(instance.costs, ring_of(training.x[:, :0], 0))
             training.run(run_epoch, report)
         except BaseException:
             # Stop the threads, because the pool waits for them on exit.

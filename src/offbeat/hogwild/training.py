@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from ..util.labels import label
 from .kernels.kinds import CutCosts
-from .kernels.loops import NOTHING, Rules, Shared, Watch, work
+from .kernels.loops import LOCK_NOTHING, Rules, Shared, Watch, work
 from .kernels.ring import default_hold, ring_of
 from .outcome import Collisions, Epoch, Outcome
 from .problem import Instance, SparseProblem
@@ -137,7 +137,7 @@ def no_watch(threads: int) -> Watch:
     )
 
 
-def shared_by_threads(vertices: int) -> Shared:
+def new_shared_state(vertices: int) -> Shared:
     """Return the shared state for the start of an epoch: all locks free and all counters zero."""
     return Shared(
         locks=np.zeros(vertices, np.int32),
@@ -151,6 +151,8 @@ def train_serially(
     instance: Instance, order: NDArray[np.int64], x: NDArray[Any], step: Any
 ) -> None:
     """Train x (d,) on the edges of `order`, using only the calling thread."""
-    rules = Rules(locked=NOTHING, atomic=False, delay_ns=0, most=instance.most, chunk=len(order))
+    rules = Rules(
+        locked=LOCK_NOTHING, atomic=False, delay_ns=0, most=instance.most, chunk=len(order)
+    )
     ring = ring_of(x[None, :0], 0)  # A ring of one empty replica never exchanges.
-    work(instance.costs, order, x, step, rules, shared_by_threads(0), no_watch(1), ring, 0)
+    work(instance.costs, order, x, step, rules, new_shared_state(0), no_watch(1), ring, 0)

@@ -22,7 +22,7 @@ LIGHTNING_CANNOT_SHARE = (
 )
 
 
-def require(package: str, extra: str) -> None:
+def require_package(package: str, extra: str) -> None:
     """Raise ModuleNotFoundError, naming the extra to install, if `package` is missing."""
     if importlib.util.find_spec(package) is None:
         raise ModuleNotFoundError(
@@ -31,7 +31,7 @@ def require(package: str, extra: str) -> None:
 
 
 @contextmanager
-def overridden(target: object, name: str, value: object) -> Generator[None]:
+def override_attribute(target: object, name: str, value: object) -> Generator[None]:
     """Temporarily set an attribute of an offbeat object. Use `util.patches` for other libraries."""
     previous = getattr(target, name)
     setattr(target, name, value)
@@ -46,7 +46,7 @@ def parameters_of(optimizer: Optimizer) -> set[Tensor]:
 
 
 @contextmanager
-def unfrozen(parameters: Iterable[Tensor]) -> Generator[None]:
+def temporarily_unfreeze(parameters: Iterable[Tensor]) -> Generator[None]:
     """Temporarily make parameters require gradients, so that `distribute` includes them."""
     frozen = [parameter.requires_grad_() for parameter in parameters if not parameter.requires_grad]
     try:
@@ -56,7 +56,7 @@ def unfrozen(parameters: Iterable[Tensor]) -> Generator[None]:
             parameter.requires_grad_(False)
 
 
-def exactness(method: Method) -> bool | None:
+def exact_argument(method: Method) -> bool | None:
     """Return the `exact` argument for `DistributedOptimizer.state_dict`.
 
     None saves each rank's part if possible. False omits the parts, which a replicated method does

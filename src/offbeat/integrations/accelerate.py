@@ -17,7 +17,7 @@ from ..distributed.sharing.loop import current_loop
 from ..util.patches import replace
 from ..util.private_names import Library
 from ._common import (
-    exactness,
+    exact_argument,
     rank_part,
     reading_rank_file,
     state_to_load,
@@ -140,7 +140,7 @@ class RankFiles:
     """
 
     def __init__(self, optimizer: DistributedOptimizer, method: Method, index: int) -> None:
-        self._optimizer, self._exact = optimizer, exactness(method)
+        self._optimizer, self._exact = optimizer, exact_argument(method)
         self._name = f"offbeat_{index}_rank{optimizer.rank}.pt"
         self._part: Mapping[str, Any] | None = None
 

@@ -25,20 +25,20 @@ from ..runtime.rendezvous.launchers import temporary_variables
 from ..util.arguments import require_instance
 from ..util.patches import replace
 from ..util.private_names import Library
-from ..util.torch_private import UNSCALES
+from ..util.torch_private import STEP_UNSCALES_GRADIENTS
 from ._common import (
     LIGHTNING_CANNOT_SHARE,
-    exactness,
-    overridden,
+    exact_argument,
+    override_attribute,
     parameters_of,
     rank_part,
     reading_rank_file,
-    require,
+    require_package,
     state_to_load,
-    unfrozen,
+    temporarily_unfreeze,
 )
 
-require("lightning", "lightning")
+require_package("lightning", "lightning")
 
 from lightning.fabric.utilities.cloud_io import get_filesystem  # noqa: E402
 from lightning.pytorch import Trainer  # noqa: E402
@@ -120,8 +120,8 @@ class OffbeatStrategy(DDPStrategy):
         # Set these for `distribute`, because Lightning's own launchers do not.
         with temporary_variables({"RANK": self.global_rank, "WORLD_SIZE": self.world_size}):
             distributed = [enter(distribute(module, plain, **options)) for plain in self.optimizers]
-        enter(overridden(self, "_distributed", distributed))
-        enter(overridden(self, "_initial_parameters", self._optimized_parameters()))
+        enter(override_attribute(self, "_distributed", distributed))
+        enter(override_attribute(self, "_initial_parameters", self._optimized_parameters()))
         # Give Lightning the distributed optimizers, and put the plain ones back after `fit`.
         self._fit_contexts.callback(setattr, self, "optimizers", self.optimizers)
         self.optimizers = [*distributed]
@@ -137,13 +137,15 @@ class OffbeatStrategy(DDPStrategy):
         """
         reason = "Let Lightning unscale and clip, and still tell other ranks about an overflow"
         for optimizer in (*self._distributed, *self._lightning_optimizers):
-            self._fit_contexts.enter_context(replace(optimizer, UNSCALES.name, False, reason))
+            self._fit_contexts.enter_context(
+                replace(optimizer, STEP_UNSCALES_GRADIENTS.name, False, reason)
+            )
         if scaler is None:
             return
         scaler_step = scaler.step
 
         def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-            with replace(optimizer, UNSCALES.name, True, reason):
+            with replace(optimizer, STEP_UNSCALES_GRADIENTS.name, True, reason):
                 return scaler_step(optimizer, *args, **kwargs)
 
         self._fit_contexts.enter_context(replace(scaler, "step", step, reason))
@@ -198,7 +200,7 @@ class OffbeatStrategy(DDPStrategy):
         """Temporarily load the consensus model. Nested uses have no further effect."""
         with ExitStack() as stack:
             if not self._in_consensus:
-                stack.enter_context(overridden(self, "_in_consensus", True))
+                stack.enter_context(override_attribute(self, "_in_consensus", True))
                 for optimizer in self._distributed:
                     stack.enter_context(optimizer.consensus())
                 self._merge_weight_averages()
@@ -218,7 +220,7 @@ class OffbeatStrategy(DDPStrategy):
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Tensor]:
         if isinstance(optimizer, DistributedOptimizer):
-            return optimizer.state_dict(exact=exactness(self.method))
+            return optimizer.state_dict(exact=exact_argument(self.method))
         return super().optimizer_state(optimizer)
 
     def _optimized_parameters(self) -> set[Tensor]:
@@ -227,7 +229,7 @@ class OffbeatStrategy(DDPStrategy):
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         # Fine-tuning callbacks restore the groups that they had added, but leave them frozen.
         # Unfreeze those while loading, so that they are distributed as in the checkpoint.
-        with unfrozen(self._optimized_parameters() - self._initial_parameters):
+        with temporarily_unfreeze(self._optimized_parameters() - self._initial_parameters):
             super().load_optimizer_state_dict(checkpoint)
 
     def save_checkpoint(

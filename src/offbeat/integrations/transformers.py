@@ -20,12 +20,12 @@ from ..runtime.rendezvous.rendezvous import Rendezvous
 from ..util.arguments import require_instance
 from ..util.notices import say
 from ..util.patches import Patch, replace
-from ._common import overridden, require
+from ._common import override_attribute, require_package
 from ._trainer_private import LIBRARY, average_unlogged_loss
 from .accelerate import RankFiles, distribute, require_data_parallel
 
-require("transformers", "hf")
-require("accelerate", "hf")
+require_package("transformers", "hf")
+require_package("accelerate", "hf")
 
 from transformers import Trainer  # noqa: E402
 
@@ -100,9 +100,9 @@ class OffbeatTrainer(Trainer):
         optimizer: Any = self.optimizer
         context = distribute(self.accelerator, model, optimizer, method=self.method, **options)
         distributed = enter(context)
-        enter(overridden(self, "_distributed", distributed))
+        enter(override_attribute(self, "_distributed", distributed))
         agreement = _CallAgreement(Rendezvous.of_job(options["timeout"]))
-        enter(overridden(self, "_save_agreement", agreement))
+        enter(override_attribute(self, "_save_agreement", agreement))
         self._user_token_averaging = self.args.average_tokens_across_devices
         if self.method.family != "all-reduce":
             enter(self._set_token_averaging(False))
@@ -141,7 +141,7 @@ class OffbeatTrainer(Trainer):
         """Temporarily load the consensus model, and restore the user's token averaging setting."""
         with ExitStack() as stack:
             if self._distributed is not None and not self._in_consensus:
-                stack.enter_context(overridden(self, "_in_consensus", True))
+                stack.enter_context(override_attribute(self, "_in_consensus", True))
                 stack.enter_context(self._distributed.consensus())
                 stack.enter_context(self._set_token_averaging(self._user_token_averaging))
             yield

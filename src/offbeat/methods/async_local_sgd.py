@@ -12,7 +12,7 @@ from torch import Tensor
 from ..core.messages import message
 from ..core.method import ServerMethod
 from ..core.node import Node
-from .diloco import check_outer
+from .diloco import check_outer_settings
 
 
 @message
@@ -149,7 +149,7 @@ class AsyncLocalSGD(ServerMethod):
         super().validate(workers)
         if self.local_steps < 1:
             raise ValueError(f"local_steps is {self.local_steps}; it must be at least 1")
-        check_outer(self.outer_lr, self.outer_momentum)
+        check_outer_settings(self.outer_lr, self.outer_momentum)
         period = workers if self.momentum_period is None else self.momentum_period
         if period < 1:
             raise ValueError(f"momentum_period is {period}; it must be at least 1")

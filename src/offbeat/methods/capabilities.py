@@ -19,7 +19,7 @@ from ..core.method import Method
 Operation = Literal["all-reduce", "all-gather", "send and receive"]
 
 _PACKAGE = "offbeat.methods."
-ALL_REDUCING = (
+ALL_REDUCE_METHODS = (
     "AllReduceSGD",
     "BMUF",
     "DESLOC",
@@ -33,17 +33,24 @@ ALL_REDUCING = (
     "StreamingDiLoCo",
 )
 """Without a compressor, these communicate only through `Node.all_reduce` or `Node.apply_mean`."""
-ALL_GATHERING = ("CompressedAllReduceSGD", "DeMo", "SparseLoCo")
+ALL_GATHER_METHODS = ("CompressedAllReduceSGD", "DeMo", "SparseLoCo")
 """These send the same message to every worker, and its size depends only on the model."""
 GOSSIP_MESSAGES = ("sgp.Share", "d_psgd.Weighted", "gradient_tracking.WeightedPair")
 """Messages of (d,) tensors that a worker sends to each neighbor in every round."""
-OFFLOADING = ("DiLoCo", "StreamingDiLoCo", "SparseLoCo")
+OFFLOADING_METHODS = ("DiLoCo", "StreamingDiLoCo", "SparseLoCo")
 """These and their subclasses can keep their outer state in host memory."""
-PLAIN_LOCAL_STEPS = ("BMUF", "DiLoCo", "LocalSGD", "PostLocalSGD", "SparseLoCo")
+PLAIN_LOCAL_STEP_METHODS = ("BMUF", "DiLoCo", "LocalSGD", "PostLocalSGD", "SparseLoCo")
 """Between two synchronizations, these only step the optimizer."""
-FIXED_INTERVAL = ("BMUF", "DiLoCo", "HierarchicalLocalSGD", "LocalSGD", "NoLoCo", "SparseLoCo")
+FIXED_INTERVAL_METHODS = (
+    "BMUF",
+    "DiLoCo",
+    "HierarchicalLocalSGD",
+    "LocalSGD",
+    "NoLoCo",
+    "SparseLoCo",
+)
 """These communicate after every `local_steps` steps, and at no other time."""
-EQUAL_PERIODS = ("AllReduceSGD", "DiLoCo", "LocalSGD", "StreamingDiLoCo")
+EQUAL_PERIOD_METHODS = ("AllReduceSGD", "DiLoCo", "LocalSGD", "StreamingDiLoCo")
 """With constant compute times, every period of these takes equally long."""
 
 
@@ -96,7 +103,7 @@ def why_not_in_script(method: Method) -> str | None:
 def can_offload(method: Method) -> bool:
     """Return whether the method accepts `offload_outer`."""
     bases = type(method).__mro__
-    return any(is_built_in_type(base) and base.__name__ in OFFLOADING for base in bases)
+    return any(is_built_in_type(base) and base.__name__ in OFFLOADING_METHODS for base in bases)
 
 
 def allows_backend(method: Method, *, tolerate_failures: bool) -> bool:
@@ -135,10 +142,12 @@ def all_gathers(method: Method) -> bool:
     """Return whether one fixed-size all-gather can carry the method's messages."""
     # Exclude a user's compressor, whose sizes may vary. A method without one stands in for it.
     compressor = getattr(method, "compressor", method)
-    return is_one_of(method, ALL_GATHERING) and type(compressor).__module__.startswith("offbeat.")
+    return is_one_of(method, ALL_GATHER_METHODS) and type(compressor).__module__.startswith(
+        "offbeat."
+    )
 
 
 def _all_reduces(method: Method) -> bool:
     """Return whether the method communicates only through uncompressed all-reduces."""
     is_compressed = getattr(method, "compressor", Identity()) != Identity()
-    return is_one_of(method, ALL_REDUCING) and not is_compressed
+    return is_one_of(method, ALL_REDUCE_METHODS) and not is_compressed

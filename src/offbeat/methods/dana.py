@@ -19,7 +19,7 @@ class Momenta:
     of: dict[int, Tensor] = field(default_factory=dict[int, Tensor])
     total: Tensor | None = None
 
-    def renew(self, worker: int, gradient: Tensor, decay: float) -> Tensor:
+    def update_momentum(self, worker: int, gradient: Tensor, decay: float) -> Tensor:
         """Update v_i <- decay v_i + g_i, and return it."""
         if self.total is None:
             self.total = torch.zeros_like(gradient)
@@ -73,7 +73,7 @@ class DANA(AsyncSGD):
         momenta = node.state(Momenta)
         for gone in sorted(node.departed):
             momenta.forget(gone)
-        direction = momenta.renew(worker, push.gradient, self.momentum)
+        direction = momenta.update_momentum(worker, push.gradient, self.momentum)
         node.apply(direction, taken_at=push.taken_at)
         assert momenta.total is not None
         look_ahead = node.parameters - node.optimizer.rates * self.momentum * momenta.total

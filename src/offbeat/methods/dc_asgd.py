@@ -12,7 +12,7 @@ from ..core.node import Node
 from .async_sgd import AsyncSGD, Pull, Push
 
 
-def delay_compensated(
+def compensate_delay(
     gradient: Tensor, now: Tensor, backup: Tensor, strength: float | Tensor
 ) -> Tensor:
     """Return g + lambda * g * g * (x_t - x_bak), a first-order estimate of the gradient at x_t.
@@ -72,7 +72,7 @@ class DelayCompensatedSGD(AsyncSGD):
         gradient = push.gradient
         if self.strength != 0:
             strength = self.strength_for(node, worker, gradient)
-            gradient = delay_compensated(gradient, x, backup, strength)
+            gradient = compensate_delay(gradient, x, backup, strength)
         node.apply(gradient, taken_at=push.taken_at)
         backups.sent[worker] = node.version, node.parameters.clone()
         node.send(worker, Pull(node.parameters, node.version))

@@ -23,7 +23,7 @@ from ..core.messages import message
 from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
-from .diloco import check_outer, nesterov
+from .diloco import check_outer_settings, nesterov
 
 SMOOTHING = 0.1
 """The weight of a new duration in the moving averages."""
@@ -170,7 +170,7 @@ class DecoupledDiLoCo(ServerMethod):
         ):
             if not valid:
                 raise ValueError(f"{name} is {getattr(self, name)}; it must be {rule}")
-        check_outer(self.outer_lr, self.outer_momentum)
+        check_outer_settings(self.outer_lr, self.outer_momentum)
 
     @property
     def needs_whole_vector(self) -> bool:

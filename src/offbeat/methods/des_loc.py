@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ..collectives import exchange
 from ..core.messages import message
-from ..core.node import Node, hash_of
+from ..core.node import Node, stable_hash
 from ..optim import Delayed
 from .local_sgd import LocalSGD
 
@@ -127,7 +127,7 @@ async def _average_state(
     for number, part in zip(tensors, flat.split(sizes), strict=True):
         if number in local:
             part.copy_(local[number].reshape(-1))
-    mean = await node.all_reduce(flat, key=hash_of(name))
+    mean = await node.all_reduce(flat, key=stable_hash(name))
     for number, part in zip(tensors, mean.split(sizes), strict=True):
         if number in local:
             local[number].copy_(part.view_as(local[number]))

@@ -35,7 +35,7 @@ def outer_step(outer: OuterOptimizer, change: Tensor, *, is_warmup: bool) -> Ten
     return outer.parameters.sub_(change.to(outer.parameters.device)).to(change.device)
 
 
-def check_outer(lr: float, momentum: float, warmup: int = 0) -> None:
+def check_outer_settings(lr: float, momentum: float, warmup: int = 0) -> None:
     """Raise ValueError if the outer learning rate, momentum or warm-up is out of range."""
     if not lr > 0:
         raise ValueError(f"outer_lr is {lr:g}; it must be positive")
@@ -84,7 +84,7 @@ class DiLoCo(OuterCompression, LocalSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        check_outer(self.outer_lr, self.outer_momentum, self.outer_warmup)
+        check_outer_settings(self.outer_lr, self.outer_momentum, self.outer_warmup)
 
     async def step(self, node: Node) -> None:
         self._outer_optimizer(node)  # Create it now, so that theta starts at the initial model.

@@ -17,7 +17,7 @@ from ..core.node import Node
 from ..core.suspensions import Gradient, PeerLost
 from ..util.fields import OMIT_DEFAULT
 from .async_sgd import Pull
-from .diloco import check_outer
+from .diloco import check_outer_settings
 
 
 @message
@@ -119,7 +119,9 @@ class FedAvg(ServerMethod):
                 raise ValueError(f"{name} is {count}; it must be at least 1")
         if self.outer_optimizer not in ("sgd", "adam"):
             raise ValueError(f"outer_optimizer is {self.outer_optimizer!r}; choose sgd or adam")
-        check_outer(1.0 if self.outer_lr is None else self.outer_lr, self.outer_momentum or 0.0)
+        check_outer_settings(
+            1.0 if self.outer_lr is None else self.outer_lr, self.outer_momentum or 0.0
+        )
         if not self.outer_eps > 0:
             raise ValueError(f"outer_eps is {self.outer_eps:g}; it must be positive")
         require_one_server(self.servers, type(self).__name__)

@@ -13,7 +13,7 @@ from ..core.node import Node
 from ..core.suspensions import PeerLost
 from ..util.fields import OMIT_DEFAULT
 from .async_sgd import Pull, Push
-from .diloco import check_outer
+from .diloco import check_outer_settings
 from .fed_avg import absent_workers, live_workers, require_one_server
 
 
@@ -91,7 +91,7 @@ class FedBuff(ServerMethod):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        check_outer(self.outer_lr, 0.0)
+        check_outer_settings(self.outer_lr, 0.0)
         if self.concurrency is not None:
             require_one_server(self.servers, "FedBuff with a concurrency limit")
         for name in ("local_steps", "buffer_size", "concurrency"):

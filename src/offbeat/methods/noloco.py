@@ -14,7 +14,7 @@ from ..core.method import Method
 from ..core.node import Node
 from ..core.suspensions import PeerLost
 from ..topology import RandomMatching, Topology, neighbors
-from .diloco import check_outer
+from .diloco import check_outer_settings
 
 
 @message
@@ -23,7 +23,7 @@ class Progress:
     change: Tensor  # (d,): x - phi, the change made by those steps
 
 
-def pulled_momentum(
+def paired_outer_step(
     slow: Tensor,
     momentum: Tensor,
     mean_slow: Tensor,
@@ -99,7 +99,7 @@ class NoLoCo(Method):
                     )
         if self.local_steps < 1:
             raise ValueError(f"local_steps is {self.local_steps}; it must be at least 1")
-        check_outer(self.outer_lr, self.outer_momentum)
+        check_outer_settings(self.outer_lr, self.outer_momentum)
 
     async def step(self, node: Node) -> None:
         state = node.state(SlowWeights)
@@ -121,7 +121,7 @@ class NoLoCo(Method):
                 continue  # Take the outer step without a partner.
             mean_slow = (mean_slow + theirs.slow) / 2
             mean_change = (mean_change + theirs.change) / 2
-        state.slow, state.momentum = pulled_momentum(
+        state.slow, state.momentum = paired_outer_step(
             state.slow, state.momentum, mean_slow, mean_change, self.outer_lr, self.outer_momentum
         )
         charge(node, "optimizer")  # Count the outer step in simulated time.

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ..core.costs import charge, timed_model
 from ..core.method import Method
-from ..core.node import Node, hash_of
+from ..core.node import Node, stable_hash
 from ..tensors.parameters import Layout
 
 
@@ -110,7 +110,7 @@ class PowerSGD(Method):
 
     def first_factors(self, layout: Layout, like: Tensor, seed: int) -> list[Tensor]:
         """Return the initial standard normal Q (m, r) of each matrix, the same on every worker."""
-        generator = torch.Generator().manual_seed(hash_of((seed, "PowerSGD")))
+        generator = torch.Generator().manual_seed(stable_hash((seed, "PowerSGD")))
         return [
             torch.randn(M.columns, M.rank, generator=generator, dtype=like.dtype).to(like.device)
             for M in self.matrices(layout)

@@ -16,7 +16,7 @@ from ..core.node import Node
 from ..core.suspensions import PeerLost
 from ..topology import OnePeerExponential, Topology
 
-LEAST = 2.0**-10
+MIN_SENDING_WEIGHT = 2.0**-10
 """The push-sum weight below which a worker sends zero shares, if any worker has been absent."""
 
 
@@ -106,7 +106,7 @@ class StochasticGradientPush(Method):
         lr_scale = 1.0 if all_present else min(1.0, push_sum.weight)
         node.apply(gradient, lr_scale=lr_scale)
         peers = node.peers(self.topology)
-        is_drained = not all_present and push_sum.weight < LEAST
+        is_drained = not all_present and push_sum.weight < MIN_SENDING_WEIGHT
         for peer, weight in peers.out.items():
             share = 0.0 if is_drained else weight
             node.send(peer, Share(node.scaled(share), push_sum.weight * share))

@@ -12,7 +12,7 @@ from ..core.node import Node
 from ..tensors.flat_optimizer import OuterOptimizer
 from ..util.fields import OMIT_DEFAULT
 from .compressed_all_reduce import ErrorMemory
-from .diloco import check_outer, nesterov, outer_step
+from .diloco import check_outer_settings, nesterov, outer_step
 from .local_sgd import LocalSGD
 from .outer_compression import check_decay
 
@@ -64,7 +64,7 @@ class SparseLoCo(LocalSGD):
     def validate(self, workers: int) -> None:
         super().validate(workers)
         self.sparsifier()  # Its constructor checks `k`, `block` and `bits`.
-        check_outer(self.outer_lr, 0.0, self.outer_warmup)
+        check_outer_settings(self.outer_lr, 0.0, self.outer_warmup)
         check_decay("error_decay", self.error_decay)
 
     @property

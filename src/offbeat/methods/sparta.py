@@ -12,7 +12,7 @@ from torch import Tensor
 from ..compression.compressor import require_fraction
 from ..core.costs import timed_model
 from ..core.method import Method
-from ..core.node import Node, hash_of
+from ..core.node import Node, stable_hash
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,4 +69,4 @@ class SPARTA(Method):
 
 def _generator(node: Node) -> np.random.Generator:
     """Return a generator that is the same on all workers, and different in each round."""
-    return np.random.default_rng([hash_of((node.seed, "SPARTA")), node.round])
+    return np.random.default_rng([stable_hash((node.seed, "SPARTA")), node.round])

@@ -16,7 +16,7 @@ from ..core.node import Node
 from ..core.suspensions import Started
 from ..tensors.parameters import Layout
 from ..util.fields import OMIT_DEFAULT
-from .diloco import check_outer, nesterov, outer_step
+from .diloco import check_outer_settings, nesterov, outer_step
 from .outer_compression import OuterCompression
 
 Spans = tuple[slice, ...]
@@ -150,7 +150,7 @@ class StreamingDiLoCo(OuterCompression):
             )
         if not 0 <= self.mixing <= 1:
             raise ValueError(f"mixing is {self.mixing:g}; it must be from 0 to 1")
-        check_outer(self.outer_lr, self.outer_momentum, self.outer_warmup)
+        check_outer_settings(self.outer_lr, self.outer_momentum, self.outer_warmup)
 
     async def step(self, node: Node) -> None:
         fragments = fragment_spans(node.layout, self.fragments, self.pattern)

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 Norm = Literal["group", "batch"]
-GROUPS = 8
+MAX_NORM_GROUPS = 8
 """The most groups in a group norm. A layer has gcd(GROUPS, channels) groups."""
 
 
@@ -88,4 +88,4 @@ class _Block(nn.Module):
 
 
 def _group_norm(channels: int) -> nn.Module:
-    return nn.GroupNorm(math.gcd(GROUPS, channels), channels)
+    return nn.GroupNorm(math.gcd(MAX_NORM_GROUPS, channels), channels)

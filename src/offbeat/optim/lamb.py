@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from .layerwise import Adapt, Layerwise, bounded, norms, trust_ratios
+from .layerwise import Adapt, Layerwise, clamp_to_bounds, norms, trust_ratios
 
 
 class LAMB(Layerwise):
@@ -87,7 +87,7 @@ class LAMB(Layerwise):
         means, denominators, factors = self._update_moments(parameters, gradients, group)
         directions = list(torch._foreach_mul(parameters, group["weight_decay"]))
         torch._foreach_addcdiv_(directions, means, denominators, factors)  # r + lambda x
-        phi = bounded(norms(parameters), group["norm_bounds"])  # One value per tensor.
+        phi = clamp_to_bounds(norms(parameters), group["norm_bounds"])  # One value per tensor.
         ratios = trust_ratios(phi, norms(directions))
         torch._foreach_addcmul_(parameters, directions, (-float(group["lr"]) * ratios).unbind())
 

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 Adapt = Literal["matrices", "all", "none"]
 """Which tensors use the trust ratio and weight decay: those with ndim >= 2, all, or none."""
 
-CHUNK = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Bytes of parameters updated at a time on the CPU, so that they stay in cache between passes."""
 
 
@@ -151,7 +151,7 @@ class Layerwise(Optimizer, ABC):
 
 
 def chunks(parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
-    """Group parameters by device and dtype. CPU groups are split into about `CHUNK` bytes."""
+    """Group parameters by device and dtype. CPU groups are split into about `CHUNK_BYTES` bytes."""
     by_kind: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for parameter in parameters:
         by_kind.setdefault((parameter.device, parameter.dtype), []).append(parameter)
@@ -162,7 +162,7 @@ def chunks(parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
         chunk: list[Tensor] = []
         size = 0
         for parameter in same_kind:
-            if chunk and size + parameter.nbytes > CHUNK:
+            if chunk and size + parameter.nbytes > CHUNK_BYTES:
                 yield chunk
                 chunk, size = [], 0
             chunk.append(parameter)
@@ -181,7 +181,7 @@ def trust_ratios(numerators: Tensor, denominators: Tensor) -> Tensor:
     return torch.where(usable, numerators / denominators, 1.0)
 
 
-def bounded(values: Tensor, bounds: tuple[float, float] | None) -> Tensor:
+def clamp_to_bounds(values: Tensor, bounds: tuple[float, float] | None) -> Tensor:
     """Clamp the values to `bounds`, if given. The LAMB paper calls this function phi."""
     return values if bounds is None else values.clamp(*bounds)
 

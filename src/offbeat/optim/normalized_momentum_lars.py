@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from .layerwise import Adapt, Layerwise, bounded, norms, trust_ratios
+from .layerwise import Adapt, Layerwise, clamp_to_bounds, norms, trust_ratios
 
 
 class NormalizedMomentumLARS(Layerwise):
@@ -74,7 +74,7 @@ class NormalizedMomentumLARS(Layerwise):
         momenta = self._buffers("momentum_buffer", parameters)
         directions = torch._foreach_add(gradients, parameters, alpha=decay) if decay else gradients
         torch._foreach_lerp_(momenta, directions, 1 - group["momentum"])
-        phi = bounded(norms(parameters), group["norm_bounds"])  # One value per tensor.
+        phi = clamp_to_bounds(norms(parameters), group["norm_bounds"])  # One value per tensor.
         ratios = trust_ratios(phi, norms(momenta))
         torch._foreach_addcmul_(parameters, momenta, (-lr * ratios).unbind())
 

@@ -14,13 +14,13 @@ from ..methods import DESLOC
 from ..methods.capabilities import runs_in_script
 from ..methods.elastic import min_workers_of
 from ..methods.outer_compression import OuterCompression
-from .clusters import has_jitter, last_event, lowest_bandwidth
+from .clusters import has_jitter, last_fault_seconds, lowest_bandwidth
 from .deployment import compresses, is_baseline, model_dtype
 from .dry_run import assumed_states
 from .links import BACKEND_CONNECTIONS, longest_latency, window_rate
 from .loss import outer_settings
 from .results import Row
-from .search import MAX_COMPRESSING
+from .search import MAX_QUANTIZING_WORKERS
 
 
 def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
@@ -38,8 +38,8 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
             "Each pair of sites has its own backbone. If the sites are machines with one link "
             "each, use --machines and --gpus-per-machine instead."
         )
-    if cluster.workers > MAX_COMPRESSING and any(row.is_tuned for row in rows):
-        yield f"The search tries compression only on up to {MAX_COMPRESSING} machines."
+    if cluster.workers > MAX_QUANTIZING_WORKERS and any(row.is_tuned for row in rows):
+        yield f"The search tries compression only on up to {MAX_QUANTIZING_WORKERS} machines."
     if balanced := [row.deployment.cluster for row in rows if row.prediction.is_balanced]:
         yield (
             "Balanced batches assume a loss that is a mean over samples, a time proportional to "
@@ -54,8 +54,9 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
     has_faults = bool(cluster.faults or cluster.outages)
     if has_faults:
         yield (
-            f"The table averages over the fault schedule, which ends at {last_event(cluster):g} s; "
-            "absent workers count as idle. Suggestions and the winner map assume no faults."
+            f"The table averages over the fault schedule, which ends at "
+            f"{last_fault_seconds(cluster):g} s; absent workers count as idle. Suggestions and the "
+            "winner map assume no faults."
         )
     solo_throughput = 1 / (mean_seconds(cluster.compute) + cluster.optimizer_seconds)
     if cluster.workers > 1 and all(row.prediction.throughput < solo_throughput for row in rows):
@@ -82,7 +83,7 @@ def _method_notes(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]
         yield "communication does not overlap with backward"
     if cluster.workers > 1 and not prediction.bytes_per_step:
         yield "workers sent nothing in the simulated steps"
-    if has_faults and last_event(cluster) < 16 * prediction.step_seconds:
+    if has_faults and last_fault_seconds(cluster) < 16 * prediction.step_seconds:
         yield "the fault schedule spans fewer than 16 steps, so the average is rough"
     if (min_workers := min_workers_of(method)) is not None:
         yield f"planned with min_workers={min_workers}"

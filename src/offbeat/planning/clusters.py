@@ -80,7 +80,7 @@ def _has_preset_faults(cluster: Cluster) -> bool:
     return any(list(cluster.faults) == [Fault(**f) for f in faults] for faults in schedules)
 
 
-def last_event(cluster: Cluster) -> float:
+def last_fault_seconds(cluster: Cluster) -> float:
     """Return the time of the last change that a fault or an outage causes, in seconds."""
     times = (time for e in (*cluster.faults, *cluster.outages) for time in (e.at, e.until))
     return max(filter(math.isfinite, times), default=0.0)

@@ -21,12 +21,12 @@ from ..core.method import Method
 from ..core.node import Node
 from ..core.suspensions import Group
 from ..methods import SparseLoCo, StreamingDiLoCo
-from ..methods.capabilities import FIXED_INTERVAL, is_one_of
+from ..methods.capabilities import FIXED_INTERVAL_METHODS, is_one_of
 from ..tensors.parameters import Dense
 from ..topology import Topology
 from .dry_run import DryRun, largest_setting, settings_of
 
-MAX_PROBE = 1 << 14
+MAX_PROBE_STEPS = 1 << 14
 """The most steps that are simulated to find a period."""
 
 
@@ -49,7 +49,7 @@ def merge_local_steps(method: Any) -> tuple[Method, tuple[int, ...]]:
     """
     if type(method) is SparseLoCo:
         method = replace(method, outer_warmup=0)  # Predictions are for the steps after warm-up.
-    if is_one_of(method, FIXED_INTERVAL):
+    if is_one_of(method, FIXED_INTERVAL_METHODS):
         return replace(method, local_steps=1), (method.local_steps,)
     if type(method) is StreamingDiLoCo:
         fragments, overlap = method.fragments, method.overlap
@@ -120,7 +120,7 @@ def _observe_cycle(method: Method, workers: int) -> Cycle:
     """Simulate longer and longer runs until the second half of a run is periodic."""
     if workers == 1 and not method.server_count:
         return Cycle(0, 1)
-    length = min(MAX_PROBE, max(64, 6 * largest_setting(method)))
+    length = min(MAX_PROBE_STEPS, max(64, 6 * largest_setting(method)))
     while True:
         probe = _Probe(method, workers, length + 2)
         probe.complete()
@@ -135,7 +135,7 @@ def _observe_cycle(method: Method, workers: int) -> Cycle:
                 first_half = range(length // 2)
                 irregular = (k + 1 for k in first_half if operations[k] != operations[k + period])
                 return Cycle(max(irregular, default=0), period)
-        if exchanges >= 16 or length >= MAX_PROBE:
+        if exchanges >= 16 or length >= MAX_PROBE_STEPS:
             # Communication is random or absent. Use the mean interval.
             return Cycle(0, math.ceil(len(second_half) / exchanges) if exchanges else 1)
-        length = min(MAX_PROBE, 4 * length)
+        length = min(MAX_PROBE_STEPS, 4 * length)

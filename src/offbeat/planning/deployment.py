@@ -16,7 +16,7 @@ import torch
 from ..cluster import Cluster
 from ..cluster.speeds import mean_seconds
 from ..collectives import BACKENDS
-from ..collectives.bucketed import IN_FLIGHT, LARGE, bucket_count
+from ..collectives.bucketed import BUCKETS_IN_FLIGHT, LARGE_MODEL_BYTES, bucket_count
 from ..compression import Compressor, Identity
 from ..core.method import Method, ServerMethod
 from ..methods import AllReduceSGD, DeMo, LocalSGD, PowerSGD, SparseLoCo, StreamingDiLoCo
@@ -75,7 +75,7 @@ class Deployment:
         """
         if self.cluster.all_reduce != "ring":
             return self.cluster.all_reduce
-        has_high_latency = links.longest_latency(self.cluster) > links.WIDE_AREA
+        has_high_latency = links.longest_latency(self.cluster) > links.WIDE_AREA_LATENCY
         is_ddp = self.keeps and not self.cluster.sites  # NCCL is not modelled across sites.
         has_backend = allows_backend(self.method, tolerate_failures=_has_failures(self.cluster))
         return "ring" if has_high_latency and has_backend and not is_ddp else None
@@ -105,7 +105,9 @@ class Deployment:
             per_site = math.ceil(cluster.workers / max(2, len(cluster.sites)))
             # A ring has one pair of workers on a backbone. Other methods may have a whole site.
             crossing = 1 if _reduces_vectors(method) else per_site
-            cluster = links.achieved(cluster, on_backend=self.on_backend, crossing=crossing)
+            cluster = links.with_achieved_bandwidths(
+                cluster, on_backend=self.on_backend, crossing=crossing
+            )
             cluster = scale_bandwidth(cluster, 1 / caution)
             if is_baseline(method) and not (has_jitter(cluster) or cluster.average_seconds):
                 seconds = caution * SYNC_OVERHEAD * mean_seconds(cluster.compute)
@@ -127,10 +129,10 @@ class Deployment:
         nbytes = parameter_count(cluster) * model_dtype(cluster).itemsize
         is_elastic = min_workers_of(method) is not None
         if is_elastic or not cluster.backward:  # Without overlap, buckets are reduced in turn.
-            if nbytes < LARGE:  # A small model is not split.
+            if nbytes < LARGE_MODEL_BYTES:  # A small model is not split.
                 return 1
             fragment_bytes = nbytes // getattr(method, "fragments", 1)
-            streams = links.connections(2 * links.longest_latency(cluster))
+            streams = links.connection_count(2 * links.longest_latency(cluster))
             buckets = bucket_count(fragment_bytes, cluster.workers, streams)
             # With `min_workers`, one more all-reduce agrees on the bucket size. The simulated
             # all-reduce also includes two hops to commit its result, which no bucket repeats.
@@ -139,7 +141,9 @@ class Deployment:
             return 1
         # During backward, several gradient buckets are in flight at once and share the wait.
         bucket_bytes = min(nbytes, cluster.bucket_size)
-        return bucket_count(bucket_bytes, cluster.workers) / min(IN_FLIGHT, nbytes // bucket_bytes)
+        return bucket_count(bucket_bytes, cluster.workers) / min(
+            BUCKETS_IN_FLIGHT, nbytes // bucket_bytes
+        )
 
     @property
     def options(self) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import PendingGradient
 from ..problems.problem import Data, Problem, Split
 from ..tensors.flat_optimizer import ParameterOptimizer
-from ..tensors.parameters import Dense, joined
+from ..tensors.parameters import Dense, as_flat_tensor
 from ..util.errors import RunError
 
 _LR = 1e-3
@@ -132,7 +132,7 @@ class _PlainSGD(ParameterOptimizer):
         return other
 
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
-        self._vector.sub_(joined(gradient), alpha=scale * _LR)
+        self._vector.sub_(as_flat_tensor(gradient), alpha=scale * _LR)
 
 
 class DryRun(Simulation):

@@ -11,15 +11,15 @@ from dataclasses import replace
 from ..cluster import Access, Cluster
 from ..cluster.description import NetworkKind
 
-EFFICIENCY = 0.9
+LINK_EFFICIENCY = 0.9
 """The share of a link that remains after headers, acknowledgments and gaps between chunks."""
-HOST_RATE = 25e9 / 8
+HOST_COPY_RATE = 25e9 / 8
 """The bytes per second that a host copies through TCP. Copy time is added to transfer time."""
-WINDOW = 3e6
+TCP_WINDOW_BYTES = 3e6
 """The bytes that a TCP connection carries per round trip with Linux's default buffers."""
 BACKEND_CONNECTIONS = 2
 """The number of connections that NCCL opens to the next member of a ring."""
-WIDE_AREA = 2.5e-3
+WIDE_AREA_LATENCY = 2.5e-3
 """The latency above which offbeat's transport opens several connections to a peer."""
 
 
@@ -38,17 +38,17 @@ def longest_latency(cluster: Cluster) -> float:
     return longest + (cluster.backbone.latency if cluster.backbone else 0)
 
 
-def connections(round_trip: float) -> int:
+def connection_count(round_trip: float) -> int:
     """Return the number of connections between two of offbeat's processes."""
-    return min(16, max(1, math.ceil(round_trip / (2 * WIDE_AREA))))
+    return min(16, max(1, math.ceil(round_trip / (2 * WIDE_AREA_LATENCY))))
 
 
 def window_rate(latency: float, streams: int) -> float:
     """Return the bytes per second to which the TCP window limits `streams` connections."""
-    return streams * WINDOW / (2 * latency) if latency else math.inf
+    return streams * TCP_WINDOW_BYTES / (2 * latency) if latency else math.inf
 
 
-def achieved(cluster: Cluster, *, on_backend: bool, crossing: int) -> Cluster:
+def with_achieved_bandwidths(cluster: Cluster, *, on_backend: bool, crossing: int) -> Cluster:
     """Replace nominal bandwidths with achieved ones.
 
     Args:
@@ -59,9 +59,9 @@ def achieved(cluster: Cluster, *, on_backend: bool, crossing: int) -> Cluster:
 
     def rate(bandwidth: float, latency: float, pairs: int = 1) -> float:
         if uses_rdma:
-            return EFFICIENCY * bandwidth
-        streams = BACKEND_CONNECTIONS if on_backend else connections(2 * latency)
-        seconds_per_byte = 1 / (EFFICIENCY * bandwidth) + 1 / (pairs * HOST_RATE)
+            return LINK_EFFICIENCY * bandwidth
+        streams = BACKEND_CONNECTIONS if on_backend else connection_count(2 * latency)
+        seconds_per_byte = 1 / (LINK_EFFICIENCY * bandwidth) + 1 / (pairs * HOST_COPY_RATE)
         return min(1 / seconds_per_byte, window_rate(latency, pairs * streams))
 
     def achieved_access(link: Access) -> Access:

@@ -21,9 +21,9 @@ from ..methods import DiLoCo, StreamingDiLoCo
 from .clusters import parameter_count
 from .deployment import is_baseline
 
-DATA = Path(__file__).with_name("published_losses.toml")
-PARAMETERS = 17.5e6, 30e9
-WORKERS = 2, 32
+EVIDENCE_FILE = Path(__file__).with_name("published_losses.toml")
+PARAMETER_RANGE = 17.5e6, 30e9
+WORKER_RANGE = 2, 32
 """Estimates extend up to a factor of two beyond the published model sizes and worker counts."""
 
 
@@ -74,13 +74,13 @@ class Fit:
 
 
 @functools.cache
-def packaged(section: str) -> dict[str, Any]:
+def read_evidence(section: str) -> dict[str, Any]:
     """Return a section of published_losses.toml."""
-    return tomllib.loads(DATA.read_text(encoding="utf-8"))[section]
+    return tomllib.loads(EVIDENCE_FILE.read_text(encoding="utf-8"))[section]
 
 
-def packaged_fit() -> Fit:
-    return Fit(**packaged("fit"))
+def published_fit() -> Fit:
+    return Fit(**read_evidence("fit"))
 
 
 def steps_factor(gap: float, parameters: float) -> float:
@@ -97,17 +97,19 @@ def steps_factor(gap: float, parameters: float) -> float:
 
 def _is_near_benchmark(**settings: float) -> bool:
     """Return whether each setting is within a factor of two of the benchmark's."""
-    return all(0.5 <= value / packaged("benchmark")[name] <= 2 for name, value in settings.items())
+    return all(
+        0.5 <= value / read_evidence("benchmark")[name] <= 2 for name, value in settings.items()
+    )
 
 
-def outside_scale(cluster: Cluster) -> str | None:
+def why_outside_scale(cluster: Cluster) -> str | None:
     """Return why the evidence does not cover this model size and worker count, or None."""
     if _is_near_benchmark(parameters=parameter_count(cluster)):
         is_covered = _is_near_benchmark(workers=cluster.workers)
         return None if is_covered else "offbeat's benchmark has 8 workers"
-    if not PARAMETERS[0] <= parameter_count(cluster) <= PARAMETERS[1]:
+    if not PARAMETER_RANGE[0] <= parameter_count(cluster) <= PARAMETER_RANGE[1]:
         return "the published runs have 35M to 15B parameters, and offbeat's benchmark 110K"
-    if not WORKERS[0] <= cluster.workers <= WORKERS[1]:
+    if not WORKER_RANGE[0] <= cluster.workers <= WORKER_RANGE[1]:
         return "the published runs with communication have 2 to 16 workers"
     return None
 
@@ -119,15 +121,15 @@ def outside_evidence(cluster: Cluster, task: str | None, optimizer: str) -> str 
         return "the published runs are language model pretraining"
     if not any(name in optimizer.lower() for name in ("adam", "muon")):
         return "the published runs use AdamW or Muon"
-    return outside_scale(cluster)
+    return why_outside_scale(cluster)
 
 
 def outer_settings(cluster: Cluster) -> dict[str, Any]:
     """Return the settings of Streaming DiLoCo that were tuned for a job of about this size."""
-    if parameter_count(cluster) < PARAMETERS[0]:
-        runs = packaged("benchmark")["runs"]
+    if parameter_count(cluster) < PARAMETER_RANGE[0]:
+        runs = read_evidence("benchmark")["runs"]
         return next(run["outer"] for run in runs if run["method"] == "StreamingDiLoCo")
-    if outside_scale(cluster):
+    if why_outside_scale(cluster):
         return {}
     # As tuned by Douillard et al., 2025 for two workers, and by Charles et al., 2025.
     return {"outer_lr": 0.4 if cluster.workers <= 2 else 0.6 if cluster.workers <= 4 else 0.8}
@@ -144,14 +146,14 @@ def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> Loss
         return _benchmark_estimate(method, "Muon" if "muon" in optimizer.lower() else "AdamW")
     if not (0.4 <= method.outer_lr <= 1 and 0.6 <= method.outer_momentum <= 0.9):
         return None  # The outer optimizer differs too much from those of the published runs.
-    low, gap, high = packaged_fit().gaps(size, cluster.workers, method.local_steps, four_bits)
+    low, gap, high = published_fit().gaps(size, cluster.workers, method.local_steps, four_bits)
     steps = steps_factor(low, size), steps_factor(high, size)
     return LossEstimate(gap, (low, high), steps_factor(gap, size), steps, "published")
 
 
 def _benchmark_estimate(method: DiLoCo | StreamingDiLoCo, optimizer: str) -> LossEstimate | None:
     """Return the benchmark's result for these outer settings, with its range over the seeds."""
-    for run in packaged("benchmark")["runs"]:
+    for run in read_evidence("benchmark")["runs"]:
         # `run["outer"]` has the method's settings, such as {"outer_lr": 1.0}.
         is_same = (run["method"], run["inner"]) == (type(method).__name__, optimizer) and all(
             getattr(method, name) == value for name, value in run["outer"].items()

@@ -34,13 +34,13 @@ from .cycles import cycle_of, fewest_workers, merge_local_steps
 from .deployment import Deployment, compresses, model_dtype
 from .dry_run import DryRun, largest_setting
 
-RESERVED = 0.1
+RESERVED_SHARE = 0.1
 """The share of a GPU's memory that is left for activations and the CUDA context."""
-BUFFERS = 100e6
+BUFFER_BYTES = 100e6
 """The bytes of messages in flight and of allocator slack, up to one copy of the model."""
 
 
-def fit(
+def fit_in_memory(
     deployment: Deployment, dtype: torch.dtype, optimizer: OptimizerClass, capacity: float | None
 ) -> tuple[Deployment, float]:
     """Return the simplest layout that fits in `capacity` bytes per GPU, and its peak bytes.
@@ -62,7 +62,7 @@ def fit(
             layouts.append((replace(deployment, sharding="all"), total / gpus / machines))
     elif gpus > 1 and runs_in_script(method) and not method.needs_whole_vector:
         layouts += [(replace(base, sharding="machine"), size / gpus) for base, size in layouts]
-    usable = math.inf if capacity is None else (1 - RESERVED) * capacity
+    usable = math.inf if capacity is None else (1 - RESERVED_SHARE) * capacity
     for layout, size in layouts:
         if size <= usable:
             return layout, size
@@ -106,7 +106,7 @@ def _peak_bytes(
         host_bytes[hosts[node.rank]] += model_share * (base_bytes + copies * sent_dtype.itemsize)
         outer_bytes = max(outer_bytes, outer_copies * sent_dtype.itemsize)
     count = parameter_count(deployment.cluster)
-    buffer_bytes = min(BUFFERS, sent_dtype.itemsize * count)
+    buffer_bytes = min(BUFFER_BYTES, sent_dtype.itemsize * count)
     return max(host_bytes[:workers]) * count + buffer_bytes, outer_bytes * count
 
 

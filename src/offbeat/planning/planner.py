@@ -36,7 +36,7 @@ from ..methods import (
     StochasticGradientPush,
     StreamingDiLoCo,
 )
-from ..methods.capabilities import EQUAL_PERIODS, is_one_of
+from ..methods.capabilities import EQUAL_PERIOD_METHODS, is_one_of
 from ..methods.elastic import min_workers_of, supports_min_workers
 from ..problems import IID, Partition, Problem
 from ..schedule import Constant, Schedule
@@ -51,21 +51,21 @@ from .bottlenecks import bottleneck, breakdown
 from .convergence import train_proxy
 from .deployment import Deployment, deploy, model_dtype
 from .hugging_face import model_settings
-from .memory import fit
+from .memory import fit_in_memory
 from .prediction import Prediction, default_steps, predict
-from .results import BALANCED, TIE, MapCell, Plan, Row, winner
+from .results import BALANCED_SUFFIX, TIE_FRACTION, MapCell, Plan, Row, winner
 from .search import search
 from .suggestions import suggest
 
-BACKWARD = 2 / 3
+BACKWARD_SHARE = 2 / 3
 """The share of a step that backward takes, which is about twice that of forward."""
-GRID = tuple(product((1.0, 2.0, 4.0), (0.01, 0.1, 1.0, 10.0, 100.0)))
+MAP_GRID = tuple(product((1.0, 2.0, 4.0), (0.01, 0.1, 1.0, 10.0, 100.0)))
 """The cells of the winner map, as (slowdown of the slowest worker, bandwidth multiplier)."""
 MAX_MESSAGES_PER_ROUND = 3000
 """Methods that pass more messages are too slow to simulate for suggestions and the map."""
-SEARCHED = "Tuned StreamingDiLoCo"
+TUNED_NAME = "Tuned StreamingDiLoCo"
 """The display name of the tuned method until the search has chosen its settings."""
-UNEVEN = 1.1
+UNEVEN_RATIO = 1.1
 """The plan assumes shared batches if the slowest worker's steps take this many times the mean."""
 BATCH_SIZE = 32
 """The default batch size per GPU for predictions with balanced batches."""
@@ -213,7 +213,7 @@ def plan(
     )
     tasks: list[tuple[str, Method | None]] = list(methods_by_name.items())
     if methods is None and utilization is not None:
-        tasks.insert(0, (SEARCHED, None))  # None asks for a search for the settings.
+        tasks.insert(0, (TUNED_NAME, None))  # None asks for a search for the settings.
 
     rows: list[Row] = []
     failures: dict[str, str] = {}
@@ -327,7 +327,7 @@ def _with_step_time(cluster: Cluster, step_seconds: float | str | None, overlap:
         )
     if not overlap:
         return replace(cluster, backward=0.0)
-    return replace(cluster, backward=cluster.backward or BACKWARD)
+    return replace(cluster, backward=cluster.backward or BACKWARD_SHARE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -360,7 +360,7 @@ class _MethodPlanner:
             if row.deployment.can_balance and balanced.balance_batches:
                 other, _ = replace(self, cluster=balanced, winner_map=False)._plan(name, method)
                 if other.deployment.can_balance and _is_faster(other.prediction, row.prediction):
-                    return row.name, [row, replace(other, name=other.name + BALANCED)], grid
+                    return row.name, [row, replace(other, name=other.name + BALANCED_SUFFIX)], grid
             return row.name, [row], grid
         except (RunError, ValueError) as error:
             return name, " ".join(str(error).split()), []
@@ -378,7 +378,7 @@ class _MethodPlanner:
         """Return the cluster with balanced batches, if one worker is slower than the rest."""
         seconds = worker_seconds(cluster)
         # With perfectly balanced batches, a step takes the harmonic mean of the workers' times.
-        if max(seconds) <= (1 + TIE) * statistics.harmonic_mean(seconds):
+        if max(seconds) <= (1 + TIE_FRACTION) * statistics.harmonic_mean(seconds):
             return cluster
         return replace(cluster, balance_batches=True, timed_batch_size=self.batch_size)
 
@@ -390,7 +390,7 @@ class _MethodPlanner:
             method = replace(method, min_workers=self.min_workers)
         method.validate(self.cluster.workers)
         deployment = deploy(method, self.cluster, self.gpus)
-        return fit(deployment, model_dtype(self.cluster), self.optimizer, self.capacity)
+        return fit_in_memory(deployment, model_dtype(self.cluster), self.optimizer, self.capacity)
 
     def _search(self) -> Method:
         """Return Streaming DiLoCo with settings that are tuned for the target utilization."""
@@ -411,14 +411,14 @@ class _MethodPlanner:
 
     def _predict(self, method: Method, timed: Cluster, steps: int | None = None) -> Prediction:
         steps = steps or self.steps
-        if is_one_of(method, EQUAL_PERIODS) and not clusters.has_jitter(timed):
+        if is_one_of(method, EQUAL_PERIOD_METHODS) and not clusters.has_jitter(timed):
             steps = min(steps, 16)  # Every period takes equally long.
         return predict(method, timed, steps=steps, seed=self.seed)
 
     def _simulate(
         self, name: str, requested: Method, *, is_tuned: bool
     ) -> tuple[Row, list[Prediction]]:
-        """Return the method's row, and its prediction for each cell of `GRID` if there is a map."""
+        """Return the method's row, and its prediction for each cell of the map, if there is one."""
         deployment, memory = self._deploy_to_fit(requested)
         method, cluster = deployment.method, deployment.cluster
         predict_on = functools.partial(self._predict, method)
@@ -436,7 +436,7 @@ class _MethodPlanner:
             times = [predict_on(deployment.timed(caution)).step_seconds for caution in (0, 2)]
             step_range = min(*times, prediction.step_seconds), max(*times, prediction.step_seconds)
         parts = breakdown(deployment.timed(), prediction, predict_on)
-        is_uneven = prediction.slowest_step_seconds > UNEVEN * prediction.step_seconds
+        is_uneven = prediction.slowest_step_seconds > UNEVEN_RATIO * prediction.step_seconds
         row = Row(
             name=name,
             deployment=replace(deployment, shares_batches=is_uneven and method.can_share_batches),
@@ -455,7 +455,7 @@ class _MethodPlanner:
         fault_free = clusters.without_faults(cluster)
         variations = (
             clusters.with_straggler(clusters.scale_bandwidth(fault_free, factor), slowdown)
-            for slowdown, factor in (GRID if self.winner_map else ())
+            for slowdown, factor in (MAP_GRID if self.winner_map else ())
         )
         if deployment.can_balance:
             variations = map(self._balance_if_uneven, variations)
@@ -467,7 +467,7 @@ class _MethodPlanner:
 
 
 def _is_faster(balanced: Prediction, plain: Prediction) -> bool:
-    return plain.step_seconds > (1 + TIE) * balanced.step_seconds
+    return plain.step_seconds > (1 + TIE_FRACTION) * balanced.step_seconds
 
 
 def _with_note(row: Row, note: str) -> Row:
@@ -480,9 +480,9 @@ def _map_cells(
     grids: Mapping[str, Sequence[Prediction]],
     goal: float | None,
 ) -> list[MapCell]:
-    """Build the winner map from each method's predictions, which are in the order of `GRID`."""
+    """Build the winner map from each method's predictions, which are in the order of `MAP_GRID`."""
     cells: list[MapCell] = []
-    for k, (slowdown, factor) in enumerate(GRID if grids else ()):
+    for k, (slowdown, factor) in enumerate(MAP_GRID if grids else ()):
         predictions = {row.name: grids[row.name][k] for row in rows if row.name in grids}
         cells.append(
             MapCell(

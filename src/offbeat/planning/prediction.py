@@ -19,7 +19,7 @@ from ..core.suspensions import GradientRequest
 from ..runtime.engine.clock import SECOND
 from ..runtime.engine.tasks import Task
 from ..util.errors import RunError
-from .clusters import last_event, parameter_count
+from .clusters import last_fault_seconds, parameter_count
 from .cycles import cycle_of, merge_local_steps
 from .dry_run import DryRun
 
@@ -184,7 +184,7 @@ class _FaultRun(DryRun):
     def __init__(self, method: Method, cluster: Cluster, steps: int, seed: int) -> None:
         self._period = cycle_of(method, cluster).period
         self._min_rounds = min(steps, 16)
-        self._horizon = 1.2 * last_event(cluster) * SECOND
+        self._horizon = 1.2 * last_fault_seconds(cluster) * SECOND
         self._ended_at: int | None = None
         self._latest_boundary = 0
         super().__init__(method, cluster, 1 << 40, seed=seed)  # The budget is never reached.
@@ -207,7 +207,7 @@ class _FaultRun(DryRun):
         workers = len(self.setup.workers)
         steps = np.bincount(self.trace.gradients["node"], minlength=workers).astype(float)
         end = max(self._ended_at, self.last_gradient)
-        is_partial = end < last_event(self.experiment.cluster) * SECOND
+        is_partial = end < last_fault_seconds(self.experiment.cluster) * SECOND
         notes = (f"only the first {end / SECOND:,.0f} s of the fault schedule were simulated",)
         unbounded = np.zeros(workers), np.full(workers, math.inf)
         return _Windows(*unbounded, steps, steps * SECOND / end, notes if is_partial else ())

@@ -22,11 +22,11 @@ from .prediction import Prediction
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-TIE = 0.05
+TIE_FRACTION = 0.05
 """Step times within this fraction of the shortest count as a tie."""
-MARGIN = 0.2
+MIN_GAIN = 0.2
 """The gain in throughput below which a method without a loss estimate is not worth its risk."""
-BALANCED = " (balanced)"
+BALANCED_SUFFIX = " (balanced)"
 """The suffix of the name of a row with balanced batches, where slow workers get fewer samples."""
 _PREDICTION_COLUMNS = (
     "step_seconds",
@@ -105,7 +105,7 @@ class Row:
     def title(self) -> str:
         """The name for tables, which omits the many settings of a tuned method."""
         tuned = f"Tuned {type(self.deployment.method).__name__}"
-        suffix = BALANCED if self.prediction.is_balanced else ""
+        suffix = BALANCED_SUFFIX if self.prediction.is_balanced else ""
         return tuned + suffix if self.is_tuned else self.name
 
 
@@ -132,7 +132,7 @@ def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: flo
     """Return the method to recommend. All-reduce SGD is kept if it reaches `goal`.
 
     `goal` is the target utilization. A method suffices if it reaches `goal`, or if its step time
-    is within `MARGIN` of the shortest. The time to DDP's loss decides if some methods have a loss
+    is within `MIN_GAIN` of the shortest. The time to DDP's loss decides if some methods have a loss
     estimate, and one of them or DDP suffices. Otherwise the winner is the first method that
     suffices, in this order: all-reduce SGD, the tuned method, and the others from the fastest.
     """
@@ -145,7 +145,7 @@ def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: flo
         return predictions[row.name].utilization >= (goal or math.inf)
 
     def suffices(row: Row) -> bool:
-        return reaches_goal(row) or seconds[row.name] <= (1 + MARGIN) * seconds[ranked[0].name]
+        return reaches_goal(row) or seconds[row.name] <= (1 + MIN_GAIN) * seconds[ranked[0].name]
 
     baselines = [row for row in ranked if row.is_baseline]
     estimated = [row for row in ranked if row.loss and not row.is_baseline]

@@ -29,7 +29,7 @@ from .clusters import parameter_count
 from .deployment import deploy, model_dtype
 from .links import longest_latency
 from .prediction import Prediction
-from .results import TIE
+from .results import TIE_FRACTION
 
 STAGES: tuple[tuple[int, Compressor], ...] = (
     (16, Identity()),
@@ -42,7 +42,7 @@ with 4 bits."""
 MAX_OVERLAP = 5
 MAX_FRAGMENTS = 36
 """Both limits follow Streaming DiLoCo (Douillard et al., 2025)."""
-MAX_COMPRESSING = 64
+MAX_QUANTIZING_WORKERS = 64
 """The most workers for which quantization is tried. More exchange too many chunks to simulate."""
 HEADROOM = 1.5
 """The overlap is chosen to hide transfers that take this many times as long as predicted."""
@@ -80,7 +80,7 @@ def search(
             sufficient_local_steps.add(method.local_steps)
     if not tried:
         raise ValueError("no setting fits in GPU memory")
-    limit = (1 + TIE) * min(seconds for _, seconds in tried)
+    limit = (1 + TIE_FRACTION) * min(seconds for _, seconds in tried)
     return next(method for method, seconds in tried if seconds <= limit)
 
 
@@ -109,7 +109,7 @@ def _stages(
         return wait_per_fragment * method.fragments / method.local_steps
 
     for steps, compressor in STAGES:
-        if compressor.quantizes and cluster.workers > MAX_COMPRESSING:
+        if compressor.quantizes and cluster.workers > MAX_QUANTIZING_WORKERS:
             continue
         candidates = (
             StreamingDiLoCo(

@@ -19,7 +19,7 @@ from .results import Suggestion
 
 MAX_LOCAL_STEPS = 10_000
 MAX_OVERLAP = 4
-MAX_UNMERGED = 8192
+MAX_UNMERGED_GRADIENTS = 8192
 """The most gradients per period, over all workers, if every local step must be simulated."""
 
 
@@ -58,7 +58,7 @@ def suggest(
         if accepts("local_steps", MAX_LOCAL_STEPS):
             _, steps_per_gradient = merge_local_steps(replace(method, local_steps=MAX_LOCAL_STEPS))
             can_merge = steps_per_gradient != (1,)
-        unmerged_limit = min(512, MAX_UNMERGED // cluster.workers)
+        unmerged_limit = min(512, MAX_UNMERGED_GRADIENTS // cluster.workers)
         suggestions += search("local_steps", MAX_LOCAL_STEPS if can_merge else unmerged_limit)
     if _has_integer_field(method, "overlap"):
         suggestions += search("overlap", MAX_OVERLAP)

@@ -10,13 +10,13 @@ from torch import Tensor, nn
 
 from offbeat.util.torch_private import tree_map
 
-from ..util.torch_private import uncompiled
+from ..util.torch_private import unwrap_compiled
 
 Batch = tuple[Any, Any]
 """Inputs and targets."""
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 """The first of these keys in a dict batch holds the targets."""
-IGNORED = -100
+IGNORE_INDEX = -100
 """The default `ignore_index` of `F.cross_entropy`."""
 
 
@@ -64,7 +64,7 @@ def _forward(model: nn.Module, inputs: Any) -> Any:
     if isinstance(inputs, Tensor):
         return model(inputs)
     # Inspect the uncompiled model, because torch.compile hides the signature behind *args.
-    signature = _signature(type(uncompiled(model)).forward)
+    signature = _signature(type(unwrap_compiled(model)).forward)
     names = [*signature.args[1:], *signature.kwonlyargs]
     if type(inputs) in (tuple, list):
         takes_several = signature.varargs or len(signature.args) > 2  # `args` includes self.
@@ -88,7 +88,7 @@ def count_targets(outputs: Any, targets: Any) -> int | None:
         return None
     if "CausalLM" in type(outputs).__name__:
         targets = targets[..., 1:]  # Hugging Face shifts the labels inside the model.
-    return int((targets.long() != IGNORED).sum())
+    return int((targets.long() != IGNORE_INDEX).sum())
 
 
 def output_named(outputs: Any, name: str) -> Any:

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from offbeat.models.images import ImageNetwork, image_network
 from offbeat.models.standardize import Standardize
-from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
+from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, search_folders
 from offbeat.problems.images import ImageFiles, Images, check_labels, crop_and_flip
 from offbeat.problems.problem import Data, DataError, Split, Summary
 from offbeat.util.fields import OMIT_DEFAULT
@@ -262,7 +262,7 @@ class CIFARFiles(ImageFiles):
             images = torch.cat([chunk.round().byte() for chunk in chunks])
         return Split(images, labels)
 
-    def prepared(self, split: Split) -> Split:
+    def to_model_format(self, split: Split) -> Split:
         return Split(split.inputs, split.targets.to(torch.int64))
 
     def available(self) -> bool:
@@ -270,7 +270,7 @@ class CIFARFiles(ImageFiles):
         extracted_folder = self._extracted_folder()
         if extracted_folder is not None:
             return not self._missing_files(extracted_folder)
-        return present([self.published.archive], self._folders())
+        return files_exist([self.published.archive], self._folders())
 
     @property
     def _train_files(self) -> tuple[tuple[str, int], ...]:
@@ -278,11 +278,11 @@ class CIFARFiles(ImageFiles):
 
     def _folders(self) -> list[Path]:
         published = self.published
-        return folders_of(published.name, self.data_dir, published.subfolders)
+        return search_folders(published.name, self.data_dir, published.subfolders)
 
     def _obtain_archive(self) -> Path:
         published = self.published
-        return obtain(
+        return obtain_files(
             published.name,
             [published.archive],
             data_dir=self.data_dir,
@@ -315,7 +315,7 @@ class CIFARFiles(ImageFiles):
         archive = self.published.archive
         raise DataError(
             f"{self.published.name} in {folder} is missing {', '.join(missing_names)}: {hint}get "
-            f"{archive.wanted} from {archive.urls[0]}"
+            f"{archive.name_and_checksum} from {archive.urls[0]}"
         )
 
 

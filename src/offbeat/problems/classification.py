@@ -4,7 +4,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from offbeat.problems.batch import IGNORED
+from offbeat.problems.batch import IGNORE_INDEX
 from offbeat.problems.means import LossObserver
 from offbeat.problems.problem import Problem
 
@@ -18,16 +18,16 @@ class Classification(Problem):
     def evaluate(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
         with torch.no_grad(), LossObserver() as observer:
             loss = self.loss(outputs, targets).item()
-        return {"loss": loss, "accuracy": accuracy(outputs, observer.masked(targets))}
+        return {"loss": loss, "accuracy": accuracy(outputs, observer.mask_ignored(targets))}
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> float:
     """Return the top-1 accuracy of logits (N, classes, ...), ignoring targets of -100."""
-    counted = targets != IGNORED
+    counted = targets != IGNORE_INDEX
     return (outputs.argmax(1) == targets)[counted].cpu().double().mean().item()
 
 
-def class_beyond(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:
+def first_invalid_class(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:
     """Return the sample index and class of the first target that has no logit, or None.
 
     `outputs` (b, classes, ...) count as logits if there are at least two classes and `targets`
@@ -37,7 +37,7 @@ def class_beyond(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:
     shapes_match = outputs.ndim == targets.ndim + 1 and outputs.shape[2:] == targets.shape[1:]
     if not (are_integers and shapes_match) or targets.numel() == 0 or outputs.shape[1] < 2:
         return None
-    wrong = ((targets < 0) & (targets != IGNORED)) | (targets >= outputs.shape[1])
+    wrong = ((targets < 0) & (targets != IGNORE_INDEX)) | (targets >= outputs.shape[1])
     if not wrong.any():
         return None
     first = tuple(wrong.nonzero()[0].tolist())

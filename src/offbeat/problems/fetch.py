@@ -19,7 +19,7 @@ from pathlib import Path
 from offbeat.problems.problem import DataError
 
 DATA_VARIABLE = "OFFBEAT_DATA"
-RECORDED = ".sha256"
+CHECKSUM_SUFFIX = ".sha256"
 """The suffix of the file that records a download's SHA-256 if none is published."""
 _TIMEOUT_SECONDS = 30.0
 _CHUNK_BYTES = 1 << 20
@@ -50,12 +50,12 @@ class PublishedFile:
         return [*packed, (self.name.removesuffix(".gz"), self.unpacked_sha256)]
 
     @property
-    def wanted(self) -> str:
+    def name_and_checksum(self) -> str:
         """The file's name and checksum, for error messages."""
         return self.name if self.sha256 is None else f"{self.name} (sha256 {self.sha256})"
 
 
-def obtain(
+def obtain_files(
     data_set: str,
     files: Sequence[PublishedFile],
     *,
@@ -73,7 +73,7 @@ def obtain(
     Raises:
         DataError: if a file is missing from `data_dir`, corrupt or cannot be downloaded.
     """
-    folders = folders_of(data_set, data_dir, subfolders)
+    folders = search_folders(data_set, data_dir, subfolders)
     if data_dir is None:
         return [find(file, folders) or _download_missing(file, folders) for file in files]
     found = [(file, find(file, folders)) for file in files]
@@ -83,7 +83,7 @@ def obtain(
     return [path for _, path in found if path is not None]
 
 
-def folders_of(data_set: str, data_dir: str | None, subfolders: Sequence[str]) -> list[Path]:
+def search_folders(data_set: str, data_dir: str | None, subfolders: Sequence[str]) -> list[Path]:
     """Return the folders to search. The last one is the cache, unless `data_dir` is given."""
     if data_dir is not None:
         return _subfolder_paths(data_dir, subfolders)
@@ -92,7 +92,7 @@ def folders_of(data_set: str, data_dir: str | None, subfolders: Sequence[str]) -
     return [*(_subfolder_paths(variable_dir, subfolders) if variable_dir else ()), cache]
 
 
-def present(files: Sequence[PublishedFile], folders: Sequence[Path]) -> bool:
+def files_exist(files: Sequence[PublishedFile], folders: Sequence[Path]) -> bool:
     """Return whether each of `files` exists in one of `folders`, without verifying it."""
     return all(_locate(file, folders) is not None for file in files)
 
@@ -164,16 +164,18 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
 
 
 def _record_checksum(sha256: str, url: str, path: Path) -> None:
-    path.with_name(path.name + RECORDED).write_text(f"{sha256}  {path.name}\n", encoding="utf-8")
+    path.with_name(path.name + CHECKSUM_SUFFIX).write_text(
+        f"{sha256}  {path.name}\n", encoding="utf-8"
+    )
     warnings.warn(
         f"{url} has no published checksum, so the download is unverified; its sha256 {sha256} "
-        f"is saved in {path.name}{RECORDED} and verified on later reads",
+        f"is saved in {path.name}{CHECKSUM_SUFFIX} and verified on later reads",
         stacklevel=2,
     )
 
 
 def _recorded_checksum(path: Path) -> str | None:
-    checksum_file = path.with_name(path.name + RECORDED)
+    checksum_file = path.with_name(path.name + CHECKSUM_SUFFIX)
     return checksum_file.read_text(encoding="utf-8").split()[0] if checksum_file.is_file() else None
 
 
@@ -203,7 +205,9 @@ def _subfolder_paths(root: str, subfolders: Sequence[str]) -> list[Path]:
 
 
 def _missing_message(data_set: str, files: Sequence[PublishedFile], folders: Sequence[Path]) -> str:
-    downloads = "; ".join(f"{file.wanted} from {' or '.join(file.urls)}" for file in files)
+    downloads = "; ".join(
+        f"{file.name_and_checksum} from {' or '.join(file.urls)}" for file in files
+    )
     first, *others = folders
     where = f"{first}" if first.is_dir() else f"{first}, which is not a directory"
     also = f" (also searched {', '.join(map(str, others))})" if others and first.is_dir() else ""

@@ -45,7 +45,7 @@ def hold_out_indices(
     if shuffle:
         # Unlike Generator, RandomState gives the same stream in every version of NumPy.
         order = torch.from_numpy(np.random.RandomState(0).permutation(samples))
-    if (labels := split.known_labels()) is not None and is_classes(labels):
+    if (labels := split.known_labels()) is not None and are_class_indices(labels):
         order = order[labels.cpu()[order].argsort(stable=True)]
     # Take the midpoints of `count` equal intervals.
     places = ((2 * torch.arange(count) + 1) * samples) // (2 * count)
@@ -60,6 +60,6 @@ def check_fraction(fraction: float) -> None:
         raise ValueError(f"validation must be a fraction between 0 and 1, not {fraction}")
 
 
-def is_classes(targets: Tensor) -> bool:
+def are_class_indices(targets: Tensor) -> bool:
     """Return whether `targets` are class indices, with one integer per sample."""
     return targets.ndim == 1 and not (targets.is_floating_point() or targets.is_complex())

@@ -100,7 +100,7 @@ class ImageFiles(ABC):
         """
 
     @abstractmethod
-    def prepared(self, split: Split) -> Split:
+    def to_model_format(self, split: Split) -> Split:
         """Convert a split from `read` to the dtypes and shapes that the model expects."""
 
     def load(self) -> Data:
@@ -110,7 +110,9 @@ class ImageFiles(ABC):
         if self.validation:
             train, held = hold_out(whole, self.validation)
         return Data(
-            train=self.prepared(train), validation=self.prepared(held), test=self.prepared(test)
+            train=self.to_model_format(train),
+            validation=self.to_model_format(held),
+            test=self.to_model_format(test),
         )
 
 

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from offbeat.models.linear import SparseLinear
-from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
+from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, search_folders
 from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, Problem, Summary
 from offbeat.problems.svmlight import as_split, read_svmlight_files
@@ -22,7 +22,7 @@ from offbeat.util.file_cache import file_cache
 
 Name = Literal["a9a", "w8a", "rcv1"]
 
-BASE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
+BASE_URL = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 MAX_WEIGHTS = 1 << 30
 TEST_FRACTION = 0.2
 """The fraction of the training file that is held out if there is no test file."""
@@ -37,11 +37,11 @@ class LIBSVMSet:
 
 
 def _describe_dataset(features: int, *names: str) -> LIBSVMSet:
-    files = [PublishedFile(name=name, urls=(BASE + name,), sha256=None) for name in names]
+    files = [PublishedFile(name=name, urls=(BASE_URL + name,), sha256=None) for name in names]
     return LIBSVMSet(files=tuple(files), features=features)
 
 
-SETS: dict[Name, LIBSVMSet] = {
+DATASETS: dict[Name, LIBSVMSet] = {
     "a9a": _describe_dataset(123, "a9a", "a9a.t"),
     "w8a": _describe_dataset(300, "w8a", "w8a.t"),
     # rcv1's test file is not used, because its 677,399 documents take 6.6 GB once `pack` pads them.
@@ -105,12 +105,12 @@ class LIBSVM(Problem):
             raise ValueError(f"features must be at least 1, not {self.features}")
         if self.features is not None and self.train is None:
             raise ValueError(
-                f"{self.name} has {SETS[self.name].features} features: do not set features"
+                f"{self.name} has {DATASETS[self.name].features} features: do not set features"
             )
 
     def model(self) -> nn.Module:
         if self.train is None:
-            return SparseLinear(SETS[self.name].features)
+            return SparseLinear(DATASETS[self.name].features)
         _, features, classes = _load(self._source())
         if features * classes > MAX_WEIGHTS:
             raise ValueError(
@@ -123,7 +123,7 @@ class LIBSVM(Problem):
         return _load(self._source())[0]
 
     def available(self) -> bool:
-        return self.train is not None or present(SETS[self.name].files, self._folders())
+        return self.train is not None or files_exist(DATASETS[self.name].files, self._folders())
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         if outputs.ndim > targets.ndim:  # There is one score per class.
@@ -141,7 +141,7 @@ class LIBSVM(Problem):
         return {"loss": loss, "accuracy": (predicted == targets).cpu().double().mean().item()}
 
     def _folders(self) -> list[Path]:
-        return folders_of("libsvm", self.data_dir, _SUBFOLDERS)
+        return search_folders("libsvm", self.data_dir, _SUBFOLDERS)
 
     def _source(self) -> "_Source":
         return _Source(
@@ -149,7 +149,7 @@ class LIBSVM(Problem):
             data_dir=self.data_dir,
             train=self.train,
             test=self.test,
-            features=self.features if self.train is not None else SETS[self.name].features,
+            features=self.features if self.train is not None else DATASETS[self.name].features,
             validation=self.validation,
         )
 
@@ -163,7 +163,7 @@ def files_of(name: Name, data_dir: str | None) -> list[Path]:
     Raises:
         DataError: if a file is missing from `data_dir`, corrupt or cannot be downloaded.
     """
-    return obtain("libsvm", SETS[name].files, data_dir=data_dir, subfolders=_SUBFOLDERS)
+    return obtain_files("libsvm", DATASETS[name].files, data_dir=data_dir, subfolders=_SUBFOLDERS)
 
 
 @dataclass(frozen=True, kw_only=True)

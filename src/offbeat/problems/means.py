@@ -20,7 +20,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from offbeat.problems.batch import IGNORED, Batch, call_model, count_targets, leaves, map_tensors
+from offbeat.problems.batch import (
+    IGNORE_INDEX,
+    Batch,
+    call_model,
+    count_targets,
+    leaves,
+    map_tensors,
+)
 from offbeat.problems.problem import Problem
 
 T = TypeVar("T")
@@ -52,14 +59,14 @@ class LossObserver(TorchFunctionMode):
         ]
         return sum(weights) if weights else None
 
-    def masked(self, targets: Any) -> Any:
+    def mask_ignored(self, targets: Any) -> Any:
         """Return `targets` with -100 in place of the loss's `ignore_index`."""
         if isinstance(targets, Tensor) and not targets.is_floating_point():
             for _, seen, options in self._calls:
                 index = options["ignore_index"]
                 # Use only a call that has seen these targets, since the loss may have other terms.
-                if index != IGNORED and seen.flatten().equal(targets.flatten().to(seen)):
-                    return targets.long().masked_fill(targets.long() == index, IGNORED)
+                if index != IGNORE_INDEX and seen.flatten().equal(targets.flatten().to(seen)):
+                    return targets.long().masked_fill(targets.long() == index, IGNORE_INDEX)
         return targets
 
 
@@ -104,7 +111,7 @@ def batch_mean(
     with LossObserver() as observer:
         value = function(outputs, targets)
     # Count again if the loss turned out to use another `ignore_index` than -100.
-    if (masked := observer.masked(targets)) is not targets:
+    if (masked := observer.mask_ignored(targets)) is not targets:
         count = counter(outputs, masked)
     count = samples if count is None else count
     weight = observer.denominator()

@@ -9,14 +9,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from offbeat.models.images import image_network
-from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
+from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, search_folders
 from offbeat.problems.idx import read_idx
 from offbeat.problems.images import ImageFiles, Images, check_labels
 from offbeat.problems.problem import DataError, Split, Summary
 from offbeat.util.fields import OMIT_DEFAULT
 
 CLASSES = 10
-NAMES = (
+FILE_NAMES = (
     "train-images-idx3-ubyte.gz",
     "train-labels-idx1-ubyte.gz",
     "t10k-images-idx3-ubyte.gz",
@@ -54,7 +54,7 @@ def _describe_files(
             sha256=packed,
             unpacked_sha256=unpacked,
         )
-        for name, (packed, unpacked) in zip(NAMES, checksums, strict=True)
+        for name, (packed, unpacked) in zip(FILE_NAMES, checksums, strict=True)
     )
 
 
@@ -152,8 +152,8 @@ class IDXImages(Images):
 
     def available(self) -> bool:
         published = self.published
-        folders = folders_of(published.name, self.data_dir, published.subfolders)
-        return present(published.files, folders)
+        folders = search_folders(published.name, self.data_dir, published.subfolders)
+        return files_exist(published.files, folders)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -229,7 +229,7 @@ class IDXFiles(ImageFiles):
 
     def read(self) -> tuple[Split, Split]:
         published = self.published
-        paths = obtain(
+        paths = obtain_files(
             published.name,
             published.files,
             data_dir=self.data_dir,
@@ -247,7 +247,7 @@ class IDXFiles(ImageFiles):
             parts.append(Split(images[: self.limit], labels[: self.limit]))
         return parts[0], parts[1]
 
-    def prepared(self, split: Split) -> Split:
+    def to_model_format(self, split: Split) -> Split:
         """Convert uint8 images (N, 28, 28) to float32 (N, 1, size, size), and labels to int64."""
         images: Tensor = split.inputs.unsqueeze(1)
         if self.size != 28:

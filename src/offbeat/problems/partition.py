@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from offbeat.problems.holdout import is_classes
+from offbeat.problems.holdout import are_class_indices
 from offbeat.util.lazy_list import LazyList
 
 
@@ -179,7 +179,7 @@ def group_numbers(ids: Any, samples: int) -> Tensor:
     return torch.from_numpy(np.unique(comparable, return_inverse=True)[1])
 
 
-def identifiers_of(partition: Partition) -> set[str]:
+def accepted_identifiers(partition: Partition) -> set[str]:
     """Return which of the parameters `indices` and `groups` a partition's `shards` accepts."""
     return {"indices", "groups"} & inspect.signature(partition.shards).parameters.keys()
 
@@ -211,7 +211,7 @@ def shard(
         "indices": torch.arange(len(targets)) if indices is None else indices,
         "groups": groups,
     }
-    accepted = {name: available[name] for name in identifiers_of(partition)}
+    accepted = {name: available[name] for name in accepted_identifiers(partition)}
     for name, values in accepted.items():
         if values is not None and len(values) != len(targets):
             raise ValueError(f"the data has {len(values)} {name} for {len(targets)} samples")
@@ -225,7 +225,11 @@ def _check_shards(partition: Partition, returned: Any, workers: int, samples: in
     if len(shards) != workers:
         raise ValueError(f"partition {name} returned {len(shards)} shards for {workers} workers")
     for part in shards:
-        if part.ndim != 1 or part.dtype == torch.bool or (part.numel() and not is_classes(part)):
+        if (
+            part.ndim != 1
+            or part.dtype == torch.bool
+            or (part.numel() and not are_class_indices(part))
+        ):
             raise ValueError(
                 f"partition {name} returned a {part.dtype} shard of shape {tuple(part.shape)}; "
                 "return a vector of integer indices for each worker"
@@ -383,7 +387,7 @@ def _by_class(
     partition: Partition, targets: Tensor, generator: np.random.Generator
 ) -> list[Tensor]:
     """Return the sample indices of each class, shuffled."""
-    if not is_classes(targets):
+    if not are_class_indices(targets):
         raise ValueError(
             f"partition {type(partition).__name__} splits by class, but the targets "
             f"are {str(targets.dtype).removeprefix('torch.')} of shape {tuple(targets.shape)}, "

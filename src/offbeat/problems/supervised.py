@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from offbeat.problems.batch import Batch, output_named
-from offbeat.problems.classification import accuracy, class_beyond
+from offbeat.problems.classification import accuracy, first_invalid_class
 from offbeat.problems.datasets import Collate, as_samples
 from offbeat.problems.evaluation import as_number, device_of
-from offbeat.problems.holdout import check_fraction, hold_out_indices, is_classes
+from offbeat.problems.holdout import are_class_indices, check_fraction, hold_out_indices
 from offbeat.problems.means import LossObserver
 from offbeat.problems.partition import group_numbers
 from offbeat.problems.problem import Accumulator, Data, Problem
@@ -124,7 +124,7 @@ class Supervised(Problem):
                     "call torch.autograd.grad in the model's forward and return the derivative"
                 ) from error
         logits = outputs if isinstance(outputs, Tensor) else output_named(outputs, "logits")
-        classes = observer.masked(targets)
+        classes = observer.mask_ignored(targets)
         if _has_classes(logits, classes):
             means["accuracy"] = accuracy(logits, classes)
         for name, metric in (self.metrics or {}).items():
@@ -166,9 +166,11 @@ def _is_accumulator(metric: object) -> bool:
 
 def _has_classes(logits: object, targets: object) -> bool:
     """Return whether accuracy applies: `logits` is (N, classes), and `targets` index into it."""
-    if not (isinstance(logits, Tensor) and isinstance(targets, Tensor) and is_classes(targets)):
+    if not (
+        isinstance(logits, Tensor) and isinstance(targets, Tensor) and are_class_indices(targets)
+    ):
         return False
-    return logits.ndim == 2 and logits.shape[1] > 1 and class_beyond(logits, targets) is None
+    return logits.ndim == 2 and logits.shape[1] > 1 and first_invalid_class(logits, targets) is None
 
 
 # The cache is small because it keeps the user's tensors alive.

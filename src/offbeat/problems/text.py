@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from offbeat.models.sequence import CharacterGRU, CharacterTransformer, check_heads
 from offbeat.problems.classification import Classification
-from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
+from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, search_folders
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Split, Summary
 from offbeat.problems.state_of_the_union import read_addresses
@@ -133,19 +133,21 @@ def check_corpus(text: str | None, data_dir: str | None) -> None:
 
 
 def corpus_available(text: str | None, data_dir: str | None) -> bool:
-    folders = folders_of("tinyshakespeare", data_dir, SUBFOLDERS)
-    return text is not None or present([TINY_SHAKESPEARE], folders)
+    folders = search_folders("tinyshakespeare", data_dir, SUBFOLDERS)
+    return text is not None or files_exist([TINY_SHAKESPEARE], folders)
 
 
 def read_corpus(text: str | None, data_dir: str | None, *, verbatim: bool = False) -> str:
     """Return the contents of the file `text`, or of Tiny Shakespeare if it is None."""
     if text is not None:
         return read_text(text, "text", verbatim=verbatim)
-    [path] = obtain("tinyshakespeare", [TINY_SHAKESPEARE], data_dir=data_dir, subfolders=SUBFOLDERS)
+    [path] = obtain_files(
+        "tinyshakespeare", [TINY_SHAKESPEARE], data_dir=data_dir, subfolders=SUBFOLDERS
+    )
     return read_text(path, "text")
 
 
-def shuffled(text: str) -> str:
+def shuffle_paragraphs(text: str) -> str:
     """Reorder the paragraphs of a text, or its lines if none is blank."""
     # The result alternates between a paragraph and the blank lines after it.
     pieces = re.split(r"(?<=\n)(\s*\n)", text)
@@ -163,7 +165,7 @@ def _read(
     """Return the sorted alphabet, and the text as indices (n,) into it."""
     # Read verbatim: the alphabet sets the model's shape, so a change would invalidate saved runs.
     content = read_addresses() if corpus == "sotu" else read_corpus(text, data_dir, verbatim=True)
-    content = shuffled(content) if shuffle else content
+    content = shuffle_paragraphs(content) if shuffle else content
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
     alphabet, tokens = np.unique(points, return_inverse=True)
     return "".join(map(chr, alphabet.tolist())), torch.from_numpy(tokens.astype(np.int64))
@@ -202,11 +204,11 @@ def split_corpus(
             f"{min(map(len, parts))} of them in its smallest split, too few for a sequence of "
             f"{length} plus its target: use a shorter length or a longer text"
         )
-    train, held_out, test_split = (windows(part, length) for part in parts)
+    train, held_out, test_split = (cut_sequences(part, length) for part in parts)
     return train, _subsample(held_out, evaluated), _subsample(test_split, evaluated)
 
 
-def windows(numbers: Tensor, length: int) -> Split:
+def cut_sequences(numbers: Tensor, length: int) -> Split:
     """Cut tokens (n,) into consecutive sequences (N, length), with the next tokens as targets."""
     count = (len(numbers) - 1) // length
     inputs, targets = numbers[: count * length], numbers[1 : count * length + 1]

@@ -14,7 +14,7 @@ from torch import Tensor
 from ..experiments.training.evaluation import Evaluation
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..problems import Problem, Samples, Split, Supervised
-from ..problems.batch import IGNORED
+from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from .layers import forward
 from .model import BATCH_BYTES, StackedModel
@@ -75,7 +75,7 @@ class ReplicaEvaluation(Evaluation):
             losses = F.cross_entropy(logits, targets.expand(replicas, -1), reduction="none")
             totals[0] += losses.sum(dim=1).cpu()
             totals[1] += (logits.max(dim=1).indices == targets).sum(dim=1).cpu()
-        losses, accuracies = (totals / (split.targets != IGNORED).sum().item()).tolist()
+        losses, accuracies = (totals / (split.targets != IGNORE_INDEX).sum().item()).tolist()
         return losses, accuracies
 
 

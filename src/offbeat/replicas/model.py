@@ -17,9 +17,9 @@ from torch.func import functional_call, vmap
 
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
-from ..experiments.training.vmap import MISMATCH
+from ..experiments.training.vmap import TRACE_TOLERANCE
 from ..problems import Problem, Split, Supervised
-from ..problems.batch import IGNORED
+from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.fast_paths import gradients
@@ -79,7 +79,7 @@ class StackedModel:
         single_replica = [nn.Parameter(parameter.detach()[None, None]) for parameter in trained]
         losses = self.losses(single_replica, inputs[None], targets[None])
         actual = torch.cat([part.flatten() for part in gradients(losses.sum(), single_replica)])
-        if (actual - expected).norm() > MISMATCH * expected.norm() + 1e-7:
+        if (actual - expected).norm() > TRACE_TOLERANCE * expected.norm() + 1e-7:
             raise ValueError("this model's gradients under vmap differ from autograd's")
 
     def losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
@@ -116,7 +116,7 @@ def _cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     batches, replicas, samples, _ = outputs.shape
     repeated = targets.repeat_interleave(replicas, dim=0)
     losses = F.cross_entropy(outputs.mT.flatten(0, 1), repeated, reduction="none")
-    counts = (targets != IGNORED).sum(dim=1, keepdim=True)
+    counts = (targets != IGNORE_INDEX).sum(dim=1, keepdim=True)
     return losses.view(batches, replicas, samples).sum(dim=2) / counts
 
 

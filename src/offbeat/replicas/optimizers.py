@@ -20,7 +20,7 @@ from torch.optim import SGD, Adam, AdamW
 from ..encoding import decode, encode
 from ..experiments.experiment import Experiment
 from ..experiments.training.optimizers import make_optimizer
-from ..tensors.fast_paths import is_untouched
+from ..tensors.fast_paths import has_unmodified_step
 from ..tensors.flat_optimizer import OptimizerFactory, ParameterOptimizer
 from ..tensors.optimizer_state import OptimizerState
 from ..tensors.parameters import Layout
@@ -233,7 +233,7 @@ def optimizer_factory(
         # The batched rules apply only to an unmodified optimizer, with equal betas in all replicas.
         if (
             type(probes[0]) is kind
-            and is_untouched(probes[0])
+            and has_unmodified_step(probes[0])
             and not (first["maximize"] or first.get("amsgrad"))
             and all(group.get("betas") == first.get("betas") for group in groups)
         ):

@@ -24,13 +24,18 @@ from ..core.trace import Trace
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints.schema import declare
-from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation, _judged
-from ..experiments.training.divergence import Diverged, divergence, require_finite, risen_loss
+from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation, _evaluation_key
+from ..experiments.training.divergence import (
+    Diverged,
+    divergence_error,
+    require_finite,
+    rising_loss_notes,
+)
 from ..experiments.training.gradient_backends import PendingGradient
 from ..experiments.training.shared_parameters import CommonParameters
 from ..runtime.engine.clock import SECOND
 from ..runtime.engine.in_flight import with_in_flight
-from ..tensors.parameters import Dense, joined
+from ..tensors.parameters import Dense, as_flat_tensor
 from ..util.errors import RunError
 from .gradients import ReplicaEvaluator, ReplicaGradients
 from .optimizers import ReplicaOptimizer, load_optimizer, save_optimizer
@@ -92,7 +97,7 @@ class ReplicaSimulation(Simulation):
         """
         with suppress(_AllEnded):
             self.run(drive)
-        with self._configured():
+        with self._apply_run_settings():
             return [self._run_of(k, **self._endings[k]) for k in range(self.replicas)]
 
     # The methods from here to `load_optimizer_state` tell checkpoints what to save and restore.
@@ -126,7 +131,7 @@ class ReplicaSimulation(Simulation):
     ) -> Awaitable[Tensor]:
         if self.costs is not None:
             return super().all_reduce(node, values, group, tag)
-        return self._reductions.start(node, joined(values), group, tag)
+        return self._reductions.start(node, as_flat_tensor(values), group, tag)
 
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
         for replica in self._measure(self._running, now, final=final):
@@ -154,7 +159,7 @@ class ReplicaSimulation(Simulation):
         for replica, (row, model) in zip(replicas, measured, strict=True):
             self._models[replica], history = model, self._histories[replica]
             # Skip a row that only repeats the previous evaluation.
-            if not history or _judged(history[-1]) != _judged(row):
+            if not history or _evaluation_key(history[-1]) != _evaluation_key(row):
                 history.append(row)
                 changed.append(replica)
         return changed
@@ -191,7 +196,7 @@ class ReplicaSimulation(Simulation):
         finally:
             self.scheduler.close()
         for replica in list(self._running):
-            error = divergence(self._histories[replica])
+            error = divergence_error(self._histories[replica])
             self._finish(replica, "error" if error else self.stop or "finished", error)
         raise _AllEnded
 
@@ -204,7 +209,7 @@ class ReplicaSimulation(Simulation):
             "seconds": self.last_gradient / SECOND,
             "stop": stop,
             "error": error,
-            "notes": [*self._notes(), *risen_loss(self._histories[replica])],
+            "notes": [*self._notes(), *rising_loss_notes(self._histories[replica])],
         }
 
     def _run_of(

@@ -31,7 +31,7 @@ class Column:
         return max(cell_len(Text.from_markup(line).plain) for line in lines)
 
 
-def fitted(head: Sequence[Column], columns: Sequence[Column], width: int) -> list[Table]:
+def fit_tables(head: Sequence[Column], columns: Sequence[Column], width: int) -> list[Table]:
     """Split `columns` into as few tables as fit in `width`. Each repeats the `head` columns."""
     head_width = sum(min(column.width, LABEL_WIDTH) + GAP for column in head)
     blocks: list[list[Column]] = [[]]

@@ -16,11 +16,11 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from ..charts.drawing import draw
-from ..charts.images import PAGE_WIDTH, STYLE, literal, save_figure
+from ..charts.images import PAGE_WIDTH, STYLE, escape_label, save_figure
 from ..charts.palette import VERMILION
 from ..compare import Comparison
 from ..compare.target import Target
-from ..experiments.curves import recorded
+from ..experiments.curves import recorded_columns
 from ..experiments.runs import Run
 from ..util.labels import file_name
 from .runs.curves import chart_of, final_exhibits
@@ -56,8 +56,10 @@ def plot_metric(
 ) -> Path:
     """Write METRIC.png: the target's metric (by default accuracy, or else loss) against time."""
     rows = [row for seed_runs in runs.values() for run in seed_runs for row in run.metrics]
-    if target is None or Target.parse(target).metric not in recorded(rows):
-        target = next((name for name in ("accuracy", "loss") if name in recorded(rows)), None)
+    if target is None or Target.parse(target).metric not in recorded_columns(rows):
+        target = next(
+            (name for name in ("accuracy", "loss") if name in recorded_columns(rows)), None
+        )
     ranking = rankings(runs, target)[0]
     return _save_metric(ranking, directory, ranking.target.metric)
 
@@ -84,7 +86,7 @@ def timeline_figure(runs: Mapping[str, Run]) -> Figure:
         span = max(_window_length(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):
             _draw_timeline(axes, run, span)
-            axes.set_title(literal(textwrap.fill(label, 90 // columns)))
+            axes.set_title(escape_label(textwrap.fill(label, 90 // columns)))
             axes.set_xlabel(f"{'simulated' if run.mode == 'simulated' else 'wall-clock'} time (ms)")
         for axes in panels.flat[len(runs) :]:
             axes.set_axis_off()

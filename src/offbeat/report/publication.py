@@ -15,16 +15,16 @@ from matplotlib.figure import Figure
 
 from ..charts.drawing import draw
 from ..charts.images import PRINT_DPI, save_figure
-from ..charts.look import Labels, Look, Scale, relabeled
+from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
-from ..charts.model import EXHIBITS, Chart, Exhibits, Table
+from ..charts.model import EXHIBITS_FILE, Chart, Exhibits, Table
 from ..experiments.setting_text import problem_name
 from ..sweep.execute import MANIFEST as SWEEP
 from ..util.files import atomic_write
 from ..util.labels import file_name
 from .plots import timeline_figure
 from .runs.curves import chart_of, default_figures, final_exhibits
-from .runs.ranking import CHOSEN, MISSED, Ranking, rankings
+from .runs.ranking import CHOSEN_TARGET_NOTE, MISSED_TARGET_NOTE, Ranking, rankings
 from .sweep import sweep_exhibits
 
 Format = Literal["pdf", "svg", "png", "latex", "document"]
@@ -130,7 +130,7 @@ def saved_exhibits(
         for_runs: arguments that must be None unless the directories hold runs.
     """
     # Each kind of result has a file that identifies it. Finished studies also save their exhibits.
-    markers = (EXHIBITS, ".study", SWEEP, "analysis.json", "hogwild.json")
+    markers = (EXHIBITS_FILE, ".study", SWEEP, "analysis.json", "hogwild.json")
     present = [(path, name) for path in directories for name in markers if (path / name).is_file()]
     if not present:
         return None
@@ -141,7 +141,7 @@ def saved_exhibits(
         raise ValueError(
             f"the study in {directory} has no figures; repeat its command to finish it"
         )
-    refuse(for_runs)
+    reject_run_options(for_runs)
     if marker == SWEEP:
         return sweep_exhibits(directory, metrics)
     # Imported here: they are slow to import, and most exports need neither.
@@ -149,23 +149,23 @@ def saved_exhibits(
         from .analysis.figures import analysis_exhibits
         from .analysis.results import Results
 
-        return with_figures(analysis_exhibits(Results.load(directory)), metrics)
+        return select_figures(analysis_exhibits(Results.load(directory)), metrics)
     if marker == "hogwild.json":
         from ..hogwild import load
         from .hogwild.figures import hogwild_exhibits
 
-        return with_figures(hogwild_exhibits(load(directory)), metrics)
-    return with_figures(Exhibits.load(directory), metrics)
+        return select_figures(hogwild_exhibits(load(directory)), metrics)
+    return select_figures(Exhibits.load(directory), metrics)
 
 
-def refuse(for_runs: dict[str, object]) -> None:
+def reject_run_options(for_runs: dict[str, object]) -> None:
     """Raise ValueError if one of these arguments, which apply only to runs, is not None."""
     for name, value in for_runs.items():
         if value is not None:
             raise ValueError(f"{name} applies only to runs and comparisons; remove it")
 
 
-def with_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
+def select_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
     """Keep only the named figures, or all of them if `names` is None."""
     if unknown := set(names or ()) - exhibits.charts.keys():
         name = next(iter(unknown))
@@ -185,7 +185,7 @@ def _restyle(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] |
         for name, table in exhibits.tables.items()
         if not columns or set(columns) & set(table.keys)
     }
-    return relabeled(replace(exhibits, tables=tables), labels)
+    return relabel_exhibits(replace(exhibits, tables=tables), labels)
 
 
 def _run_exhibits(
@@ -202,8 +202,8 @@ def _run_exhibits(
         requested = [text.split("+") for text in metrics or ()]
         for names in requested or default_figures(ranking):
             charts["-".join(names) + suffix] = chart_of(ranking, names, x)
-        notes = [CHOSEN] if ranking.is_chosen else []
-        notes += [note for note in ranking.notes if MISSED not in note]
+        notes = [CHOSEN_TARGET_NOTE] if ranking.is_chosen else []
+        notes += [note for note in ranking.notes if MISSED_TARGET_NOTE not in note]
         tables[f"results{suffix}"] = ranking.table.table(columns, notes)
         finals = final_exhibits(ranking, [text for text in metrics or () if "+" not in text])
         charts |= {name + suffix: chart for name, chart in finals.charts.items()}

@@ -11,10 +11,10 @@ from ..charts.model import Exhibits
 from ..experiments.description import describe_saved
 from ..experiments.parsing.config_file import read_settings
 from ..grid.manifest import read_flat
-from ..grid.storage import CELLS
+from ..grid.storage import CELLS_FOLDER
 from ..sweep import Row, Rows
 from ..sweep.execute import MANIFEST
-from ..sweep.results import MEASURED, OTHERS, completed
+from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields
 from ..textio.csv_output import read_rows
 
 
@@ -23,9 +23,10 @@ def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exh
     manifest = read_flat(directory / MANIFEST)
     # The manifest lists the values of each swept setting NAME under the key "over.NAME".
     swept = {k.removeprefix("over."): v for k, v in manifest.items() if k.startswith("over.")}
-    cells = directory / CELLS
+    cells = directory / CELLS_FOLDER
     rows = Rows(
-        completed(row, cells / row.cell) for row in _read_rows(directory / "sweep.csv", swept)
+        fill_missing_fields(row, cells / row.cell)
+        for row in _read_rows(directory / "sweep.csv", swept)
     )
     rows.split = manifest.get("experiment.evaluate_on", "test")
     # Ignore unreadable cell folders here, since only the captions need them.
@@ -45,9 +46,9 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
             Row(
                 cell=row["cell"],
                 values={name: row[name] for name in swept},
-                **{name: float(row.get(name) or "nan") for name in MEASURED},
+                **{name: float(row.get(name) or "nan") for name in ROW_METRICS},
                 extra=_custom_metrics(row),
-                others={name: float(row.get(name) or "nan") for name in OTHERS},
+                others={name: float(row.get(name) or "nan") for name in OTHER_METRICS},
                 stop=row.get("stop") or "",
                 shortfall=row.get("shortfall") or "",
                 error=row["error"] or None,
@@ -68,4 +69,4 @@ def _custom_metrics(row: dict[str, str]) -> dict[str, float]:
     for name in list(row)[list(row).index("error") + 1 :]:
         with suppress(ValueError):
             metrics[name.removeprefix("metric.")] = float(row[name])
-    return {name: value for name, value in metrics.items() if name not in OTHERS}
+    return {name: value for name, value in metrics.items() if name not in OTHER_METRICS}

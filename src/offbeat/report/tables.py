@@ -8,15 +8,15 @@ from collections.abc import Sequence
 from rich.markup import escape
 from rich.table import Table
 
-from ..charts.model import NONE
+from ..charts.model import EMPTY_CELL
 from ..compare import Comparison, Entry, Trial
 from ..compare.directory import write_csv as write_csv
 from ..compare.entries import entry_names
-from ..compare.settings import shown
-from ..compare.table import EDGE
-from ..compare.target import MODES
+from ..compare.settings import settings_as_text
+from ..compare.table import GRID_EDGE_NOTE
+from ..compare.target import METRIC_MODES
 from ..grid.early_stopping import is_stopped
-from .columns import Column, fitted
+from .columns import Column, fit_tables
 
 _COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
 _FAILURE_TEXT = re.compile(r"(\d+ of \d+ )?(failed|interrupted|diverged|seeds|not reached)$")
@@ -41,13 +41,13 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
         Column(
             title=escape(column.title).replace(" ", "\n", 1),
             cells=[
-                _FAILURE_TEXT.sub(r"[red]\g<0>[/red]", text.replace(NONE, "-"))
+                _FAILURE_TEXT.sub(r"[red]\g<0>[/red]", text.replace(EMPTY_CELL, "-"))
                 for text, _ in column.cells
             ],
         )
         for column in present
     ]
-    return fitted(row_headers, columns, width)
+    return fit_tables(row_headers, columns, width)
 
 
 def footnotes(comparison: Comparison) -> list[str]:
@@ -70,7 +70,7 @@ def footnotes(comparison: Comparison) -> list[str]:
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
         if never and not any(entry.reached for entry in entries):
             advice = "use --target to choose another target"
-            if table.measure in MODES:
+            if table.measure in METRIC_MODES:
                 advice += (
                     f"; --target {table.measure} selects the best value that every run reaches"
                 )
@@ -86,7 +86,7 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     """Return notes on learning rate tuning and failed methods."""
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
-        notes.append(f"{EDGE}; widen --rates, or continue a grid with --extend 3")
+        notes.append(f"{GRID_EDGE_NOTE}; widen --rates, or continue a grid with --extend 3")
     named = list(zip(entry_names(entries), entries, strict=True))
     notes += [f"{name}: {entry.error}" for name, entry in named if entry.error]
     for name, entry in named:
@@ -104,7 +104,9 @@ def _describe_rates(trials: Sequence[Trial]) -> str:
     """List the learning rates of these trials for each combination of the other tuned settings."""
     by_settings: dict[str, set[float]] = {}
     for trial in trials:
-        others = " and ".join(f"{k}={v}" for k, v in sorted(shown(trial.settings).items()))
+        others = " and ".join(
+            f"{k}={v}" for k, v in sorted(settings_as_text(trial.settings).items())
+        )
         by_settings.setdefault(f" with {others}" if others else "", set()).add(trial.rate)
     return "; ".join(
         f"learning rate {', '.join(f'{rate:g}' for rate in sorted(rates))}{others}"

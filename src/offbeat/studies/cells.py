@@ -18,9 +18,9 @@ from typing import Any
 
 from ..experiments.inputs import Inputs
 from ..experiments.runs import versions
-from ..util.call_syntax import config_of, is_call
+from ..util.call_syntax import call_to_config, is_call
 from .expressions import substitute
-from .grid import select_one, short
+from .grid import select_one, short_name
 from .runners import runner_named
 from .schema import Point, Settings, Study, StudyError
 
@@ -76,13 +76,13 @@ def _map_files(value: Any, replace: Callable[[Path], object]) -> Any:
     return value
 
 
-def beside(study: Study, value: Any) -> Any:
+def resolve_user_files(study: Study, value: Any) -> Any:
     """Resolve `file.py:name` relative to the study file, if the file is there."""
     folder = study.path.parent
     return _map_files(value, lambda path: (folder / path).is_file() and (folder / path).resolve())
 
 
-def canonical(name: str) -> str:
+def canonical_name(name: str) -> str:
     """Return a setting's usual name: "cluster.workers" is an alias of "workers"."""
     return "workers" if name == "cluster.workers" else name
 
@@ -134,15 +134,15 @@ class Planner:
         for layer in (*layers, overrides):
             for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
                 used = set[str]()
-                value = beside(study, substitute(layer[key], variables, used))
+                value = resolve_user_files(study, substitute(layer[key], variables, used))
                 self.used_variables |= used
-                if not used.isdisjoint(map(short, (*point, *tuned))):
+                if not used.isdisjoint(map(short_name, (*point, *tuned))):
                     varied.add(key)
                 if isinstance(value, str) and is_call(value):
                     # `Method(x=1)` replaces a `method.x` from a lower layer.
-                    for argument in config_of(value).get("init_args", {}):
+                    for argument in call_to_config(value).get("init_args", {}):
                         settings.pop(f"{key}.{argument}", None)
-                settings[canonical(key)] = value
+                settings[canonical_name(key)] = value
         if "seed" in settings:
             raise StudyError("a study sets the seed of each run; use `seeds` to set their number")
         settings = {key: value for key, value in settings.items() if value is not None}
@@ -168,8 +168,8 @@ class Planner:
         for layer in (self.study.settings, *point_layers):
             variables |= mapping_in(layer, "let")
         variables |= self.study.variables
-        variables |= {short(key): value for key, value in values.items()}
-        return {key: unquoted(value) for key, value in variables.items()}
+        variables |= {short_name(key): value for key, value in values.items()}
+        return {key: parse_if_number(value) for key, value in variables.items()}
 
     def _only_settings(self, name: str, values: Settings) -> Settings:
         """Return the entries that the part's runner accepts as settings, without the variables."""
@@ -188,7 +188,7 @@ class Planner:
         return source, select_one(self.study, selector, point)
 
 
-def unquoted(value: Any) -> Any:
+def parse_if_number(value: Any) -> Any:
     """Convert text such as "4" to a number. Otherwise, "4" * 2 in an expression would be "44"."""
     for kind in (int, float) if isinstance(value, str) else ():
         with suppress(ValueError):

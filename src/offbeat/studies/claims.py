@@ -18,7 +18,7 @@ from scipy import stats
 from ..experiments.outcome import MISSED_TARGET
 from .effects import MIN_SEEDS, Effect, Values, estimate
 from .formatting import finite_mean, number, summarize
-from .grid import axis_of, describe, select, short, varying
+from .grid import axis_of, describe_point, select, short_name, varying
 from .measures import Measurements, Observation
 from .schema import MAX_SEEDS, Claim, Point, Study, StudyError
 
@@ -185,14 +185,14 @@ def _advice(data: Measurements, group: Group, measure: str) -> str:
         return "Runs diverged: lower the learning rates."
     if math.isnan(data.value(lacking[0], measure)) and not data.shortfall(lacking[0]):
         return ""
-    return f"Runs missed the target: {remedy(data.study, lacking[0], measure)}."
+    return f"Runs missed the target: {missed_target_advice(data.study, lacking[0], measure)}."
 
 
-def remedy(study: Study, run: Observation, measure: str = "") -> str:
+def missed_target_advice(study: Study, run: Observation, measure: str = "") -> str:
     """Return advice on how a run could reach its target, naming the variables to change."""
     cell = run.cell
     settings = study.settings | study.parts[cell.part].settings
-    settable = cell.variables.keys() - {"seed", *map(short, cell.point)}
+    settable = cell.variables.keys() - {"seed", *map(short_name, cell.point)}
 
     def variables_in(*texts: object) -> list[str]:
         return [word for word in re.findall(r"\w+", str(texts)) if word in settable]
@@ -281,7 +281,7 @@ def _paired_differences(data: Measurements, claim: Claim, group: Group) -> tuple
         part, point = group[0]
         text = summarize(data, part, point, claim.measure, spread=False)
         axes = _relevant_axes(data, claim.measure, part, point)
-        name = f" ({describe(data.study, point, axes)})" if axes else ""
+        name = f" ({describe_point(data.study, point, axes)})" if axes else ""
         limit = number(claim.than, data.study.measure(part, claim.measure).unit)
         return values[0] - claim.factor * claim.than, f"was {text}{name} against {limit}"
     count = min(map(len, values))
@@ -330,9 +330,11 @@ def _format_pair(data: Measurements, measure: str, *pair: tuple[str, Point]) -> 
             *(a for part_point in pair for a in _relevant_axes(data, measure, *part_point)),
         }
         axes = [axis for axis in first if axis in relevant]
-        names = [describe(study, first, axes), describe(study, second, differing)]
+        names = [describe_point(study, first, axes), describe_point(study, second, differing)]
     else:
-        names = [", ".join(filter(None, [part, describe(study, point)])) for part, point in pair]
+        names = [
+            ", ".join(filter(None, [part, describe_point(study, point)])) for part, point in pair
+        ]
     return [
         f"{summarize(data, *part_point, measure, spread=False)} ({name})"
         for part_point, name in zip(pair, names, strict=True)

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..experiments.metrics import higher_is_better
-from ..experiments.reaching import HOLD, time_to_target
+from ..experiments.reaching import HOLD_EVALUATIONS, time_to_target
 from .runners.base import Record
 from .schema import unknown
 
@@ -65,7 +65,7 @@ def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) ->
     return value
 
 
-def time_to(record: Record, metric: str, target: float, hold: int = HOLD) -> float:
+def time_to(record: Record, metric: str, target: float, hold: int = HOLD_EVALUATIONS) -> float:
     """Return the seconds until a metric reaches a target, with the rules of `at`."""
     return at(record, "seconds", metric, target, hold)
 

@@ -19,7 +19,7 @@ CONFIDENCE = 0.95
 POWER = 0.8
 """The probability of detecting an effect, for which `seeds_to_separate` plans."""
 MIN_SEEDS = 3
-MAX_TRIMMED = 0.25
+MAX_TRIMMED_FRACTION = 0.25
 """The largest fraction of seeds trimmed from each end. Beyond it, the effect is a median."""
 _SIGN_TEST_SEEDS = math.ceil(-math.log2(1 - CONFIDENCE))
 """The fewest seeds with which a sign test is significant, if they all agree."""
@@ -96,7 +96,7 @@ def _interval(values: Values) -> tuple[float, float, float, str]:
     trimmed = int(max(np.isposinf(values).sum(), np.isneginf(values).sum()))
     if trimmed == count:
         return float(values[0]), float(values[0]), float(values[0]), "median"
-    if trimmed > MAX_TRIMMED * count:
+    if trimmed > MAX_TRIMMED_FRACTION * count:
         # The interval of the sign test lies between two order statistics.
         rank = int(stats.binom.ppf(1 - CONFIDENCE, count, 0.5))
         bounds = [-math.inf, *map(float, values), math.inf]

@@ -20,23 +20,23 @@ from .adapting.parts import with_parts
 from .cells import Planner, mapping_in
 from .effects import MIN_SEEDS, Values, estimate
 from .execute import run_part
-from .formatting import number, setup_of, summarize
-from .grid import describe, select
+from .formatting import number, setup_caption, summarize
+from .grid import describe_point, select
 from .loading import load_study, study_names
 from .measures import Measurements
 from .results import StudyResult, reported_measures
 from .saved import save_results
 from .schema import Entry, Settings, Study, StudyError, Tuning
 from .store import open_store
-from .validation import check_study, located
+from .validation import check_study, locate_errors
 
-ENTRY = "Entry"
+ENTRY_ARM = "Entry"
 """The label of the new arm."""
-OWN_SETTINGS = ("method", "optimizer")
+ENTRY_SETTINGS = ("method", "optimizer")
 """The settings that an entry may choose. The study fixes all others."""
 
 
-def entered_parts(study: Study) -> list[str]:
+def parts_for_entry(study: Study) -> list[str]:
     """Return the parts that an entry joins, the ranked one first, or none if it cannot enter.
 
     By default, these are the part of the first claim and the others that have the same arms.
@@ -53,12 +53,12 @@ def entered_parts(study: Study) -> list[str]:
 
 def check_enterable(study: Study) -> None:
     """Raise StudyError if the study does not accept entries, naming the studies that do."""
-    names = entered_parts(study)
+    names = parts_for_entry(study)
     if not names or not all(study.parts[name].arms for name in names):
-        others = ", ".join(name for name in study_names() if entered_parts(load_study(name)))
+        others = ", ".join(name for name in study_names() if parts_for_entry(load_study(name)))
         raise StudyError(f"{study.name} does not rank methods; --enter works with {others}")
-    if any(ENTRY in study.parts[name].arms for name in names):
-        raise StudyError(f"{study.name} already has an arm called {ENTRY}; rename it")
+    if any(ENTRY_ARM in study.parts[name].arms for name in names):
+        raise StudyError(f"{study.name} already has an arm called {ENTRY_ARM}; rename it")
 
 
 def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
@@ -69,9 +69,9 @@ def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
     """
     check_enterable(study)
     for key in (*settings, *tune):
-        if key.partition(".")[0] not in OWN_SETTINGS:
+        if key.partition(".")[0] not in ENTRY_SETTINGS:
             raise StudyError(f"an entry may choose only its method and optimizer, not {key}")
-    names, base = entered_parts(study), (study.entry or Entry()).settings
+    names, base = parts_for_entry(study), (study.entry or Entry()).settings
     # The study file can test `{{ serial }}`, for example to give plain SGD a single worker.
     variables = mapping_in(base, "let") | {"serial": settings.get("method") == "SGD"}
     # A search space of None turns off tuning for each setting that the entry fixes.
@@ -79,7 +79,9 @@ def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
     parts = with_parts(study, names).parts
     for name in names:
         directives = {"let": variables, "tune": spaces | (tune if name == names[0] else {})}
-        parts[name] = parts[name].model_copy(update={"arms": {ENTRY: base | settings | directives}})
+        parts[name] = parts[name].model_copy(
+            update={"arms": {ENTRY_ARM: base | settings | directives}}
+        )
     update = {"parts": parts, "selected": [name for name in parts if name in names]}
     return study.model_copy(update=update | {"claims": [], "figures": {}, "published": []})
 
@@ -129,7 +131,7 @@ def run_entry(
         open_store(Path(directory), Execution(**execution), advance) as store,
     ):
         for name in entry_only.selected:
-            with located(study, f"parts.{name}"):
+            with locate_errors(study, f"parts.{name}"):
                 searches += run_part(planner, store, data, name)
         result = replace(
             saved,
@@ -141,7 +143,7 @@ def run_entry(
             computed=store.executor.computed,
             cpu_seconds=sum(record.cpu_seconds for record in store.records.values()),
         )
-        with located(study, "measures"):
+        with locate_errors(study, "measures"):
             tables = {f"ranking-{k}": table for k, table in enumerate(ranking(result), 1)}
         result.directory.mkdir(exist_ok=True)
         Exhibits({}, tables).save(result.directory)
@@ -151,7 +153,7 @@ def run_entry(
 
 def ranking(result: StudyResult) -> list[Table]:
     """Return tables that rank the arms of `run_entry`, one for each value of the other axes."""
-    study, data, name = result.study, result.data, entered_parts(result.study)[0]
+    study, data, name = result.study, result.data, parts_for_entry(result.study)[0]
     tuning = study.parts[name].tune
     if study.entry and study.entry.by:
         tuning = Tuning(by=study.entry.by)
@@ -162,19 +164,21 @@ def ranking(result: StudyResult) -> list[Table]:
     head = ["Rank", "Arm", *(study.measure(name, measure).label for measure in measures)]
     head += [f"{ranked_by.label} minus the entry's (90% interval)", "Tuning trials"]
     tables: list[Table] = []
-    for entry in select(study, {"part": name, "arm": ENTRY}):
+    for entry in select(study, {"part": name, "arm": ENTRY_ARM}):
         axes = [axis for axis in entry if axis != "arm"]
         rivals = select(study, {"part": name}, {axis: entry[axis] for axis in axes})
         values = {point["arm"]: data.values(name, point, tuning.by) for point in rivals}
         rivals.sort(key=lambda p: np.nan_to_num(sign * values[p["arm"]].mean(), nan=np.inf))
         rows: list[list[str]] = []
         for rank, point in enumerate(rivals, 1):
-            search, pair = searches.get(repr(point)), (values[point["arm"]], values[ENTRY])
+            search, pair = searches.get(repr(point)), (values[point["arm"]], values[ENTRY_ARM])
             trials = f"{len(search.trials)}; {search.warning}".removesuffix("; ") if search else "0"
             cells = [summarize(data, name, point, measure) for measure in measures]
             difference = "" if point == entry else _format_difference(*pair, ranked_by.unit)
             rows.append([str(rank), point["arm"], *cells, difference, trials])
-        tables.append(Table(describe(study, entry, axes) or name, head, rows, setup_of(data, name)))
+        tables.append(
+            Table(describe_point(study, entry, axes) or name, head, rows, setup_caption(data, name))
+        )
     return tables
 
 

@@ -15,25 +15,25 @@ from .cells import Cell, Planner
 from .claims import Finding, decide
 from .curves import tail
 from .effects import MIN_SEEDS
-from .grid import describe, points
-from .loading import load_study, reloaded, with_fallback
+from .grid import describe_point, points
+from .loading import load_study, reload_study, with_fallback
 from .measures import Measurements, Observation
 from .report import write_report
 from .results import StudyResult, reported_measures
 from .saved import save_results
 from .schema import CATALOG, Settings, Study, StudyError
 from .store import Store, directory_settings, open_store
-from .tuning import Search, searches
-from .validation import check_study, located
+from .tuning import Search, plan_searches
+from .validation import check_study, locate_errors
 
 
-def as_saved(study: Study, directory: Path) -> Study:
+def at_saved_scale(study: Study, directory: Path) -> Study:
     """Return the study, at the quick scale if `directory` is from 0.2.0, which called it laptop."""
     is_built_in_laptop = study.scale == "laptop" and study.path.parent == CATALOG
     if not is_built_in_laptop or directory_settings(directory).get("data_version") != 1:
         return study
     say(f"{directory} is from version 0.2.0, so it resumes as --scale quick")
-    return reloaded(study, "quick", {})
+    return reload_study(study, "quick", {})
 
 
 def run_study(
@@ -68,7 +68,7 @@ def run_study(
     except ValueError as error:
         raise StudyError(str(error)) from error
     study = study if isinstance(study, Study) else load_study(study)
-    study = for_own_problem(with_fallback(as_saved(study, Path(directory))))
+    study = for_own_problem(with_fallback(at_saved_scale(study, Path(directory))))
     run_counts = check_study(study, load_data=True, kept=directory_settings(Path(directory)))
     total_runs = sum(map(sum, run_counts.values()))
     planner, data = Planner(study), Measurements(study)
@@ -78,10 +78,10 @@ def run_study(
         open_store(Path(directory), execution, advance) as store,
     ):
         for name in study.parts:
-            with located(study, f"parts.{name}"):
+            with locate_errors(study, f"parts.{name}"):
                 all_searches += run_part(planner, store, data, name)
         for run in data.all_runs():  # Evaluate the measures here, so that errors name their part.
-            with located(study, f"measures of part {run.cell.part}"):
+            with locate_errors(study, f"measures of part {run.cell.part}"):
                 for measure in reported_measures(study, run.cell.part):
                     data.value(run, measure)
         claims = study.claims if study.scale != "smoke" else []
@@ -89,7 +89,7 @@ def run_study(
             _add_caveats(planner, store, data, all_searches)
         findings: list[Finding] = []
         for index, claim in enumerate(claims):
-            with located(study, f"claims[{index}]"):
+            with locate_errors(study, f"claims[{index}]"):
                 findings.append(decide(data, claim))
         result = StudyResult(
             study=study,
@@ -125,7 +125,7 @@ def run_part(planner: Planner, store: Store, data: Measurements, name: str) -> l
             scores.append(search.record(values, measured, failed, losses))
         return scores
 
-    part_searches = searches(planner, name)
+    part_searches = plan_searches(planner, name)
     run_searches(part_searches, score)
     for search in part_searches:
         best_values, _ = search.best
@@ -141,7 +141,7 @@ def _add_caveats(planner: Planner, store: Store, data: Measurements, tuned: list
     """Give each run its `caveats`: tuning warnings, and seeds added after an earlier verdict."""
     study = planner.study
     warnings = {
-        repr((search.part, point)): f"tuning {describe(study, search.point) or search.part}: "
+        repr((search.part, point)): f"tuning {describe_point(study, search.point) or search.part}: "
         + search.warning
         for search in tuned
         for point in search.targets

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..charts.summary import Summary
-from ..experiments.outcome import tally
-from ..util.call_syntax import config_of, is_call
+from ..experiments.outcome import summarize_labels
+from ..util.call_syntax import call_to_config, is_call
 from ..util.labels import label
 from .measures import Measurements
 from .schema import Point, Settings
@@ -42,7 +42,7 @@ def problem_text(settings: Settings) -> str:
     setting = settings["problem"]
     arguments = vars(setting.problem) if hasattr(setting, "problem") else {}
     if isinstance(setting, str) and is_call(setting):
-        arguments = config_of(setting).get("init_args", {})
+        arguments = call_to_config(setting).get("init_args", {})
     for name in ("path", "text", "train"):  # The arguments that can name a data file.
         path = settings.get(f"problem.{name}", arguments.get(name))
         if isinstance(path, str | PurePath):
@@ -56,7 +56,7 @@ def problem_text(settings: Settings) -> str:
     return factory_name if factory_name.isidentifier() else type(problem).__name__
 
 
-def setup_of(data: Measurements, part: str) -> str:
+def setup_caption(data: Measurements, part: str) -> str:
     """Return a caption that gives a part's problem, cluster, partition, shortfalls and seeds."""
     cells = [run.cell for run in data.all_runs() if run.cell.part == part]
     is_training = cells[0].runner in ("simulation", "processes")
@@ -107,4 +107,4 @@ def summarize(
     text = number(finite.mean, unit)
     if spread and finite.deviation > 1e-9 * abs(finite.values[0]):
         text += f" ± {number(finite.deviation * (100 if unit == '%' else 1), digits=2)}"
-    return f"{text} [{counts}]" if (counts := tally(remarks)) else text
+    return f"{text} [{counts}]" if (counts := summarize_labels(remarks)) else text

@@ -20,14 +20,16 @@ class NoMatch(StudyError):
     """Raised when a selector names values that the grid does not have at this scale."""
 
 
-def short(name: str) -> str:
+def short_name(name: str) -> str:
     """Return the last component of a dotted name, such as "lr" for "optimizer.lr"."""
     return name.rpartition(".")[2]
 
 
 def axis_of(part: Part, name: str) -> str | None:
     """Return the axis with this full or short name, if any."""
-    return name if name in part.axes else next((a for a in part.axes if short(a) == name), None)
+    return (
+        name if name in part.axes else next((a for a in part.axes if short_name(a) == name), None)
+    )
 
 
 def require_axis(part: Part, name: str) -> str:
@@ -37,7 +39,7 @@ def require_axis(part: Part, name: str) -> str:
     return axis
 
 
-def resolve(part: Part, selector: Selector) -> dict[str, list[object]]:
+def allowed_values(part: Part, selector: Selector) -> dict[str, list[object]]:
     """Return the values that a selector allows, keyed by full axis name."""
     allowed: dict[str, list[object]] = {}
     for name, wanted in selector.items():
@@ -59,7 +61,7 @@ def points(part: Part) -> list[Point]:
     axes = part.axes
     if (count := math.prod(map(len, axes.values()))) > MAX_POINTS:
         raise StudyError(f"the grid has {count:,} points; the limit is {MAX_POINTS:,}")
-    excluded = [resolve(part, selector) for selector in part.exclude]
+    excluded = [allowed_values(part, selector) for selector in part.exclude]
     grid = (dict(zip(axes, values, strict=True)) for values in itertools.product(*axes.values()))
     return [point for point in grid if not any(_matches(point, e) for e in excluded)]
 
@@ -68,7 +70,7 @@ def select(study: Study, selector: Selector, near: Point | None = None) -> list[
     """Return the points that match a selector, and match `near` on the axes that it omits."""
     part = study.parts[study.part_of(selector)]
     allowed = {axis: [value] for axis, value in (near or {}).items() if axis in part.axes}
-    allowed |= resolve(part, selector)
+    allowed |= allowed_values(part, selector)
     for axis, values in allowed.items():
         for value in values:
             if value not in list(part.axes[axis]):
@@ -92,7 +94,7 @@ def varying(group: list[Point]) -> list[str]:
     return [axis for axis in group[0] if len({point[axis] for point in group}) > 1]
 
 
-def describe(study: Study, point: Point, axes: Iterable[str] | None = None) -> str:
+def describe_point(study: Study, point: Point, axes: Iterable[str] | None = None) -> str:
     """Format a point for readers, as in "ASGD, workers 8"."""
     values = ((axis, point[axis]) for axis in (point if axes is None else axes))
     return ", ".join(v if isinstance(v, str) else f"{study.label(a)} {label(v)}" for a, v in values)

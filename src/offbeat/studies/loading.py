@@ -17,11 +17,11 @@ from pydantic import ValidationError
 
 from ..textio import yaml12
 from ..textio.text import DataError, read_text
-from ..util.formats import take_format
+from ..util.formats import pop_format_version
 from .adapting.parts import with_parts
-from .adapting.text import described
+from .adapting.text import render_study_text
 from .adapting.variables import with_variables
-from .runners.training import given_objects
+from .runners.training import wrap_problem_object
 from .schema import CATALOG, MAX_SEEDS, SCALES, Settings, Study, StudyError, StudyFile, unknown
 
 _OMITTED = object()
@@ -57,7 +57,7 @@ def load_study(
     Raises:
         StudyError: If the file is missing or invalid.
     """
-    study = _read(source, scale, given_objects(overrides or {}), seeds)
+    study = _read(source, scale, wrap_problem_object(overrides or {}), seeds)
     study = with_variables(study, variables or {})
     changes = study.changes
     if parts is not None:
@@ -67,10 +67,10 @@ def load_study(
         # Skipping optional parts is the default, so do not report it as the user's selection.
         study = study.model_copy(update={"selected": [], "changes": changes})
     # With another problem, `for_own_problem` first decides which parts remain.
-    return study if "problem" in study.overrides else described(study)
+    return study if "problem" in study.overrides else render_study_text(study)
 
 
-def reloaded(study: Study, scale: str, overrides: Settings) -> Study:
+def reload_study(study: Study, scale: str, overrides: Settings) -> Study:
     """Read a study again at another scale or with more overrides, and keep the other choices."""
     default = load_study(study.path, study.scale, parts=study.selected or None)
     has_custom_seeds = any(study.seeds_of(name) != default.seeds_of(name) for name in study.parts)
@@ -89,7 +89,7 @@ def with_fallback(study: Study) -> Study:
     fallback = study.fallback
     if fallback is None or "problem" in study.overrides or find_spec(fallback.without):
         return study
-    study = reloaded(study, study.scale, {"problem": fallback.problem})
+    study = reload_study(study, study.scale, {"problem": fallback.problem})
     return study.model_copy(update={"changes": [fallback.note, *study.changes]})
 
 
@@ -103,7 +103,7 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
         raise unknown("study", str(source), study_names())
     try:
         document = yaml12.load(read_text(path, "study file"))
-        take_format("study", document, "it", StudyError)
+        pop_format_version("study", document, "it", StudyError)
         scales = SCALES if _has_quick_scale(document) else _SCALES_WITHOUT_QUICK
         content = StudyFile.model_validate(_at_scale(document, scale, scales))
         fields = dict(content)

@@ -26,7 +26,7 @@ from ..experiments.metrics import higher_is_better
 from ..experiments.outcome import MISSED_TARGET
 from ..experiments.runs import Run, load_run
 from ..util.userfile import import_path, is_reference
-from .cells import Cell, beside
+from .cells import Cell, resolve_user_files
 from .curves import CURVE_FUNCTIONS, FIT_SCORES, after_failure, column, cost_to_finish
 from .expressions import evaluate
 from .grid import require_axis, select, select_one
@@ -211,7 +211,7 @@ class Measurements:
         record = run.record
         if record.status != "ok" or run.is_trial:
             return _Unavailable(math.nan)
-        name = beside(self.study, name)
+        name = resolve_user_files(self.study, name)
         if name not in PROBES and not is_reference(name):
             raise unknown("probe", name, [*PROBES, "my_file.py:function"])
         function = PROBES.get(name) or pkgutil.resolve_name(import_path(name))

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 
 from ..analysis.coordinates import sensitivity
 from ..analysis.objective import objective
-from ..analysis.runs import Settings, _batches, _prepare, analyze, sharpness
+from ..analysis.runs import Settings, analyze, load_model_and_samples, seeded_batches, sharpness
 from ..experiments.runs import Run
 from ..topology import noise
 from ..topology.spectra import contraction
 
-TRIALS = 32
+STALE_ERROR_BATCHES = 32
 """The number of minibatches over which `stale_error` averages."""
 
 
@@ -52,8 +52,8 @@ def layer_sensitivity(run: Run) -> dict[str, float]:
 
     These are the "first" and the "last" weight matrix, and the tensor with the "largest" value.
     """
-    model, samples, batch_size = _prepare(run, Settings())
-    batches = _batches(samples, batch_size, 0)
+    model, samples, batch_size = load_model_and_samples(run, Settings())
+    batches = seeded_batches(samples, batch_size, 0)
     by_layer = sensitivity(model, run.experiment.problem.loss, batches, by="layer")
     weights = [by_layer[n] for n, p in model.named_parameters() if p.ndim > 1 and n in by_layer]
     first, last = (weights[0], weights[-1]) if weights else (math.nan, math.nan)
@@ -68,8 +68,10 @@ def stale_error(run: Run, delay: int) -> dict[str, float]:
     "outer_product" predicts g * g * dx, as DC-ASGD does, and "identity" predicts dx.
     """
     problem, size = run.experiment.problem, run.experiment.batch_size
-    model, samples, _ = _prepare(run, Settings(samples=TRIALS * size, batch_size=size))
-    batches = _batches(samples, size, 0)
+    model, samples, _ = load_model_and_samples(
+        run, Settings(samples=STALE_ERROR_BATCHES * size, batch_size=size)
+    )
+    batches = seeded_batches(samples, size, 0)
     cosines: list[Tensor] = []
     with objective(model, problem.loss, batches[:1]) as loss_at:
 
@@ -77,7 +79,7 @@ def stale_error(run: Run, delay: int) -> dict[str, float]:
             loss_at.batches = [batches[index % len(batches)]]
             return loss_at.loss_and_gradient(x.detach())[1]
 
-        for trial in range(TRIALS):
+        for trial in range(STALE_ERROR_BATCHES):
             start = loss_at.center  # The final model's parameters.
             x, stale = nn.Parameter(start.clone()), gradient(start, trial)
             optimizer = run.experiment.optimizer([x])

@@ -11,8 +11,8 @@ import pandas as pd
 from ..charts.model import Table
 from ..experiments.outcome import MISSED_TARGET
 from ..util.labels import label
-from .claims import Finding, Verdict, remedy
-from .formatting import problem_text, setup_of, shortfalls, summarize
+from .claims import Finding, Verdict, missed_target_advice
+from .formatting import problem_text, setup_caption, shortfalls, summarize
 from .grid import axis_of, points
 from .measures import Measurements
 from .schema import Study
@@ -96,7 +96,7 @@ class StudyResult:
             runs = (run for run in self.data.all_runs() if run.cell.part == name)
             missed = next((r for r in runs if self.data.shortfall(r) == MISSED_TARGET), None)
             if text := shortfalls(self.data, name):
-                advice = f"; {remedy(self.study, missed)}" if missed else ""
+                advice = f"; {missed_target_advice(self.study, missed)}" if missed else ""
                 sentences.append(f"Part {name}: {text[0].lower()}{text[1:]}{advice}.")
         return sentences
 
@@ -131,7 +131,7 @@ class StudyResult:
         ]
         head = [study.measure(name, column).label for column in (*axes, *measures)]
         return Table(
-            study.parts[name].title or name, head, rows, setup_of(self.data, name), len(axes)
+            study.parts[name].title or name, head, rows, setup_caption(self.data, name), len(axes)
         )
 
     def verdict_table(self) -> Table:

@@ -22,9 +22,9 @@ from ..grid.search import Score
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
 from ..util.files import atomic_write
-from ..util.formats import stamp, take_format
+from ..util.formats import format_entry, pop_format_version
 from .adapting.own_problem import for_own_problem
-from .cells import Planner, digest, unquoted
+from .cells import Planner, digest, parse_if_number
 from .claims import decide
 from .curves import FIT_SCORES, column
 from .grid import points, select
@@ -33,10 +33,10 @@ from .measures import Measurements, Observation
 from .results import StudyResult
 from .runners.base import Record
 from .schema import CATALOG, Study, StudyError
-from .tuning import Search, searches
+from .tuning import Search, plan_searches
 from .validation import optional_at_smoke
 
-PUBLISHED = CATALOG / "results"
+INCLUDED_RESULTS = CATALOG / "results"
 """The included laptop-scale results of the built-in studies, one folder per study."""
 MANIFEST = "results.json"
 
@@ -93,7 +93,9 @@ def save_results(result: StudyResult) -> None:
         caveats=caveats,
     )
     with atomic_write(result.directory / MANIFEST) as path:
-        path.write_text(json.dumps(stamp("study results") | dict(manifest), indent=1), "utf-8")
+        path.write_text(
+            json.dumps(format_entry("study results") | dict(manifest), indent=1), "utf-8"
+        )
 
 
 def write_table(path: Path, rows: Sequence[Row]) -> None:
@@ -118,7 +120,7 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
         StudyError: If the files are missing or damaged, or are of another design or scale.
     """
     study = for_own_problem(study if isinstance(study, Study) else load_study(study))
-    folder = PUBLISHED / study.name if directory is None else Path(directory)
+    folder = INCLUDED_RESULTS / study.name if directory is None else Path(directory)
     try:
         manifest = _read_manifest(folder / MANIFEST)
         if manifest.design != _design(study):
@@ -146,7 +148,7 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
 
 def _read_manifest(path: Path) -> Manifest:
     try:
-        take_format("study results", saved := json.loads(read_text(path)), path.name)
+        pop_format_version("study results", saved := json.loads(read_text(path)), path.name)
         return Manifest.model_validate(saved)
     except (json.JSONDecodeError, ValidationError, RecursionError) as error:
         raise ValueError(f"{path.name} is corrupt") from error
@@ -199,14 +201,16 @@ def _read_csv(study: Study, manifest: Manifest, path: Path, *names: str) -> Grou
 
 def _load_searches(planner: Planner, groups: Groups) -> list[Search]:
     """Rebuild the searches from the rows of tuning.csv, and give `planner` their best values."""
-    all_searches = [search for name in planner.study.parts for search in searches(planner, name)]
+    all_searches = [
+        search for name in planner.study.parts for search in plan_searches(planner, name)
+    ]
     for search in all_searches:
         for row in groups[_point_key(search.part, search.point.values())] if search.space else ():
             values: Row = {}
             for name, space in search.space.items():
                 # The file holds text, so recover each value's type from the search space.
                 by_text = {str(value): value for value in space} if isinstance(space, list) else {}
-                values[name] = by_text.get(row[name], unquoted(row[name]))
+                values[name] = by_text.get(row[name], parse_if_number(row[name]))
                 if isinstance(space, list) and values[name] not in space:
                     space.append(values[name])  # The grid was extended.
             # The saved rank stands in for the cost, since only the order of scores matters.
@@ -243,5 +247,5 @@ def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder:
 
 
 def _numbers(row: dict[str, str]) -> dict[str, float]:
-    values = {name: unquoted(text) if text else math.nan for name, text in row.items()}
+    values = {name: parse_if_number(text) if text else math.nan for name, text in row.items()}
     return {name: value for name, value in values.items() if not isinstance(value, str)}

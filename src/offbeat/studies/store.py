@@ -24,7 +24,7 @@ from ..experiments.inputs import say_unverified
 from ..experiments.metrics import Metrics
 from ..grid.early_stopping import is_stopped
 from ..grid.executor import Execution, Executor
-from ..grid.storage import CELLS, RESULT, drop_partial, read_result
+from ..grid.storage import CELLS_FOLDER, RESULT_FILE, drop_partial, read_result
 from ..grid.tasks import Outcome, TrialTask
 from ..problems.tasks.user_data import LATEST_VERSION
 from ..sweep.cells import cell_name
@@ -32,7 +32,7 @@ from ..textio import yaml12
 from ..textio.text import read_text
 from ..util.errors import user_code_location
 from ..util.files import atomic_write, hold
-from ..util.formats import stamp, take_format
+from ..util.formats import format_entry, pop_format_version
 from ..util.labels import label
 from .cells import Cell
 from .runners import runner_named
@@ -40,14 +40,14 @@ from .runners.base import Record
 from .runners.training import record_of
 from .schema import Settings, StudyError
 
-MARKER = ".study"
+MARKER_FILE = ".study"
 """Identifies a study directory, and is locked while a study runs in it.
 
 It is empty if offbeat 0.2.0 created it.
 """
-ADOPTED = ".adopted"
+ADOPTED_FILE = ".adopted"
 """Lists the reused cells from offbeat 0.2.0 as `settings_key=key`. See `Store._adopt`."""
-LOOKS = ".looks"
+FIRST_LOOKS_FILE = ".looks"
 """Lists the number of seeds that each point had at its first verdict, as `key=seeds`.
 
 Adding seeds after seeing a verdict biases it, so the report then marks it as provisional.
@@ -63,27 +63,29 @@ class Store:
         self.executor = executor
         self._saved_settings = directory_settings(directory)
         # Map each cell's key, which ends its folder name, to that name.
-        self._folders = {p.name.rpartition("-")[2]: p.name for p in (directory / CELLS).iterdir()}
-        self._adopted = _read_pairs(directory / ADOPTED)
-        self._first_seed_counts = _read_pairs(directory / LOOKS)
+        self._folders = {
+            p.name.rpartition("-")[2]: p.name for p in (directory / CELLS_FOLDER).iterdir()
+        }
+        self._adopted = _read_pairs(directory / ADOPTED_FILE)
+        self._first_seed_counts = _read_pairs(directory / FIRST_LOOKS_FILE)
         self._warned_inputs = set[str]()
 
     def folder(self, cell: Cell) -> Path:
         """Return the run directory of a cell."""
         if cell.key not in self._folders:
             self._folders[cell.key] = self._adopt(cell) or f"{_display_name(cell)}-{cell.key}"
-        return self.directory / CELLS / self._folders[cell.key]
+        return self.directory / CELLS_FOLDER / self._folders[cell.key]
 
     def _adopt(self, cell: Cell) -> str | None:
         """Return the cell's folder from version 0.2.0, if it has one that can be reused.
 
         That version recorded no inputs. Its folder is assumed to match the inputs with which it is
-        first requested, and `ADOPTED` records this so that later edits are detected.
+        first requested, and `ADOPTED_FILE` records this so that later edits are detected.
         """
         name = self._folders.get(cell.settings_key)
         if name is not None and cell.settings_key not in self._adopted:
             self._adopted[cell.settings_key] = cell.key
-            _append_pair(self.directory / ADOPTED, cell.settings_key, cell.key)
+            _append_pair(self.directory / ADOPTED_FILE, cell.settings_key, cell.key)
             say_unverified(self.directory, cell.inputs.keys() - self._warned_inputs)
             self._warned_inputs.update(cell.inputs)
         return name if self._adopted.get(cell.settings_key) == cell.key else None
@@ -92,7 +94,7 @@ class Store:
         """Return the number of seeds at a point's first verdict, recording `seeds` if it is new."""
         if not self._first_seed_counts.get(cell.key, "").isdecimal():
             self._first_seed_counts[cell.key] = str(seeds)
-            _append_pair(self.directory / LOOKS, cell.key, str(seeds))
+            _append_pair(self.directory / FIRST_LOOKS_FILE, cell.key, str(seeds))
         return int(self._first_seed_counts[cell.key])
 
     def run(self, cells: Sequence[Cell], *, tuning: bool = False) -> list[Record]:
@@ -132,35 +134,37 @@ def open_store(
     with ExitStack() as stack:
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            if not (directory / MARKER).exists() and any(directory.iterdir()):
+            if not (directory / MARKER_FILE).exists() and any(directory.iterdir()):
                 raise StudyError(
                     f"{directory} is not empty and contains no study; choose another directory"
                 )
             directory_settings(directory)  # Checks the format version.
             # Write a header only to a new marker. An existing one is opened just to lock it.
-            header = yaml12.dump({**stamp("study directory"), "data_version": LATEST_VERSION})
-            content = b"" if (directory / MARKER).exists() else header.encode()
-            lock = stack.enter_context((directory / MARKER).open("ab", buffering=0))
+            header = yaml12.dump(
+                {**format_entry("study directory"), "data_version": LATEST_VERSION}
+            )
+            content = b"" if (directory / MARKER_FILE).exists() else header.encode()
+            lock = stack.enter_context((directory / MARKER_FILE).open("ab", buffering=0))
             lock.write(content)
-            (directory / CELLS).mkdir(exist_ok=True)
+            (directory / CELLS_FOLDER).mkdir(exist_ok=True)
         except OSError as error:
             raise StudyError(f"cannot write to {directory}: {error.strerror}") from error
         if not hold(lock.fileno()):
             raise StudyError(f"another process is running a study in {directory}")
-        drop_partial(directory / CELLS)
+        drop_partial(directory / CELLS_FOLDER)
         yield Store(directory, stack.enter_context(Executor(execution, directory, progress)))
 
 
 def directory_settings(directory: Path) -> Settings:
     """Return a study directory's `data_version` setting if it is old, so that new cells match."""
-    marker = directory / MARKER
+    marker = directory / MARKER_FILE
     if not os.path.isfile(marker):
         return {}
     try:
         header = yaml12.load(read_text(marker)) if marker.stat().st_size else None
     except (ValueError, yaml.YAMLError) as error:
         raise StudyError(f"{marker} is corrupt; choose another directory") from error
-    take_format("study directory", header, directory, StudyError)
+    pop_format_version("study directory", header, directory, StudyError)
     # An empty marker means data version 1, and a header without the key means 2.
     version = header.get("data_version", 2) if isinstance(header, dict) else 1
     return {} if version == LATEST_VERSION else {"data_version": version}
@@ -168,7 +172,7 @@ def directory_settings(directory: Path) -> Settings:
 
 def save_record(record: Record, folder: Path) -> None:
     """Write a cell's record atomically."""
-    with atomic_write(folder / RESULT) as path:
+    with atomic_write(folder / RESULT_FILE) as path:
         path.write_text(json.dumps(record.model_dump(), default=float), encoding="utf-8")
 
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ..grid import search as tuner
-from ..grid.search import FIRST_SEED, Range, Score
+from ..grid.search import FIRST_TUNING_SEED, Range, Score
 from .cells import Planner, mapping_in
-from .grid import points, resolve
+from .grid import allowed_values, points
 from .schema import Point, Settings, StudyError, Tuning, unknown
 
 
@@ -33,7 +33,7 @@ class Search(tuner.Search):
 
     @property
     def seeds(self) -> range:
-        return range(FIRST_SEED, FIRST_SEED + self.tuning.seeds)
+        return range(FIRST_TUNING_SEED, FIRST_TUNING_SEED + self.tuning.seeds)
 
     @property
     def example(self) -> Settings:
@@ -69,11 +69,11 @@ class Search(tuner.Search):
         return replace(score, costs=score.costs or Score.of(losses, failed).costs or (math.inf,))
 
 
-def searches(planner: Planner, name: str) -> list[Search]:
+def plan_searches(planner: Planner, name: str) -> list[Search]:
     """Return searches that cover every point of a part. Untuned points have an empty space."""
     part = planner.study.parts[name]
     at: Point = {}
-    for axis, values in resolve(part, part.tune.at).items():
+    for axis, values in allowed_values(part, part.tune.at).items():
         if len(values) != 1:
             raise StudyError(f"tune.at.{axis} must be a single value")
         if isinstance(part.axes[axis], dict) and values[0] not in list(part.axes[axis]):

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
-from ..grid.search import FIRST_SEED
-from ..util.userfile import forget_edited
-from .cells import Cell, Planner, canonical
+from ..grid.search import FIRST_TUNING_SEED
+from ..util.userfile import unload_edited_modules
+from .cells import Cell, Planner, canonical_name
 from .claims import comparisons
 from .expressions import names_in, substitute
-from .grid import NoMatch, describe, require_axis, select, select_one, short
+from .grid import NoMatch, describe_point, require_axis, select, select_one, short_name
 from .runners import runner_named
 from .schema import Settings, Study, StudyError, unknown
-from .tuning import searches
+from .tuning import plan_searches
 
 
 @contextmanager
-def located(study: Study, where: str) -> Generator[None]:
+def locate_errors(study: Study, where: str) -> Generator[None]:
     """Prefix errors with their place in the study file."""
     try:
         yield
@@ -47,7 +47,7 @@ def check_study(
     counts: dict[str, tuple[int, int]] = {}
     sample_cells: list[Cell] = []
     for name in study.parts:
-        with located(study, f"parts.{name}"):
+        with locate_errors(study, f"parts.{name}"):
             counts[name], cells = _check_part(planner, name)
         sample_cells += cells
     runners = [runner_named(part.runner) for part in study.parts.values()]
@@ -56,8 +56,8 @@ def check_study(
             raise unknown("option", f"--{key}", (f"--{f}" for r in runners for f in r.fields))
     _check_references(study)
     for cell in sample_cells:
-        point = f" ({describe(study, cell.point)})" if cell.point else ""
-        with located(study, f"parts.{cell.part}{point}"):
+        point = f" ({describe_point(study, cell.point)})" if cell.point else ""
+        with locate_errors(study, f"parts.{cell.part}{point}"):
             runner_named(cell.runner).build(cell.settings)
     for cell in sample_cells if load_data else ():
         try:
@@ -70,7 +70,7 @@ def check_study(
 
 def forget_inputs(study: Study) -> None:
     """Drop what the study's runners have cached about files that may have been edited."""
-    forget_edited()
+    unload_edited_modules()
     for part in study.parts.values():
         with suppress(StudyError):  # An unknown runner is reported later, with its place.
             runner_named(part.runner).forget_inputs()
@@ -79,7 +79,7 @@ def forget_inputs(study: Study) -> None:
 def example_cells(planner: Planner, name: str) -> list[Cell]:
     """Return a cell for each point of a part, after giving `planner` examples as tuned values."""
     cells: list[Cell] = []
-    for search in searches(planner, name):
+    for search in plan_searches(planner, name):
         for point in search.targets:
             planner.set_tuned(name, point, search.example)
             cells.append(planner.cell(name, point, 0))
@@ -93,9 +93,11 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
     """Return a part's run counts, and a few cells that cover every value of every axis."""
     study, part = planner.study, planner.study.parts[name]
     runner = runner_named(part.runner)
-    part_searches = searches(planner, name)
-    if study.seeds_of(name).stop > FIRST_SEED:
-        raise StudyError(f"seeds from {FIRST_SEED} on are for tuning; lower first_seed or seeds")
+    part_searches = plan_searches(planner, name)
+    if study.seeds_of(name).stop > FIRST_TUNING_SEED:
+        raise StudyError(
+            f"seeds from {FIRST_TUNING_SEED} on are for tuning; lower first_seed or seeds"
+        )
     if not runner.validation and any(search.space for search in part_searches):
         raise StudyError(f"the {part.runner} runner has no validation split to tune on")
     if part.tune.goal is None and not part.tune.by.isidentifier():
@@ -108,8 +110,10 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
     )
     listed = [axis for axis, values in part.over.items() if isinstance(values, list)]
     for key in (*listed, *(key for search in part_searches for key in search.space)):
-        if not runner.accepts(key) and short(key) not in used:
-            raise StudyError(f"{key} is not a setting, and no setting uses {{{{ {short(key)} }}}}")
+        if not runner.accepts(key) and short_name(key) not in used:
+            raise StudyError(
+                f"{key} is not a setting, and no setting uses {{{{ {short_name(key)} }}}}"
+            )
     # Parsing every cell would be slow, so greedily pick cells until each axis value has appeared.
     covered = set[tuple[str, object]]()
     sample_cells: list[Cell] = []
@@ -128,7 +132,7 @@ def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
         for cell in cells:
             for depth, layer in enumerate([study.settings, *planner.layers(name, cell.point)]):
                 for setting, value in layer.items():
-                    if canonical(setting) == canonical(key):
+                    if canonical_name(setting) == canonical_name(key):
                         set_by_axis |= depth > 1  # Layers 0 and 1 are the study's and the part's.
                         # This adds the variables that the value uses to `variables`.
                         substitute(value, cell.variables, variables)
@@ -143,11 +147,11 @@ def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
 def _check_references(study: Study) -> None:
     """Check that claims, figures and published rows refer to points, axes and files that exist."""
     for index, claim in enumerate(study.claims if study.scale != "smoke" else ()):
-        with located(study, f"claims[{index}]"):
+        with locate_errors(study, f"claims[{index}]"):
             names_in(claim.measure)
             comparisons(study, claim)
     for name, figure in study.figures.items():
-        with located(study, f"figures.{name}"), optional_at_smoke(study):
+        with locate_errors(study, f"figures.{name}"), optional_at_smoke(study):
             axes = {"heatmap": [figure.x, *figure.y], "bar": [figure.x]}.get(figure.kind, [])
             for axis in (*axes, *figure.panels):
                 require_axis(study.parts[study.part_of(figure.of)], axis)
@@ -157,6 +161,6 @@ def _check_references(study: Study) -> None:
     for index, source in enumerate(study.published):
         for row in source.rows:
             # A smaller scale may lack the published setting.
-            with located(study, f"published[{index}]"), suppress(NoMatch):
+            with locate_errors(study, f"published[{index}]"), suppress(NoMatch):
                 if row.measure or source.measure:
                     select_one(study, source.of | row.of)

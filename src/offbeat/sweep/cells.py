@@ -19,7 +19,7 @@ from ..experiments.serialization import to_config
 from ..util.labels import label
 
 MAX_CELLS = 100_000
-NAME_LENGTH = 150
+MAX_NAME_LENGTH = 150
 """The maximum length of a cell's directory name. File systems allow 255 characters."""
 
 
@@ -49,7 +49,7 @@ def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell
     """
     check_size(over)
     labels = {name: [label(value) for value in values] for name, values in over.items()}
-    check_over(labels)
+    check_swept_values(labels)
     cells: list[Cell] = []
     for chosen in itertools.product(*over.values()):
         changes = dict(zip(over, chosen, strict=True))
@@ -72,7 +72,7 @@ def check_size(over: Mapping[str, Sequence[Any]]) -> None:
         )
 
 
-def check_over(labels: Mapping[str, Sequence[str]], option: str = "--over") -> None:
+def check_swept_values(labels: Mapping[str, Sequence[str]], option: str = "--over") -> None:
     """Raise ValueError if the swept values, given as text, are empty, repeated or too many."""
     if not labels:
         raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
@@ -112,7 +112,7 @@ def cell_name(values: Mapping[str, str]) -> str:
     text = ",".join(f"{name}={value}" for name, value in values.items())
     # Replace unsafe characters by "-", and then drop any "-" that ends a value.
     safe = re.sub(r"[^\w.=,+-]+", "-", text)
-    return re.sub(r"-+(?=,|$)", "", safe).strip("-.")[:NAME_LENGTH]
+    return re.sub(r"-+(?=,|$)", "", safe).strip("-.")[:MAX_NAME_LENGTH]
 
 
 def _label(cell: Cell) -> str:

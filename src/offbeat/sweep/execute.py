@@ -14,13 +14,13 @@ from ..experiments.experiment import Experiment
 from ..experiments.serialization import to_config
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
-from ..grid.manifest import changed_settings, claimed, read_flat, with_saved_data_version
-from ..grid.storage import CELLS, RESULT, write_result
+from ..grid.manifest import changed_settings, lock_manifest, read_flat, with_saved_data_version
+from ..grid.storage import CELLS_FOLDER, RESULT_FILE, write_result
 from ..grid.tasks import Outcome, TrialTask
 from ..textio import yaml12
 from ..util.progress import count_runs
 from .cells import Cell, grid
-from .results import MEASURED, Row, columns_of, completed, results_of, write_csv
+from .results import ROW_METRICS, Row, fill_missing_fields, row_fields, swept_values, write_csv
 from .rows import Rows
 
 MANIFEST = "sweep.yaml"
@@ -91,7 +91,7 @@ def run_cells(
         KeyboardInterrupt: if interrupted; completed cells are kept.
     """
     execution = Execution(max(1, jobs), backend, replicas, early_stopping)
-    directory, over = Path(directory), columns_of(cells)
+    directory, over = Path(directory), swept_values(cells)
     cells = with_data_version_of(cells, directory)
     manifest: dict[str, Any] = {"over": over, "light": light, "experiment": cells[0].config}
     if version := max(cell.experiment.data_version or 0 for cell in cells):
@@ -100,7 +100,7 @@ def run_cells(
     tasks = [
         _CellTask(
             name=cell.name,
-            folder=directory / CELLS / cell.name,
+            folder=directory / CELLS_FOLDER / cell.name,
             experiment=cell.experiment,
             values=cell.values,
             light=light,
@@ -108,7 +108,7 @@ def run_cells(
         for cell in cells
     ]
     with (
-        claimed(directory / MANIFEST, manifest, (cell.experiment for cell in cells)),
+        lock_manifest(directory / MANIFEST, manifest, (cell.experiment for cell in cells)),
         count_runs(progress, "sweep", len(cells)) as advance,
         Executor(execution, directory, advance) as executor,
     ):
@@ -132,7 +132,7 @@ def with_data_version_of(cells: Sequence[Cell], directory: Path) -> Sequence[Cel
 
 def is_done(directory: Path, cell: Cell) -> bool:
     """Return whether a cell was saved completely."""
-    return (directory / CELLS / cell.name / RESULT).is_file()
+    return (directory / CELLS_FOLDER / cell.name / RESULT_FILE).is_file()
 
 
 def _require_same_order(directory: Path, over: list[str]) -> None:
@@ -151,8 +151,8 @@ def _require_same_order(directory: Path, over: list[str]) -> None:
 class _CellTask(TrialTask[Row]):
     """Saves one cell's run directory and final metrics, and returns them as a `Row`.
 
-    The `RESULT` file has the keys "error", "extra", "others", "stop" and "shortfall", which are
-    fields of `Row`, and "measured" for the fields in `MEASURED`. A cell that raised has only
+    The `RESULT_FILE` file has the keys "error", "extra", "others", "stop" and "shortfall", which
+    are fields of `Row`, and "measured" for the fields in `ROW_METRICS`. A cell that raised has only
     "error" and an empty "measured".
     """
 
@@ -160,7 +160,7 @@ class _CellTask(TrialTask[Row]):
     light: bool
 
     def load(self, folder: Path) -> Row | None:
-        path = folder / RESULT
+        path = folder / RESULT_FILE
         if not path.is_file():
             return None
         # Compare the settings again, because a file that is swept over may have been edited.
@@ -170,7 +170,7 @@ class _CellTask(TrialTask[Row]):
                 "cell, or choose another directory"
             )
         try:
-            return completed(self._to_row(json.loads(path.read_bytes())), folder)
+            return fill_missing_fields(self._to_row(json.loads(path.read_bytes())), folder)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             text = " ".join(str(error).split())
             raise ValueError(f"cannot read {path}: {text}; delete its folder") from error
@@ -182,8 +182,8 @@ class _CellTask(TrialTask[Row]):
             text = yaml12.dump(to_config(self.experiment))
             (folder / "experiment.yaml").write_text(text, encoding="utf-8")
         else:
-            stored = results_of(run)
-            stored["measured"] = {name: stored.pop(name) for name in MEASURED}
+            stored = row_fields(run)
+            stored["measured"] = {name: stored.pop(name) for name in ROW_METRICS}
             stored |= {part: _for_json(stored[part]) for part in ("measured", "extra", "others")}
             run.save(folder)
             if self.light:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from ..grid.early_stopping import is_stopped
-from .results import SEED, Group, Row, columns_of
+from .results import SEED, Group, Row, swept_values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +41,7 @@ def pivot(
     Raises:
         ValueError: if `rows` or `columns` is not a swept setting.
     """
-    swept = columns_of(results)
+    swept = swept_values(results)
     for option, name in (("rows", rows), ("columns", columns)):
         if name is not None and name not in swept:
             raise ValueError(
@@ -76,12 +76,12 @@ def pivot(
     ]
 
 
-def measure_of(results: Sequence[Row]) -> str:
+def tabulated_metric(results: Sequence[Row]) -> str:
     """Return the metric to tabulate: "accuracy", or "loss" for problems without accuracy."""
     return "loss" if all(math.isnan(row.accuracy) for row in results) else "accuracy"
 
 
-def text_of(group: Group | None, measure: str) -> str:
+def format_group(group: Group | None, measure: str) -> str:
     """Format a group as "96.4 ±0.7", "96.4 ±0.7, missed the target" or "1 of 3 diverged".
 
     `measure` is the metric that the table's title names: "accuracy" or "loss".
@@ -109,7 +109,7 @@ def _value_text(group: Group, measure: str) -> str:
     return f"{100 * mean:.1f}" if math.isnan(spread) else f"{100 * mean:.1f} ±{100 * spread:.1f}"
 
 
-def markdown(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a pivot table as Markdown."""
     lines = [head, ["---"] * len(head), *rows]
     return "".join(f"| {' | '.join(map(_escape_markdown, line))} |\n" for line in lines)

@@ -11,15 +11,15 @@ from typing import Any
 
 from ..charts.summary import Summary
 from ..experiments.metrics import COLUMNS
-from ..experiments.outcome import stop_text, tally
+from ..experiments.outcome import stop_text, summarize_labels
 from ..experiments.runs import Run, load_run, read_metrics
 from ..textio.csv_output import write_rows
 from .cells import Cell
 
 SEED = "seed"
-MEASURED = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
+ROW_METRICS = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
 """The metrics that are fields of `Row`."""
-OTHERS = tuple(name for name in COLUMNS if name not in MEASURED)
+OTHER_METRICS = tuple(name for name in COLUMNS if name not in ROW_METRICS)
 """The remaining columns of metrics.csv, which are the keys of `Row.others`."""
 
 
@@ -56,7 +56,9 @@ class Row:
 
     def get(self, metric: str) -> float:
         """Return the final value of any metric, or NaN."""
-        value = getattr(self, metric) if metric in MEASURED else self.others.get(metric, math.nan)
+        value = (
+            getattr(self, metric) if metric in ROW_METRICS else self.others.get(metric, math.nan)
+        )
         return self.extra.get(metric, value)
 
     @property
@@ -79,7 +81,7 @@ class Group:
     @property
     def shortfall(self) -> str:
         """A phrase such as "2 of 3 missed the target", or "" if no run fell short."""
-        return tally([row.shortfall for row in self.rows])
+        return summarize_labels([row.shortfall for row in self.rows])
 
     @property
     def mean(self) -> float:
@@ -91,35 +93,37 @@ class Group:
         return Summary(row.measured for row in self.rows).deviation
 
 
-def results_of(run: Run) -> dict[str, Any]:
+def row_fields(run: Run) -> dict[str, Any]:
     """Return the fields of `Row` that a run determines."""
     last, staleness = run.metrics[-1], run.staleness
     return {
-        **{name: last[name] for name in MEASURED if name in COLUMNS},
+        **{name: last[name] for name in ROW_METRICS if name in COLUMNS},
         "seconds": run.seconds,
         "staleness_mean": float(staleness.mean()) if len(staleness) else 0.0,
         "staleness_max": int(staleness.max()) if len(staleness) else 0,
         "error": run.error,
         "extra": last.extra,
-        "others": {name: last[name] for name in OTHERS},
+        "others": {name: last[name] for name in OTHER_METRICS},
         "stop": stop_text(run),
         "shortfall": run.shortfall.label if run.shortfall else "",
     }
 
 
-def completed(row: Row, folder: Path) -> Row:
+def fill_missing_fields(row: Row, folder: Path) -> Row:
     """Fill in the fields that earlier releases did not save, from the cell's run directory."""
     if row.stop or not (folder / "metrics.csv").is_file():
         return row
     last = read_metrics(folder / "metrics.csv")[-1]
-    row = replace(row, extra=row.extra or last.extra, others={name: last[name] for name in OTHERS})
+    row = replace(
+        row, extra=row.extra or last.extra, others={name: last[name] for name in OTHER_METRICS}
+    )
     with suppress(ValueError):  # A sweep with `light=True` saves no trace, so loading fails.
-        fields = results_of(load_run(folder))
+        fields = row_fields(load_run(folder))
         return replace(row, stop=fields["stop"], shortfall=fields["shortfall"])
     return row
 
 
-def columns_of(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
+def swept_values(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
     """Return the values of each swept setting, in order."""
     names = cells[0].values
     return {name: list(dict.fromkeys(cell.values[name] for cell in cells)) for name in names}
@@ -132,10 +136,10 @@ def write_csv(rows: Sequence[Row], path: Path | str) -> None:
 
 def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
     """Return the column names and rows of sweep.csv."""
-    fields = [*MEASURED, "error"]
+    fields = [*ROW_METRICS, "error"]
     extra = list(dict.fromkeys(name for row in rows for name in row.extra))
     leading = ["cell", *rows[0].values, *fields]
-    trailing = [*OTHERS, "stop", "shortfall"]
+    trailing = [*OTHER_METRICS, "stop", "shortfall"]
     # Prefix a problem's own metric if another column already has its name.
     extra_names = [f"metric.{name}" if name in (*leading, *trailing) else name for name in extra]
     return [*leading, *extra_names, *trailing], [
@@ -144,7 +148,7 @@ def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
             *row.values.values(),
             *(getattr(row, name) for name in fields),
             *(row.extra.get(name, math.nan) for name in extra),
-            *map(row.get, OTHERS),
+            *map(row.get, OTHER_METRICS),
             row.stop,
             row.shortfall,
         ]

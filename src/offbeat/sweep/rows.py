@@ -10,14 +10,14 @@ from itertools import starmap
 from typing import TYPE_CHECKING
 
 from ..charts.model import Chart, Exhibits, Mark, Panel, Series, Table
-from ..experiments.config_diff import within
-from ..experiments.curves import FRACTIONS, metric_label
+from ..experiments.config_diff import is_within
+from ..experiments.curves import PERCENT_METRICS, metric_label
 from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
-from ..experiments.naming import RATE, setting_label, value_label
+from ..experiments.naming import LR_SETTING, setting_label, value_label
 from ..experiments.setting_text import rates_text, setup_text
-from .pivot import Pivot, measure_of, pivot, text_of
-from .results import MEASURED, OTHERS, SEED, Group, Row, columns_of, csv_table
+from .pivot import Pivot, format_group, pivot, tabulated_metric
+from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -41,12 +41,12 @@ class Rows(list[Row]):
         swept = list(self[0].values)
         # Read one cell per choice of optimizer, since each may have its own learning rate.
         by_optimizer = {
-            tuple(value for name, value in row.values.items() if within(name, "optimizer")): row
+            tuple(value for name, value in row.values.items() if is_within(name, "optimizer")): row
             for row in self
         }
         descriptions = list(map(read, by_optimizer.values()))
         self.split = descriptions[0].evaluate_on
-        self.rates = "" if RATE in swept else rates_text(descriptions)
+        self.rates = "" if LR_SETTING in swept else rates_text(descriptions)
         self.setup = f"{setup_text([(descriptions[0], 'simulated')], swept)} {self.rates}".strip()
 
     @property
@@ -71,9 +71,11 @@ class Rows(list[Row]):
         Raises:
             ValueError: if a metric was not recorded.
         """
-        main, extras = measure_of(self), [name for row in self for name in row.extra]
+        main, extras = tabulated_metric(self), [name for row in self for name in row.extra]
         recorded = [
-            name for name in (*MEASURED, *OTHERS) if not all(math.isnan(r.get(name)) for r in self)
+            name
+            for name in (*ROW_METRICS, *OTHER_METRICS)
+            if not all(math.isnan(r.get(name)) for r in self)
         ]
         known = dict.fromkeys([main, "loss", *extras, *recorded])
         if unknown := set(metrics or ()) - known.keys():
@@ -92,7 +94,7 @@ class Rows(list[Row]):
     @property
     def axis(self) -> str | None:
         """The first swept setting other than the seed that has several values, all numbers."""
-        for name, values in columns_of(self).items():
+        for name, values in swept_values(self).items():
             if name != SEED and len(values) > 1 and _parse_numbers(values):
                 return name
         return None
@@ -103,11 +105,12 @@ class Rows(list[Row]):
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
         pivots, tables = self._pivots(metric), dict[str, Table]()
-        measure = "accuracy" if metric in FRACTIONS else "loss"
+        measure = "accuracy" if metric in PERCENT_METRICS else "loss"
         for k, grid in enumerate(pivots, 1):
             columns = [_column_label(grid, v) or metric_label(metric) for v in grid.column_values]
             rows = [
-                [row] + [text_of(grid.groups.get((row, v)), measure) for v in grid.column_values]
+                [row]
+                + [format_group(grid.groups.get((row, v)), measure) for v in grid.column_values]
                 for row in grid.row_values
             ]
             rows = [[cell.replace(" ±", " ± ") for cell in row] for row in rows]
@@ -118,7 +121,7 @@ class Rows(list[Row]):
 
     def chart(self, metric: str) -> Chart:
         """Return the final values of a metric against `axis`, or else the first swept setting."""
-        pivots, scale = self._pivots(metric), 100 if metric in FRACTIONS else 1
+        pivots, scale = self._pivots(metric), 100 if metric in PERCENT_METRICS else 1
         panels = [
             Panel(
                 title=_fixed_text(table),
@@ -152,12 +155,12 @@ class Rows(list[Row]):
         `pivot` tabulates only accuracy or loss, so the metric is copied into `accuracy` if it is a
         fraction, and into `loss` otherwise.
         """
-        if metric in FRACTIONS:
+        if metric in PERCENT_METRICS:
             return pivot([replace(row, accuracy=row.get(metric)) for row in self], self.axis)
         return pivot([replace(r, accuracy=math.nan, loss=r.get(metric)) for r in self], self.axis)
 
     def _quantity(self, metric: str) -> str:
-        return metric_label(metric, self.split) + (" (%)" if metric in FRACTIONS else "")
+        return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
 
     def _caption(self, table: Pivot) -> str:
         seeds = max(len(group.rows) for group in table.groups.values())

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 from ..experiments.experiment import Experiment
 from ..grid.early_stopping import is_stopped
-from .results import SEED, Row, columns_of
+from .results import SEED, Row, swept_values
 
-MARGIN = 0.1
+ACCURACY_MARGIN = 0.1
 """Default margin by which a stable run must exceed chance accuracy."""
 
 
 def stable_rates(
-    results: Sequence[Row], rate: str, chance: float, margin: float = MARGIN
+    results: Sequence[Row], rate: str, chance: float, margin: float = ACCURACY_MARGIN
 ) -> list[tuple[dict[str, str], str | None]]:
     """Return the largest stable learning rate per combination of the other non-seed settings.
 
@@ -30,7 +30,7 @@ def stable_rates(
     """
     if any(is_stopped(row.error) for row in results):
         raise ValueError("stability needs complete runs; rerun the sweep without early stopping")
-    swept = columns_of(results)
+    swept = swept_values(results)
     if rate not in swept:
         raise ValueError(f"--stable {rate} is not a swept setting; choose from {', '.join(swept)}")
     try:
@@ -55,7 +55,7 @@ def _is_stable(rows: Sequence[Row], threshold: float) -> bool:
     return all(row.error is None and row.accuracy > threshold for row in rows)
 
 
-def chance_of(experiment: Experiment) -> float:
+def chance_accuracy(experiment: Experiment) -> float:
     """Return chance accuracy: the frequency of the most common class.
 
     Raises:

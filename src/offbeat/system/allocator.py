@@ -14,7 +14,7 @@ _M_TOP_PAD = -2
 _M_MMAP_MAX = -4
 _M_ARENA_MAX = -8
 
-TOP_PAD = 64 << 20
+TOP_PAD_BYTES = 64 << 20
 """Minimum heap growth, in bytes."""
 
 
@@ -30,7 +30,7 @@ def keep_freed_memory() -> bool:
     settings = {
         _M_MMAP_MAX: 0,  # Allocate everything from the heap, never with mmap.
         _M_TRIM_THRESHOLD: -1,
-        _M_TOP_PAD: TOP_PAD,
+        _M_TOP_PAD: TOP_PAD_BYTES,
         _M_ARENA_MAX: 1,  # Otherwise each thread keeps its freed memory in its own arena.
     }
     accepted = [mallopt(option, value) for option, value in settings.items()]

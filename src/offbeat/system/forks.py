@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _COMPILER_MODULE = "torch._dynamo"
 """PyTorch imports this when a process creates its first optimizer."""
-PRELOADED = (
+PRELOADED_MODULES = (
     "offbeat.system.fork_server",
     "offbeat.experiments.processes.worker.child_process",
     "offbeat.experiments.description",  # It imports all methods.
@@ -60,7 +60,7 @@ def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
             added by later calls are imported separately by each child.
     """
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([*PRELOADED, *sorted(set(imports))])
+    context.set_forkserver_preload([*PRELOADED_MODULES, *sorted(set(imports))])
     # The server inherits a mask that blocks interrupts, which are for this process to handle. An
     # exception raised by a handler during a fork would be lost. Start the resource tracker first,
     # because starting it unblocks the signals.
@@ -126,7 +126,7 @@ def clear_server_environment() -> None:
         del os.environ[_SAFE_PATH_VARIABLE]
 
 
-_IMPORTED = count_threads(), count_open_files()
+_COUNTS_AT_IMPORT = count_threads(), count_open_files()
 """Thread and file counts after imports. The threads and files of imports are fork-safe."""
 
 
@@ -139,17 +139,19 @@ def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
     GPU, or if the thread or file count is unknown or has changed since the imports.
     """
     counts = count_threads(), count_open_files()
-    is_unchanged = all(counts) and counts == _IMPORTED  # A count of 0 means that it is unknown.
+    is_unchanged = (
+        all(counts) and counts == _COUNTS_AT_IMPORT
+    )  # A count of 0 means that it is unknown.
     if is_linux() and is_unchanged and torch.device(device).type == "cpu":
         importlib.import_module(_COMPILER_MODULE)  # Once, for this process and the server.
         # Start the tracker normally, since it needs none of the imported modules.
         resource_tracker.ensure_running()
         reason = "Fork the fork server instead of importing PyTorch again"
-        with replace(util, "spawnv_passfds", _fork, reason):
+        with replace(util, "spawnv_passfds", _fork_instead_of_spawn, reason):
             start_fork_server(imports)
 
 
-def _fork(path: str, arguments: Sequence[str], passed: Sequence[int]) -> int:
+def _fork_instead_of_spawn(path: str, arguments: Sequence[str], passed: Sequence[int]) -> int:
     """Replace `multiprocessing.util.spawnv_passfds` for `python -c CODE ARGUMENT...`.
 
     Instead of starting an interpreter, fork, close all descriptors but `passed` and the standard
@@ -171,7 +173,7 @@ def _fork(path: str, arguments: Sequence[str], passed: Sequence[int]) -> int:
             with contextlib.suppress(OSError):  # The listing's own descriptor is already closed.
                 os.close(fd)
         # If this process came from a fork server, `fork_server.py` must run again.
-        sys.modules.pop(PRELOADED[0], None)
+        sys.modules.pop(PRELOADED_MODULES[0], None)
         # Reset the inherited server object: its lock is held and its state is the parent's.
         forkserver._forkserver.__init__()
         _, code, *sys.argv[1:] = arguments[arguments.index("-c") :]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-_WAITING: dict[int, _Finalizer] = {}
+_PENDING_FINALIZERS: dict[int, _Finalizer] = {}
 """Keeps the weak references alive, since a collected one does not run its callback."""
 
 
@@ -26,11 +26,11 @@ def on_collected(target: object, call: Callable[..., object], *arguments: object
     """
     finalizer = _Finalizer(target, _run_finalizer)
     finalizer.call, finalizer.arguments = call, arguments
-    _WAITING[id(finalizer)] = finalizer
+    _PENDING_FINALIZERS[id(finalizer)] = finalizer
 
 
 def _run_finalizer(finalizer: _Finalizer) -> None:
-    del _WAITING[id(finalizer)]
+    del _PENDING_FINALIZERS[id(finalizer)]
     finalizer.call(*finalizer.arguments)
 
 

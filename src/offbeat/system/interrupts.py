@@ -26,14 +26,14 @@ def signal_handler(number: signal.Signals, handler: Any) -> Generator[None]:
 
 
 @contextmanager
-def uninterrupted() -> Generator[None]:
+def ignore_interrupts() -> Generator[None]:
     """Ignore Ctrl-C within the block."""
     with signal_handler(signal.SIGINT, signal.SIG_IGN):
         yield
 
 
 @contextmanager
-def first_interrupt(call: Callable[[], object]) -> Generator[None]:
+def on_first_interrupt(call: Callable[[], object]) -> Generator[None]:
     """Run `call` on the first SIGINT, then restore the previous handler.
 
     If SIGINT is ignored, as in a shell's background job, it stays ignored.

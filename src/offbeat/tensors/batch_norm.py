@@ -18,9 +18,9 @@ from torch.func import replace_all_batch_norm_modules_
 
 from ..util.torch_private import BatchNorm
 
-SAMPLES = 2048
+MAX_ESTIMATION_SAMPLES = 2048
 """The maximum number of training samples from which statistics are estimated."""
-AT_ONCE = 512
+MAX_ESTIMATION_BATCH_SIZE = 512
 """The maximum size of one minibatch in that estimate."""
 
 Synchronizer = Callable[[Sequence[Tensor]], contextlib.AbstractContextManager[None]]
@@ -53,7 +53,7 @@ def reestimate_statistics(
         with (
             torch.no_grad(),
             (synchronizer or contextlib.nullcontext)(statistics),
-            averaging(layers),
+            average_statistics(layers),
         ):
             for batch in batches:
                 model((batch if isinstance(batch, Tensor) else batch[0]).to(device))
@@ -66,7 +66,7 @@ def updated_layers(model: nn.Module) -> list[BatchNorm]:
 
 
 @contextlib.contextmanager
-def averaging(layers: Sequence[BatchNorm]) -> Generator[None]:
+def average_statistics(layers: Sequence[BatchNorm]) -> Generator[None]:
     """Replace the layers' statistics by their average over the forward passes in the block.
 
     With `momentum=None` and a batch count of 0, PyTorch computes a cumulative average whose first
@@ -129,9 +129,9 @@ def estimation_batches(inputs: Tensor) -> list[Tensor]:
     Evenly spaced samples are assigned round-robin to minibatches of about equal size, so that data
     sorted by class does not give single-class minibatches.
     """
-    count = min(SAMPLES, len(inputs))
+    count = min(MAX_ESTIMATION_SAMPLES, len(inputs))
     chosen = torch.arange(count, device=inputs.device) * len(inputs) // count
-    batches = math.ceil(count / AT_ONCE)
+    batches = math.ceil(count / MAX_ESTIMATION_BATCH_SIZE)
     return [inputs[chosen[first::batches]] for first in range(batches)]
 
 

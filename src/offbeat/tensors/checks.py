@@ -33,7 +33,7 @@ def require_same_layout(expected: Layout, found: Layout, expected_at: str, found
     )
 
 
-def require_shapes(module: nn.Module, before: str) -> None:
+def require_initialized(module: nn.Module, before: str) -> None:
     """Raise ValueError for an uninitialized lazy layer. `before` completes the error message."""
     for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
         if is_lazy(tensor):
@@ -55,7 +55,7 @@ def require_same_dtype_and_device(named: Sequence[tuple[str, nn.Parameter]]) -> 
                 )
 
 
-def require_separate(named: Sequence[tuple[str, nn.Parameter]]) -> None:
+def require_separate_memory(named: Sequence[tuple[str, nn.Parameter]]) -> None:
     """Raise ValueError if two distinct parameters share memory."""
     places: dict[tuple[int, torch.Size], str] = {}
     for name, parameter in named:

@@ -1,7 +1,7 @@
 """Faster steps for PyTorch's own optimizers, bitwise identical to `optimizer.step()`.
 
 For a small model, the profiler and compiler wrappers of `step` cost more than its arithmetic. These
-shortcuts skip `step`, and with it all hooks, so callers must first check `is_untouched`.
+shortcuts skip `step`, and with it all hooks, so callers must first check `has_unmodified_step`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequence[Tens
     return [torch.zeros_like(p) if g is None else g for p, g in zip(parameters, grads, strict=True)]
 
 
-def is_untouched(optimizer: Optimizer) -> bool:
+def has_unmodified_step(optimizer: Optimizer) -> bool:
     """Return whether a step runs only library code: there is no hook, and `step` is original."""
     is_replaced = "step" in vars(optimizer) or not has_original_step(type(optimizer))
     return not (is_replaced or has_step_hooks(optimizer))

@@ -17,16 +17,16 @@ from torch.optim import SGD, Optimizer
 from ..optim.combined import Combined
 from ..optim.delayed import Delayed
 from ..optim.layerwise import Layerwise
-from ..util.callers import OWN_OPTIMIZERS, marked
-from .fast_paths import functional_step, is_simple_sgd, is_untouched, sgd_step_in_c
-from .fused_parameters import Stepped, is_like, join_neighbours, join_states, own_count
+from ..util.callers import OWN_OPTIMIZERS, set_context_var
+from .fast_paths import functional_step, has_unmodified_step, is_simple_sgd, sgd_step_in_c
+from .fused_parameters import SteppedTensor, copy_counter, fuse_adjacent, fuse_states, has_shape_of
 from .parameters import COPIED, Dense, Layout
 
 OptimizerFactory = Callable[[Iterable[tuple[str, nn.Parameter]]], Optimizer]
 """Builds the inner optimizer on named parameters: a `torch.optim` class with its settings bound."""
 COPIED_AS_ONE = 1 << 14
 """The size in bytes up to which the gradient of fused tensors is copied, not used in place."""
-ELEMENTWISE = (
+ELEMENTWISE_OPTIMIZERS = (
     torch.optim.SGD,
     torch.optim.Adam,
     torch.optim.AdamW,
@@ -40,7 +40,7 @@ ELEMENTWISE = (
     torch.optim.Rprop,
 )
 """Optimizers whose update of each element depends only on that element's gradients."""
-UNUSABLE = {
+UNUSABLE_OPTIMIZERS = {
     "LBFGS": "it evaluates the loss several times per step",
     "SparseAdam": "it requires sparse gradients, but optimizers receive dense ones",
 }
@@ -58,7 +58,7 @@ class ParameterOptimizer:
     `.grad` at the caller's gradient for the duration of the step.
     """
 
-    unusable: ClassVar[Mapping[str, str]] = UNUSABLE
+    unusable: ClassVar[Mapping[str, str]] = UNUSABLE_OPTIMIZERS
     is_separate = False
     """Whether a subclass sets each parameter's `.grad` itself; see `separate`."""
 
@@ -67,7 +67,7 @@ class ParameterOptimizer:
         self._vector = parameters
         self._tensors = [nn.Parameter(view) for view in layout.views(parameters)]
         """One view of the vector for each parameter of the model, never fused."""
-        with marked(OWN_OPTIMIZERS):
+        with set_context_var(OWN_OPTIMIZERS):
             self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
         """Each group's members of `_tensors`. `_arrange` may fuse those in `inner.param_groups`."""
@@ -105,7 +105,7 @@ class ParameterOptimizer:
             isinstance(gradient, Tensor)
             and self._is_single_tensor
             and self._is_simple_sgd
-            and is_untouched(self.inner)
+            and has_unmodified_step(self.inner)
             and sgd_step_in_c(self.inner, [gradient])
         ):
             self.has_stepped = True
@@ -137,7 +137,7 @@ class ParameterOptimizer:
     @property
     def only_reads(self) -> bool:
         """Whether a step leaves its gradient unchanged, which also requires having no hooks."""
-        return self._preserves_gradients and is_untouched(self.inner)
+        return self._preserves_gradients and has_unmodified_step(self.inner)
 
     def states(self) -> tuple[dict[str, Any] | None, ...]:
         """Return each parameter's optimizer state, or None, in the order of the groups.
@@ -184,7 +184,7 @@ class ParameterOptimizer:
         stepped_states: list[dict[str, Any] | None] = []
         if self.joined:
             stepped_states = [
-                join_states([state_of[t] for t in s.tensors], s.tensors) for s in self._stepped
+                fuse_states([state_of[t] for t in s.tensors], s.tensors) for s in self._stepped
             ]
             if None in stepped_states:  # Some states cannot be merged.
                 self._arrange(joined=False)
@@ -196,7 +196,7 @@ class ParameterOptimizer:
                 self.inner.state[stepped.parameter] = state
 
     def _parameter_state(
-        self, tensor: nn.Parameter, stepped: Stepped | None
+        self, tensor: nn.Parameter, stepped: SteppedTensor | None
     ) -> dict[str, Any] | None:
         """Extract one parameter's state from that of `stepped`, the tensor that contains it."""
         state = None if stepped is None else self.inner.state.get(stepped.parameter)
@@ -208,8 +208,8 @@ class ParameterOptimizer:
         shape = tensor.shape if span.stop - span.start == tensor.numel() else (-1,)
         return {
             name: value.reshape(-1)[within].view(shape)
-            if is_like(value, stepped.parameter)
-            else own_count(value)
+            if has_shape_of(value, stepped.parameter)
+            else copy_counter(value)
             for name, value in state.items()
         }
 
@@ -221,13 +221,13 @@ class ParameterOptimizer:
     def _arrange(self, *, joined: bool) -> None:
         """Rebuild the groups, fusing adjacent tensors within each group if `joined` is true."""
         pairs = zip(self._tensors, self._layout.spans, strict=True)
-        unfused = {tensor: Stepped(tensor, span, {tensor: span}) for tensor, span in pairs}
+        unfused = {tensor: SteppedTensor(tensor, span, {tensor: span}) for tensor, span in pairs}
         # Without fusing, keep the layout's order, and include the tensors that are in no group.
         self._stepped = [] if joined else list(unfused.values())
         for group, tensors in zip(self.inner.param_groups, self._groups, strict=True):
             in_group = [unfused[tensor] for tensor in tensors]
             if joined:
-                in_group = join_neighbours(in_group, self._vector)
+                in_group = fuse_adjacent(in_group, self._vector)
                 self._stepped += in_group
             group["params"] = [stepped.parameter for stepped in in_group]
         self.joined = joined
@@ -251,7 +251,7 @@ class ParameterOptimizer:
         """Update only this slice of the vector from now on, and discard the state of the rest.
 
         Workers that share one copy of the parameters each keep a different slice. The optimizer
-        must be in `ELEMENTWISE`.
+        must be in `ELEMENTWISE_OPTIMIZERS`.
         """
         replacements: dict[nn.Parameter, nn.Parameter] = {}
         for stepped in self._stepped:
@@ -267,7 +267,7 @@ class ParameterOptimizer:
                 within = slice(start, start + stepped.parameter.numel())
                 self.inner.state[stepped.parameter] = {
                     name: value.reshape(-1)[within].clone()
-                    if is_like(value, parameter) and stepped.parameter is not parameter
+                    if has_shape_of(value, parameter) and stepped.parameter is not parameter
                     else value
                     for name, value in state.items()
                 }
@@ -395,7 +395,9 @@ def _fast_step(optimizer: Optimizer) -> Callable[[], object]:
     """Return the equivalent of `optimizer.step` that takes the functional shortcut if it can."""
     if type(optimizer) is Delayed:
         optimizer._step_wrapped = _fast_step(optimizer.optimizer)
-    return lambda: (is_untouched(optimizer) and functional_step(optimizer)) or optimizer.step()
+    return lambda: (
+        (has_unmodified_step(optimizer) and functional_step(optimizer)) or optimizer.step()
+    )
 
 
 def _without_params(group: Mapping[str, Any]) -> dict[str, Any]:
@@ -408,7 +410,9 @@ def _is_fusable(optimizer: Optimizer) -> bool:
     With `fused=True`, the last few elements of each tensor round differently. That is accepted.
     """
     return (
-        type(optimizer) in ELEMENTWISE and is_untouched(optimizer) and _has_wide_dtypes(optimizer)
+        type(optimizer) in ELEMENTWISE_OPTIMIZERS
+        and has_unmodified_step(optimizer)
+        and _has_wide_dtypes(optimizer)
     )
 
 
@@ -418,13 +422,13 @@ def _has_wide_dtypes(optimizer: Optimizer) -> bool:
     return all(p.dtype in (torch.float32, torch.float64) for g in groups for p in g["params"])
 
 
-def steps_alike_in_parts(optimizer: Optimizer, threads: int) -> bool:
+def can_step_in_slices(optimizer: Optimizer, threads: int) -> bool:
     """Return whether stepping slices cut at multiples of `ALIGNED` matches a whole step bitwise.
 
     Several threads split a tensor at arbitrary points, so they require dtypes in which every
     element is rounded the same way.
     """
-    if type(optimizer) not in ELEMENTWISE or not is_untouched(optimizer):
+    if type(optimizer) not in ELEMENTWISE_OPTIMIZERS or not has_unmodified_step(optimizer):
         return False
     fused = any(group.get("fused") for group in optimizer.param_groups)
     if fused:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 
 @dataclass(eq=False)
-class Stepped:
+class SteppedTensor:
     """A tensor that the optimizer updates: one parameter, or several adjacent ones fused."""
 
     parameter: nn.Parameter
@@ -41,9 +41,9 @@ def _overlap(one: slice, other: slice) -> slice:
     return slice(max(one.start, other.start), min(one.stop, other.stop))
 
 
-def join_neighbours(unfused: Sequence[Stepped], vector: Tensor) -> list[Stepped]:
+def fuse_adjacent(unfused: Sequence[SteppedTensor], vector: Tensor) -> list[SteppedTensor]:
     """Return a new list in which each run of adjacent entries is fused into one."""
-    fused: list[Stepped] = []
+    fused: list[SteppedTensor] = []
     for stepped in unfused:
         if fused and fused[-1].span.stop == stepped.span.start:
             fused[-1].span = slice(fused[-1].span.start, stepped.span.stop)
@@ -55,7 +55,7 @@ def join_neighbours(unfused: Sequence[Stepped], vector: Tensor) -> list[Stepped]
     return fused
 
 
-def join_states(
+def fuse_states(
     states: Sequence[dict[str, Any] | None], tensors: Sequence[nn.Parameter]
 ) -> dict[str, Any] | None:
     """Merge the optimizer states of adjacent tensors into the state of their fused tensor.
@@ -74,7 +74,7 @@ def join_states(
     for name in first:
         values = [None if state is None else state.get(name) for state in states]
         # Concatenate elementwise state. Other state, such as a step count, must be equal in all.
-        if all(map(is_like, values, tensors)):
+        if all(map(has_shape_of, values, tensors)):
             merged[name] = torch.cat([v.reshape(-1) for v in values if v is not None])
         elif all(_is_same(value, first[name]) for value in values):
             merged[name] = first[name]
@@ -89,11 +89,11 @@ def _is_same(one: object, other: object) -> bool:
     return type(one) is type(other) and one == other
 
 
-def own_count(value: Any) -> Any:
+def copy_counter(value: Any) -> Any:
     """Return a copy of a step counter, which the caller may modify in place."""
     return value.clone() if isinstance(value, Tensor) else value
 
 
-def is_like(value: object, parameter: Tensor) -> bool:
+def has_shape_of(value: object, parameter: Tensor) -> bool:
     """Return whether an optimizer state value is a tensor with the parameter's shape."""
     return isinstance(value, Tensor) and value.shape == parameter.shape

@@ -80,20 +80,20 @@ class MixedPrecisionOptimizer(ParameterOptimizer):
         return tensor.to(self._tensors[index].dtype, copy=not self._preserves_gradients)
 
 
-def converted(value: Any, old: torch.dtype, new: torch.dtype) -> Any:
+def cast_nested(value: Any, old: torch.dtype, new: torch.dtype) -> Any:
     """Copy nested containers and dataclasses, casting their tensors of dtype `old` to `new`."""
     kind: Any = type(value)
     if isinstance(value, Tensor):
         return value.to(new) if value.dtype == old else value
     if kind is dict:
-        return {key: converted(item, old, new) for key, item in value.items()}
+        return {key: cast_nested(item, old, new) for key, item in value.items()}
     if isinstance(value, list | tuple | deque):
-        items = [converted(item, old, new) for item in value]
+        items = [cast_nested(item, old, new) for item in value]
         if isinstance(value, deque):
             return deque(items, value.maxlen)
         return getattr(kind, "_make", kind)(items)  # A named tuple is built with `_make`.
     if dataclasses.is_dataclass(kind):
         value = copy.copy(value)
         for field in dataclasses.fields(kind):
-            object.__setattr__(value, field.name, converted(getattr(value, field.name), old, new))
+            object.__setattr__(value, field.name, cast_nested(getattr(value, field.name), old, new))
     return value

@@ -21,7 +21,7 @@ ALIGNMENT = 64
 
 COPIED = 1 << 20
 """The vector size in bytes up to which making a copy is cheaper than avoiding it."""
-ALIGNED = 64
+CUT_MULTIPLE = 64
 """The number of elements at whose multiples a tensor can be cut without changing any rounding.
 
 PyTorch computes the tail of a tensor, which fills no vector register, with instructions that may
@@ -120,7 +120,7 @@ class Layout:
         )
 
     def even_spans(self, parts: int) -> tuple[slice, ...]:
-        """Return slices of nearly equal size, cutting tensors at multiples of `ALIGNED` elements.
+        """Return slices of nearly equal size, cutting tensors at multiples of `CUT_MULTIPLE`.
 
         An elementwise optimizer gives bitwise identical results on these slices and on the whole.
         """
@@ -128,7 +128,7 @@ class Layout:
         for part in range(1, parts):
             goal = self.size * part // parts
             tensor_start = next(span.start for span in self.spans if goal < span.stop)
-            cuts.append(goal - (goal - tensor_start) % ALIGNED)
+            cuts.append(goal - (goal - tensor_start) % CUT_MULTIPLE)
         return tuple(slice(start, stop) for start, stop in pairwise([*cuts, self.size]))
 
     def split_spans(self, parts: int) -> tuple[slice, ...]:
@@ -203,6 +203,6 @@ Values = Dense | SparseVector
 """The forms that a model's gradient (d,) can take."""
 
 
-def joined(values: Dense) -> Tensor:
+def as_flat_tensor(values: Dense) -> Tensor:
     """Return `values` as one tensor (d,), without copying if it already is one."""
     return values if isinstance(values, Tensor) else values.dense()

@@ -28,9 +28,9 @@ except ImportError:  # Installed without a C compiler.
 if not hasattr(_vectors, "all_finite"):  # An editable install that has not been rebuilt.
     _vectors = None
 
-BLOCK = 1 << 19
+MEAN_BLOCK_ELEMENTS = 1 << 19
 """The number of elements that `mean_of` processes at a time, so that they stay in the cache."""
-SMALL = 1 << 16
+SMALL_BYTES = 1 << 16
 """The size in bytes up to which call overhead dominates the cost of a copy."""
 LARGE = 16 << 20
 """The size in bytes from which a copy of a model is worth avoiding, or freeing between uses."""
@@ -49,7 +49,7 @@ def scaled(x: Tensor, factor: float, out: Tensor | None = None) -> Tensor:
 
 def copy_into(out: Tensor, x: Tensor) -> None:
     """Copy a vector (d,) without autograd. The version counter of `out` may stay unchanged."""
-    if _vectors is None or out.nbytes > SMALL or not _vectors.concatenate((x,), out):
+    if _vectors is None or out.nbytes > SMALL_BYTES or not _vectors.concatenate((x,), out):
         out.copy_(x.detach())
 
 
@@ -80,7 +80,7 @@ class Cloner:
         size = x.numel()
         has_room = size in self._spare or len(self._spare) < self.MAX_SIZES
         is_plain = x.is_cpu and x.dtype is torch.float32 and x.layout is torch.strided
-        if not (has_room and is_plain and 4 * size <= SMALL):
+        if not (has_room and is_plain and 4 * size <= SMALL_BYTES):
             return []
         self._spare[size] = [torch.empty_like(x) for _ in range(self.AHEAD)]
         return self._spare[size]
@@ -131,9 +131,9 @@ def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
         out = torch.empty_like(first)
     if _vectors is not None and _vectors.mean(terms, out):
         return out
-    if size > BLOCK and first.is_cpu:
-        for start in range(0, size, BLOCK):
-            span = slice(start, start + BLOCK)
+    if size > MEAN_BLOCK_ELEMENTS and first.is_cpu:
+        for start in range(0, size, MEAN_BLOCK_ELEMENTS):
+            span = slice(start, start + MEAN_BLOCK_ELEMENTS)
             mean_of([term[span] for term in terms], out=out[span])
         return out
     torch.add(first, second, out=out)
@@ -147,7 +147,7 @@ def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
 def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
     """Return `torch.stack(vectors).mean(dim=0)` bitwise, without stacking large vectors (d,)."""
     first = vectors[0]
-    if not is_reduced_in_parts(first):
+    if not should_reduce_in_blocks(first):
         return torch.stack(list(vectors)).mean(dim=0)
     mean = torch.empty_like(first)
     # PyTorch sums a tensor's last few columns in a different order. To round as it does on the
@@ -158,7 +158,7 @@ def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
     return mean
 
 
-def is_reduced_in_parts(vector: Tensor) -> bool:
+def should_reduce_in_blocks(vector: Tensor) -> bool:
     """Whether a vector is large, and one CPU thread sums it, so that splitting changes no bits."""
     return vector.nbytes >= LARGE and vector.is_cpu and torch.get_num_threads() == 1
 

@@ -23,11 +23,11 @@ from torch import Tensor
 from ..cluster import Fault
 from ..experiments.experiment import Experiment
 from .kills import CHECKPOINT_SECONDS
-from .observed import DEADLINE, ObservedRun, run_with_deadline, wrong_with_samples
+from .observed import DEADLINE_SECONDS, ObservedRun, run_with_deadline, wrong_with_samples
 
-KILL_GAPS = (0.0, 0.01, 0.05, 0.2, 0.5)
+KILL_GAP_SECONDS = (0.0, 0.01, 0.05, 0.2, 0.5)
 """Seconds between two kills. A new process needs a few tenths of a second to join."""
-KILLS = 2
+KILLS_PER_RUN = 2
 """Kills per run. Of three initial workers, one survives for the others to copy the model from."""
 JOIN_SECONDS = 0.2
 """Seconds after which the last worker joins."""
@@ -35,7 +35,7 @@ END_OFFSETS = (-0.05, 0.1)
 """With a time budget, the range of the first kill in seconds, relative to the end of the run."""
 PAUSE_SECONDS = (0.001, 0.01, 0.05, 0.2)
 """Durations of a pause, all far below the liveness timeout."""
-PAUSE_GAPS = (0.001, 0.01, 0.05)
+PAUSE_GAP_SECONDS = (0.001, 0.01, 0.05)
 """Seconds between two pauses."""
 EXPECTED_NOTES = (" joined at ", " took longer than the injected")
 """Substrings of the notes that a paused run may report."""
@@ -127,7 +127,9 @@ class Killer(Disturbance):
     def run(self) -> None:
         self._begun.wait()
         self._stopped.wait(self._first_delay)
-        while self.count < self._kills and not self._stopped.wait(self._rng.choice(KILL_GAPS)):
+        while self.count < self._kills and not self._stopped.wait(
+            self._rng.choice(KILL_GAP_SECONDS)
+        ):
             if (victim := self._victim()) is not None:
                 with contextlib.suppress(ProcessLookupError):  # The process has just exited.
                     os.kill(victim, signal.SIGKILL)
@@ -173,7 +175,7 @@ def run_stormy(
     directory: Path,
     seed: str,
     whole: Tensor | None = None,
-    deadline: float = DEADLINE,
+    deadline: float = DEADLINE_SECONDS,
 ) -> StormyRun:
     """Run an experiment and kill random processes. Call from the main thread.
 
@@ -190,7 +192,7 @@ def run_stormy(
         experiment = _with_late_worker(experiment, JOIN_SECONDS)
     end = experiment.budget.seconds
     after = (0.0, 0.0) if end is None else (end + END_OFFSETS[0], end + END_OFFSETS[1])
-    with Killer(seed, KILLS, after) as killer:
+    with Killer(seed, KILLS_PER_RUN, after) as killer:
         run, seconds = run_with_deadline(
             experiment,
             directory,
@@ -212,7 +214,7 @@ class Pauser(Disturbance):
     """Briefly suspends one process at a time with SIGSTOP."""
 
     def run(self) -> None:
-        while not self._stopped.wait(self._rng.choice(PAUSE_GAPS)):
+        while not self._stopped.wait(self._rng.choice(PAUSE_GAP_SECONDS)):
             if (victim := self._victim()) is not None:
                 self._pause(victim, self._rng.choice(PAUSE_SECONDS))
 
@@ -260,7 +262,7 @@ def run_paused(
     seed: str,
     whole: Tensor | None = None,
     join: float | None = None,
-    deadline: float = DEADLINE,
+    deadline: float = DEADLINE_SECONDS,
 ) -> PausedRun:
     """Run an experiment and pause its processes at random. Call from the main thread.
 

@@ -26,7 +26,7 @@ from ..experiments.simulator.simulation import Simulation
 from ..methods.elastic import ElasticMethod
 from ..runtime.engine.clock import nanoseconds
 from ..runtime.engine.tasks import Task
-from ..tensors.parameters import Dense, joined
+from ..tensors.parameters import Dense, as_flat_tensor
 from .audit import random_cluster
 from .experiments import small_experiment
 
@@ -135,7 +135,7 @@ class ElasticAudit(Simulation):
         return coroutine
 
     def all_reduce(self, node: Node, values: Dense, group: Group, tag: Tag) -> Awaitable[Tensor]:
-        self._inputs.setdefault(tag, {})[node.rank] = joined(values).clone()
+        self._inputs.setdefault(tag, {})[node.rank] = as_flat_tensor(values).clone()
         return super().all_reduce(node, values, group, tag)
 
     def next_round(self, task: Task) -> bool:

@@ -1,7 +1,7 @@
 """The training script that `jobs.check_job` starts on each rank, for `offbeat doctor`.
 
-It trains once and prints `TRAINED`. It then trains again until rank 1 raises, which must end the
-whole job. A rank that hangs prints its stacks and exits through `faulthandler`.
+It trains once and prints `TRAINED_MESSAGE`. It then trains again until rank 1 raises, which must
+end the whole job. A rank that hangs prints its stacks and exits through `faulthandler`.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from torch import nn
 
 from ..core.method import Method
 from ..distributed import distribute
-from .jobs import ERROR, JOB_METHODS, TRAINED, backend_for
+from .jobs import ERROR, JOB_METHODS, TRAINED_MESSAGE, backend_for
 
 EPOCHS, STEPS = 2, 12
-FAILING = 30
+EXIT_TIMEOUT_SECONDS = 30
 """Seconds within which an exception must end the job."""
 
 
@@ -40,7 +40,9 @@ def train(device: torch.device, method: Method | None, *, fails: bool) -> None:
             total = torch.zeros((), device=device)
             for step in range(STEPS):
                 if fails and step == STEPS // 2:
-                    faulthandler.dump_traceback_later(FAILING * (1 if rank == 1 else 2), exit=True)
+                    faulthandler.dump_traceback_later(
+                        EXIT_TIMEOUT_SECONDS * (1 if rank == 1 else 2), exit=True
+                    )
                     if rank == 1:
                         raise RuntimeError(ERROR)
                 time.sleep(0.01 * rank)  # Make the lower ranks wait in the collectives below.
@@ -67,7 +69,7 @@ def main(device_type: str, method_name: str, limit: str) -> None:
         torch.accelerator.set_device_index(device := torch.device(device_type, index))
     dist.init_process_group(backend_for(device_type, int(os.environ["WORLD_SIZE"])))
     train(device, method, fails=False)
-    print(TRAINED, flush=True)
+    print(TRAINED_MESSAGE, flush=True)
     dist.barrier()
     train(device, method, fails=True)
 

@@ -22,7 +22,7 @@ JOB_METHODS: dict[str, Method] = {
     "DiLoCo(local_steps=4)": DiLoCo(local_steps=4),
 }
 """One method for each family and each way to communicate."""
-TRAINED, ERROR = "offbeat doctor: trained", "offbeat doctor: a deliberate error"
+TRAINED_MESSAGE, ERROR = "offbeat doctor: trained", "offbeat doctor: a deliberate error"
 """What each rank prints after training, and the message of the exception that rank 1 raises."""
 _STACK_DUMP_HEADER = "Timeout ("
 """`faulthandler` prints this before the stacks of all threads."""
@@ -71,7 +71,7 @@ def check_job(method: str, device_type: str, ranks: int, *, launches: bool, limi
         file.seek(0)
         output = file.read()
     hangs = hangs or _STACK_DUMP_HEADER in output
-    if output.count(TRAINED) != ranks:
+    if output.count(TRAINED_MESSAGE) != ranks:
         raise AssertionError(f"training {'hangs' if hangs else 'fails'}\n{output}")
     if launches and "training with" not in output:  # `launch` prints this when it replaces DDP.
         raise AssertionError(f"the method was not used\n{output}")

@@ -20,7 +20,7 @@ from torch import Tensor
 from ..cluster import Fault
 from ..experiments.experiment import Experiment
 from .chaos import VARIABLE, Saboteur, count_awaits
-from .observed import DEADLINE, ObservedRun, run_with_deadline, wrong_with_samples
+from .observed import DEADLINE_SECONDS, ObservedRun, run_with_deadline, wrong_with_samples
 
 FAILURE_SECONDS = 10.0
 """Seconds within which a run must end if it cannot continue."""
@@ -102,7 +102,7 @@ def run_killed(
     experiment: Experiment,
     where: Saboteur,
     directory: Path,
-    deadline: float = DEADLINE,
+    deadline: float = DEADLINE_SECONDS,
     checkpoint_every: float | None = None,
 ) -> KilledRun:
     """Run an experiment and kill a process at the chosen await. Call from the main thread.
@@ -187,7 +187,7 @@ def run_recovering(
     where: Saboteur,
     directory: Path,
     whole: Tensor | None,
-    deadline: float = DEADLINE,
+    deadline: float = DEADLINE_SECONDS,
 ) -> RecoveredRun:
     """Run an experiment with checkpoints and kill a process at the chosen await.
 
@@ -203,7 +203,7 @@ def run_rejoining(
     where: Saboteur,
     directory: Path,
     at: float,
-    deadline: float = DEADLINE,
+    deadline: float = DEADLINE_SECONDS,
 ) -> RejoinedRun:
     """Run an experiment, kill a worker at the chosen await and let it rejoin at `at` seconds.
 

@@ -28,7 +28,7 @@ from ..runtime.engine.causes import Kind
 from ..runtime.recording.journal import read_journal
 from ..util.errors import RunError
 
-DEADLINE = 120.0
+DEADLINE_SECONDS = 120.0
 """Seconds after which a run counts as hung."""
 UNREPORTED_GRADIENTS = 128
 """An upper bound on the gradients that a worker computes between two reports, 0.25 s apart."""

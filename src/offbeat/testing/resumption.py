@@ -37,7 +37,7 @@ def check_resume(method: Method, *, workers: int = 4) -> None:
         method, workers=workers, steps=16, momentum=0.5, cluster=cluster, evaluate_every=10**6
     )
     expected, name = Simulation(experiment).run(), type(method).__name__
-    run, resumptions = stopped_and_resumed(
+    run, resumptions = run_with_resumptions(
         lambda: Simulation(experiment), Simulation.run, expected.seconds / 4
     )
     assert resumptions, f"{name} cannot be saved: some node is never between two rounds"
@@ -61,7 +61,7 @@ def is_same_run(run: Run, other: Run) -> bool:
     )
 
 
-def stopped_and_resumed(
+def run_with_resumptions(
     make: Callable[[], S], run: Callable[[S, Callable[[Simulation], None]], R], every: float
 ) -> tuple[R, list[tuple[int, int]]]:
     """Run a simulation, and replace it with a new one from disk after each checkpoint.

@@ -11,11 +11,11 @@ from ..core.method import Method
 from ..problems import LeastSquares
 from . import simulated, small_experiment
 
-WARMUP = 64
+WARMUP_ROUNDS = 64
 """Initial rounds that are not measured, since a method may communicate differently at first."""
-ROUNDS = 32
+MEASURED_ROUNDS = 32
 """Measured rounds: a multiple of the common communication periods."""
-END = 4
+FINAL_ROUNDS = 4
 """Final rounds that are not measured, since a method may communicate differently at the end."""
 LAYERS = 4
 
@@ -59,13 +59,13 @@ def models_sent(method: Method, workers: int, *, side: int = 32) -> float:
         small_experiment(
             method,
             workers=workers,
-            steps=WARMUP + ROUNDS + END,
+            steps=WARMUP_ROUNDS + MEASURED_ROUNDS + FINAL_ROUNDS,
             problem=problem,
-            evaluate_every=ROUNDS * workers * problem.batch_size,
+            evaluate_every=MEASURED_ROUNDS * workers * problem.batch_size,
             evaluator="auto",
         )
     )
-    # Metrics are recorded every `ROUNDS` rounds. Take the two rows that follow the warm-up.
-    before, after = run.metrics[WARMUP // ROUNDS :][:2]
+    # Metrics are recorded every `MEASURED_ROUNDS` rounds. Take the two rows after the warm-up.
+    before, after = run.metrics[WARMUP_ROUNDS // MEASURED_ROUNDS :][:2]
     gradients = (after.samples - before.samples) / problem.batch_size
     return (after.bytes - before.bytes) / (gradients * 4 * dimension)  # 4 bytes per float32.

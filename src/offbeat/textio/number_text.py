@@ -27,17 +27,17 @@ _TO_PYTHON = {".": str.maketrans("", "", ", '"), ",": str.maketrans(",", ".", ".
 _EITHER = re.compile("|".join(pattern.pattern for pattern in _NUMBER.values()))
 
 
-def plain(text: str) -> str:
+def replace_typography(text: str) -> str:
     """Replace typographic minus signs, spaces and apostrophes."""
     return text if text.isascii() else text.translate(_TYPOGRAPHY)
 
 
 def is_number(text: str) -> bool:
     """Return whether text is a number with either decimal separator."""
-    return _EITHER.fullmatch(plain(text)) is not None
+    return _EITHER.fullmatch(replace_typography(text)) is not None
 
 
-def decimal_of(texts: Iterable[str]) -> Decimal | None:
+def detect_decimal_separator(texts: Iterable[str]) -> Decimal | None:
     """Return the decimal separator of the first number that is valid with only one of them."""
     for text in texts:
         if "." in text or "," in text:
@@ -48,7 +48,7 @@ def decimal_of(texts: Iterable[str]) -> Decimal | None:
 
 
 def to_numbers(texts: Sequence[str], decimal: Decimal) -> NDArray[np.float64]:
-    """Convert `plain` texts to numbers, with NaN for any that is not a number."""
+    """Convert `replace_typography` texts to numbers, with NaN for any that is not a number."""
     match = _NUMBER[decimal].fullmatch
     joined = "\n".join(text if match(text) else "nan" for text in texts)
     return np.array(joined.translate(_TO_PYTHON[decimal]).split(), dtype=np.float64)

@@ -41,7 +41,7 @@ def detect_layout(
     text: str, source: str, header: bool | None, delimiter: str | None, extended: bool
 ) -> tuple[Layout, str]:
     """Return the layout and the text of the data rows. See `read_table` for the arguments."""
-    text = normalized(text)
+    text = normalize_unicode(text)
     if hint := re.match(r'"?sep=(.)"?(?=\n)', text):  # Excel's declaration of the delimiter.
         text, delimiter = text[hint.end() :], delimiter or hint[1]
     # The parsers need a one-character delimiter, so replace `::` with a tab.
@@ -68,11 +68,11 @@ def detect_layout(
     else:
         names = [str(k) for k in range(max(width, len(rows[0].cells) if rows else 0))]
     body = text.split("\n", rows[0].line - 1)[-1] if rows else ""
-    column_names = tuple(numbered_repeats(names) if extended else names)
+    column_names = tuple(number_repeated_names(names) if extended else names)
     return Layout(column_names, has_header, delimiter, rows), body
 
 
-def numbered_repeats(names: Iterable[str]) -> Iterator[str]:
+def number_repeated_names(names: Iterable[str]) -> Iterator[str]:
     """Rename a repeated `x` to `x.1`, `x.2` and so on, as pandas does."""
     seen = Counter[str]()
     for name in names:
@@ -80,7 +80,7 @@ def numbered_repeats(names: Iterable[str]) -> Iterator[str]:
         seen[name] += 1
 
 
-def normalized(text: str) -> str:
+def normalize_unicode(text: str) -> str:
     """Normalize Unicode, so that values that look the same fall into one category."""
     return unicodedata.normalize("NFC", text).replace("\u00a0", " ")
 

@@ -23,8 +23,15 @@ from numpy.typing import NDArray
 
 from .number_text import MISSING as MISSING
 from .number_text import Decimal as Decimal
-from .number_text import decimal_of, is_number, plain, to_numbers
-from .table_layout import Layout, Row, detect_layout, normalized, numbered_repeats, split_rows
+from .number_text import detect_decimal_separator, is_number, replace_typography, to_numbers
+from .table_layout import (
+    Layout,
+    Row,
+    detect_layout,
+    normalize_unicode,
+    number_repeated_names,
+    split_rows,
+)
 from .text import DataError, read_text
 
 if TYPE_CHECKING:
@@ -183,8 +190,8 @@ class Table(ABC):
         self, column: str | int, cells: Cells, *, missing: bool = False, infinite: bool = False
     ) -> NDArray[np.float64]:
         """Like `numbers`, but convert `cells`, which may be an edited copy of the column."""
-        texts, where = list(map(plain, cells.values)), self.describe(column)
-        decimal = self.decimal or decimal_of(texts) or self._usual_decimal
+        texts, where = list(map(replace_typography, cells.values)), self.describe(column)
+        decimal = self.decimal or detect_decimal_separator(texts) or self._usual_decimal
         values = to_numbers(texts, decimal or ".")
         if self.on_mixed_decimals and _fill_with_other_separator(values, texts, decimal):
             self.on_mixed_decimals(f"{self.source}: {where} has both decimal points and commas")
@@ -260,7 +267,7 @@ class FrameTable(Table):
         if levels := [name for name in frame.index.names if name and name not in frame.columns]:
             frame = frame.reset_index(levels)
         names = (re.sub(r"^Unnamed: \d+$", "", str(name).strip()) for name in frame.columns)
-        super().__init__(source, numbered_repeats(names), decimal)
+        super().__init__(source, number_repeated_names(names), decimal)
         columns: list[Any] = [column for _, column in frame.items()]
         self._columns = [c.dt.total_seconds() if c.dtype.kind == "m" else c for c in columns]
         self._length = len(frame)
@@ -281,7 +288,7 @@ class FrameTable(Table):
         for column in (self._columns[k] for k in columns):
             texts = column.astype(str).to_numpy(object, copy=True)
             texts[column.isna().to_numpy()] = ""
-            yield Cells.of(texts).map(lambda text: normalized(text).strip())
+            yield Cells.of(texts).map(lambda text: normalize_unicode(text).strip())
 
 
 class _TextTable(Table):
@@ -293,7 +300,9 @@ class _TextTable(Table):
         super().__init__(source, layout.names, decimal)
         self.has_header, self.delimiter = layout.has_header, layout.delimiter
         self._extended, self._sample = extended, layout.sample
-        self._usual_decimal = decimal_of(cell for row in layout.sample for cell in row.cells)
+        self._usual_decimal = detect_decimal_separator(
+            cell for row in layout.sample for cell in row.cells
+        )
         self._body = (body.expandtabs() if self.delimiter == " " else body).encode()
         # Trailing delimiters can make a row wider than the header.
         self._width = max([len(self.names), *(row.width for row in layout.sample)])
@@ -482,7 +491,7 @@ def _fill_with_other_separator(
     """
     failed = [k for k in np.flatnonzero(np.isnan(values)).tolist() if is_number(texts[k])]
     with_separator = (text for text in texts if "." in text or "," in text)
-    if not failed or not all(decimal_of([text]) for text in with_separator):
+    if not failed or not all(detect_decimal_separator([text]) for text in with_separator):
         return False
     values[failed] = to_numbers([texts[k] for k in failed], "." if decimal == "," else ",")
     return True

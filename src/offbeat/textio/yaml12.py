@@ -25,7 +25,7 @@ MAX_ALIASED = 100_000
 """The maximum number of values that the aliases of a document may expand to."""
 
 
-class Rejected(yaml.MarkedYAMLError):
+class RejectedDocument(yaml.MarkedYAMLError):
     """A document that PyYAML would accept has a duplicate key or exceeds a limit."""
 
 
@@ -88,7 +88,7 @@ def _require_depth(depth: int, mark: yaml.Mark) -> None:
 
 
 def _error(problem: str, mark: yaml.Mark) -> yaml.YAMLError:
-    return Rejected(problem=problem, problem_mark=mark)
+    return RejectedDocument(problem=problem, problem_mark=mark)
 
 
 class _Dumper(yaml.SafeDumper):

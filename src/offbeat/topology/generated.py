@@ -10,7 +10,7 @@ import networkx as nx
 
 from .base import Topology
 
-TRIES = 100
+MAX_SEEDS_TRIED = 100
 """Maximum number of seeds tried to find a connected graph."""
 
 
@@ -63,7 +63,7 @@ class RandomRegular(Generated):
 
     def generate(self, size: int) -> nx.Graph[int]:
         self.require_size(size)
-        for k in range(TRIES):
+        for k in range(MAX_SEEDS_TRIED):
             graph = nx.random_regular_graph(self.degree, size, seed=self.seed + k)
             if nx.is_connected(graph):
                 return graph
@@ -106,7 +106,7 @@ class SmallWorld(Generated):
         self.require_size(size)
         try:
             return nx.connected_watts_strogatz_graph(
-                size, self.neighbors, self.rewiring, tries=TRIES, seed=self.seed
+                size, self.neighbors, self.rewiring, tries=MAX_SEEDS_TRIED, seed=self.seed
             )
         except nx.NetworkXError:
             raise _unconnected(
@@ -131,6 +131,6 @@ def _require_seed(seed: int) -> None:
 
 def _unconnected(name: str, size: int, setting: str) -> ValueError:
     return ValueError(
-        f"{name} produced no connected graph of {size} workers in {TRIES} attempts: increase "
-        f"{setting}"
+        f"{name} produced no connected graph of {size} workers in {MAX_SEEDS_TRIED} attempts: "
+        f"increase {setting}"
     )

@@ -14,7 +14,7 @@ import numpy as np
 
 from . import Topology
 from .mixing import Matrix
-from .spectra import SCIPY, are_doubly_stochastic, first_matrices
+from .spectra import SPARSE_LINALG, are_doubly_stochastic, first_matrices
 
 
 def effective_neighbors(topology: Topology, size: int, decay: float) -> float:
@@ -54,8 +54,10 @@ def quadratic_rate(topology: Topology, size: int, lr: float, noise: float) -> fl
         return moments.ravel()
 
     start = np.ones(size**2)
-    operator = SCIPY.LinearOperator((size**2, size**2), matvec=apply_period, dtype=np.float64)
-    growth = SCIPY.eigs(operator, k=1, v0=start)[0] if size > 1 else apply_period(start)
+    operator = SPARSE_LINALG.LinearOperator(
+        (size**2, size**2), matvec=apply_period, dtype=np.float64
+    )
+    growth = SPARSE_LINALG.eigs(operator, k=1, v0=start)[0] if size > 1 else apply_period(start)
     return 1 - float(abs(growth[0])) ** (1 / len(matrices))
 
 

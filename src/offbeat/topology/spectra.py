@@ -16,9 +16,9 @@ from . import Topology
 from .mixing import Matrix, mixing_entries, require_column_stochastic
 
 Sparse = scipy.sparse.csr_array
-SCIPY: Any = linalg
+SPARSE_LINALG: Any = linalg
 """`scipy.sparse.linalg` as `Any`, because its published type annotations are wrong."""
-DENSE = 512
+MAX_DENSE_WORKERS = 512
 """The most workers for which eigenvalues are computed densely instead of iteratively."""
 
 
@@ -109,13 +109,13 @@ def _second_eigenvalue_of_product(factors: Sequence[Sparse]) -> float:
             y = factor @ y
         return y - x.mean(axis=0)
 
-    if size > DENSE:
+    if size > MAX_DENSE_WORKERS:
         start = _start_vector(size)
         if np.linalg.norm(deflated(start)) < 1e-12 * np.linalg.norm(start):
             return 0.0  # ARPACK cannot iterate on a zero operator.
-        operator = SCIPY.LinearOperator((size, size), matvec=deflated, dtype=np.float64)
+        operator = SPARSE_LINALG.LinearOperator((size, size), matvec=deflated, dtype=np.float64)
         symmetric = len(factors) == 1 and abs(factors[0] - factors[0].T).max() < 1e-15
-        solve = SCIPY.eigsh if symmetric else SCIPY.eigs
+        solve = SPARSE_LINALG.eigsh if symmetric else SPARSE_LINALG.eigs
         # If the iteration does not converge, fall back to the dense computation below.
         with contextlib.suppress(linalg.ArpackNoConvergence):
             largest = solve(
@@ -145,11 +145,13 @@ def _estimate_second_eigenvalue(first: Sequence[Sparse], second: Sequence[Sparse
 
     values: list[float] = []
     for k in (0, 1):
-        if size > DENSE:
-            operator = SCIPY.LinearOperator(
+        if size > MAX_DENSE_WORKERS:
+            operator = SPARSE_LINALG.LinearOperator(
                 (size, size), matvec=functools.partial(apply_mean, k), dtype=np.float64
             )
-            _, vectors = SCIPY.eigsh(operator, k=1, which="LA", v0=_start_vector(size), tol=1e-6)
+            _, vectors = SPARSE_LINALG.eigsh(
+                operator, k=1, which="LA", v0=_start_vector(size), tol=1e-6
+            )
         else:
             _, vectors = np.linalg.eigh(apply_mean(k, np.eye(size)))
         vector = vectors[:, -1]  # The top eigenvector of sample k.

@@ -28,7 +28,7 @@ MIN_SCHEDULED_BYTES = 1 << 16
 BUFFERED_SECONDS = 0.01
 """Seconds of unsent data that the kernel may buffer. With more, a connection would keep sending
 after its turn has ended."""
-MIN_BUFFERED = 1 << 17
+MIN_BUFFERED_BYTES = 1 << 17
 """Lower bound on the kernel's buffer limit, in bytes."""
 MIN_SPEEDUP = 1.25
 """Concurrent writers are allowed if they raise the throughput by at least this factor."""
@@ -46,7 +46,7 @@ REMEASURE_SECONDS = 60.0
 
 def limit_unsent(sock: socket.socket, bandwidth: float) -> None:
     """Limit the kernel's unsent data to `BUFFERED_SECONDS` at `bandwidth` bytes per second."""
-    limit = max(MIN_BUFFERED, min(int(BUFFERED_SECONDS * bandwidth), 1 << 30))
+    limit = max(MIN_BUFFERED_BYTES, min(int(BUFFERED_SECONDS * bandwidth), 1 << 30))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limit)
 
 

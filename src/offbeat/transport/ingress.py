@@ -21,7 +21,7 @@ import termios
 from collections.abc import Callable
 from pathlib import Path
 
-from .egress import BUFFERED_SECONDS, MIN_BUFFERED, MIN_SCHEDULED_BYTES, LinkScheduler
+from .egress import BUFFERED_SECONDS, MIN_BUFFERED_BYTES, MIN_SCHEDULED_BYTES, LinkScheduler
 
 _BYTES_RECEIVED, _MIN_RTT = struct.Struct("@128xQ"), struct.Struct("@148xI")
 """`tcpi_bytes_received` and `tcpi_min_rtt` (in microseconds) of Linux's `struct tcp_info`."""
@@ -60,7 +60,7 @@ class Ingress:
         """The receive buffer size in bytes, or infinity if this class does not control it."""
         with contextlib.suppress(OSError):
             if not sock.getsockopt(socket.SOL_SOCKET, _SO_BUF_LOCK):  # Respect an explicit size.
-                self._set_buffer(MIN_BUFFERED)
+                self._set_buffer(MIN_BUFFERED_BYTES)
         self._received, self._sampled_at = 0, math.inf
         """Total bytes received at the last tick, and its time. Infinite before the first tick."""
 

@@ -21,9 +21,9 @@ from .stream import Stream
 from .wire.framing import FrameError
 from .wire.streams import Connection
 
-STEPS_PER_EVENT = 32
+MAX_READS_PER_EVENT = 32
 """Maximum number of receives from one peer before the others are served."""
-PAUSE_SECONDS = 1.0
+MIN_STALL_SECONDS = 1.0
 """If this thread stalls for longer, the stall does not count toward the peers' silence."""
 FILE_LIMIT = 1 << 16
 """The soft limit on open files that a mesh requests, capped by the hard limit. A higher one would
@@ -63,7 +63,7 @@ class Mesh:
         self._host = host
         self._on_frame, self._on_lost, self._on_joined = on_frame, on_lost, on_joined
         self._on_tick, self._tick_seconds = on_tick, tick
-        self.timeout_of: Callable[[int], float] = lambda host: timeout
+        self.liveness_timeout_of: Callable[[int], float] = lambda host: timeout
         """Returns the liveness timeout of the peer with this ID, in seconds."""
         self.silences: dict[int, float] = {}
         """The seconds of silence after which each peer was dropped, if that was the reason."""
@@ -122,7 +122,7 @@ class Mesh:
     def stall(self) -> float:
         """The duration of this thread's current or just-ended stall, in seconds."""
         (duration, ended_at), now = self._last_stall, time.monotonic()
-        just_ended = now - ended_at < PAUSE_SECONDS
+        just_ended = now - ended_at < MIN_STALL_SECONDS
         return max(now - self._ticked_at, duration if just_ended else 0.0)
 
     def concatenate(self, pieces: Sequence[Tensor], *, read_only: bool) -> Tensor | None:
@@ -182,7 +182,7 @@ class Mesh:
         # A late tick means that this process stalled, which must not count as the peers' silence.
         stall = now - self._ticked_at - self._tick_seconds
         self._ticked_at = now
-        if stall < PAUSE_SECONDS:
+        if stall < MIN_STALL_SECONDS:
             stall = 0.0
         else:
             self._last_stall = stall, now
@@ -223,7 +223,7 @@ class Mesh:
             own=self._host,
             reactor=self.reactor,
             on_ready=lambda: self._serve(peer),
-            timeout=self.timeout_of(host),
+            timeout=self.liveness_timeout_of(host),
             scheduler=self._egress,
             on_queued=self._count_queued,
         )
@@ -251,7 +251,7 @@ class Mesh:
     def _drain_queue(self, peer: Peer) -> None:
         """Deliver the frames in a peer's shared-memory queue."""
         try:
-            for _ in range(STEPS_PER_EVENT):
+            for _ in range(MAX_READS_PER_EVENT):
                 parts = peer.queues.take()
                 if parts is None or self.reactor.stopping:
                     return
@@ -262,7 +262,7 @@ class Mesh:
     def _receive(self, peer: Peer) -> None:
         """Deliver a peer's frames until none is left, or other peers need to be served."""
         try:
-            for _ in range(STEPS_PER_EVENT):
+            for _ in range(MAX_READS_PER_EVENT):
                 parts = peer.receive()
                 if parts is not None:
                     self.reactor.call(self._on_frame, peer.host, parts)

@@ -23,9 +23,9 @@ from .egress import LinkScheduler
 from .ingress import Ingress
 from .reactor import Reactor
 from .shm.buffers import MIN_SHARED_BYTES, Loan, Pool, ReturnedRange
-from .shm.mappings import BUFFER_LIMIT, DescriptorReceiver, Mappings, NoDescriptorLeft
+from .shm.mappings import MAX_PEER_BUFFERS, DescriptorReceiver, Mappings, NoDescriptorLeft
 from .shm.payload import Where, compose, split
-from .shm.queues import WAKE, QueuePair, may_offer
+from .shm.queues import RECEIVER_ASLEEP, QueuePair, may_offer
 from .stream import Stream
 from .wire.framing import FrameError, FrameReader, Kind, receive_into
 from .wire.streams import has_unread
@@ -85,7 +85,7 @@ class Peer:
         self._should_offer_queue = self._is_local and may_offer(limit) and not is_low_traffic
         """Whether to offer the peer a shared-memory queue when its first small frame arrives."""
         self._known: set[int] = set()
-        """The numbers of this process's buffers that count toward the peer's `BUFFER_LIMIT`."""
+        """The numbers of this process's buffers that count toward the peer's `MAX_PEER_BUFFERS`."""
         self._announced: set[int] = set()
         """The buffers in `_known` whose descriptors have been sent."""
         self.released: deque[int] = deque()
@@ -223,7 +223,7 @@ class Peer:
         stream = self.stream
         with stream.lock:
             written = stream.sendable and queue.write(parts, self.queues.sent)
-            if written == WAKE:  # The receiver is asleep, so wake it through the socket.
+            if written == RECEIVER_ASLEEP:  # The receiver is asleep, so wake it through the socket.
                 stream.push(Kind.HEARTBEAT)
         return written > 0
 
@@ -350,11 +350,11 @@ class Peer:
         return None
 
     def _reserve_buffer(self, buffer: int) -> bool:
-        """Count a buffer toward the peer's `BUFFER_LIMIT`. Return False if the limit is reached."""
+        """Count a buffer toward the peer's `MAX_PEER_BUFFERS`. Return False at the limit."""
         if buffer in self._known:
             return True
         with self.stream.lock:  # Other threads may be adding buffers too.
-            if len(self._known) >= BUFFER_LIMIT:
+            if len(self._known) >= MAX_PEER_BUFFERS:
                 return False
             self._known.add(buffer)
         return True

@@ -20,7 +20,7 @@ from .mesh import Mesh
 from .peer import Part
 from .wire.handshake import DuplicatePeerError, PeerTimeoutError, dial
 from .wire.liveness import LIVENESS_TIMEOUT
-from .wire.streams import Connection, chosen_count, dial_bundle, sockets_of
+from .wire.streams import Connection, dial_bundle, sockets_of, stream_count_override
 from .wire.tls import TLS
 
 RETRY_SECONDS = 0.1
@@ -86,7 +86,7 @@ class Transport:
             raise ValueError(f"process {host}: the secret is empty")
         self.host = host
         self._secret = secret
-        self._stream_count = chosen_count()
+        self._stream_count = stream_count_override()
         self._max_frame_bytes = max_frame_bytes
         self._buffer_bytes = socket_buffer_bytes
         self._tls = None if tls is None else tls.context(server=False)
@@ -357,7 +357,7 @@ class Transport:
 
     def set_liveness_timeout(self, liveness_timeout: Callable[[int], float]) -> None:
         """Replace `patience` with a function of the peer's ID. Call it before any peer connects."""
-        self._mesh.timeout_of = liveness_timeout
+        self._mesh.liveness_timeout_of = liveness_timeout
 
     def silence_before_loss(self, host: int) -> tuple[float, float]:
         """Return the seconds that a just-lost peer was silent and that this process was stalled."""

@@ -25,7 +25,7 @@ def is_call(text: str) -> bool:
     return _CALL.fullmatch(text) is not None
 
 
-def config_of(text: str) -> dict[str, Any]:
+def call_to_config(text: str) -> dict[str, Any]:
     """Convert a name or a call to the dictionary that a config file would contain.
 
     `TopK` gives `{"class_path": "TopK"}`, and `TopK(k=3)` adds `"init_args": {"k": 3}`. A name such
@@ -82,7 +82,7 @@ def with_underscores(options: Sequence[str]) -> list[str]:
     return [*respelled, *options[end:]]
 
 
-def nearest(name: str, known: Iterable[str], otherwise: str = "") -> str:
+def did_you_mean(name: str, known: Iterable[str], otherwise: str = "") -> str:
     """Return "; did you mean X?" with the known names that resemble `name`, or `otherwise`."""
     by_lower = {k.lower(): k for k in known}
     # Also match a name by its capitals, so that `lsgd` suggests `LocalSGD`.

@@ -22,7 +22,7 @@ OWN_COLLECTIVES = ContextVar("own_collectives", default=False)
 
 
 @contextmanager
-def marked(variable: ContextVar[T], value: T = True) -> Generator[None]:
+def set_context_var(variable: ContextVar[T], value: T = True) -> Generator[None]:
     """Set a context variable for the duration of the block."""
     token = variable.set(value)
     try:
@@ -46,7 +46,7 @@ def is_called_from(module: str | tuple[str, ...], through: str = "") -> bool:
     return False
 
 
-def user_line() -> str:
+def user_call_site() -> str:
     """Return `file:line` of the innermost frame outside offbeat and installed packages."""
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename

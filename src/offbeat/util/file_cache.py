@@ -28,7 +28,7 @@ def files_in(path: PathName) -> Iterator[str]:
         yield from filter(os.path.isfile, names)
 
 
-def stamp(paths: Iterable[PathName | None]) -> int:
+def hash_file_stats(paths: Iterable[PathName | None]) -> int:
     """Return a number that changes when the files are written, replaced, added or removed."""
     result = 0
     for file in (file for path in paths if path for file in files_in(path)):
@@ -40,7 +40,7 @@ def stamp(paths: Iterable[PathName | None]) -> int:
 
 
 class _Result(NamedTuple, Generic[T]):
-    """A cached value, and the `stamp` of the files that it was read from."""
+    """A cached value, and the `hash_file_stats` of the files that it was read from."""
 
     files_hash: int
     value: T
@@ -62,7 +62,7 @@ class FileCache(Generic[T]):
         self._slot = functools.lru_cache(maxsize)(new_slot)
 
     def __call__(self, *arguments: Any) -> T:
-        slot, files_hash = self._slot(*arguments), stamp(self._paths(*arguments))
+        slot, files_hash = self._slot(*arguments), hash_file_stats(self._paths(*arguments))
         if not slot or slot[0].files_hash != files_hash:
             slot[:] = [_Result(files_hash, self._read(*arguments))]
         return slot[0].value

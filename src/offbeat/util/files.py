@@ -11,9 +11,9 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-PART = ".part-"
+PARTIAL_PREFIX = ".part-"
 """Name prefix of files and directories that are still being written."""
-_OLD_PREFIX = f"{PART}old-"
+_OLD_PREFIX = f"{PARTIAL_PREFIX}old-"
 """Name prefix of a directory that is being replaced."""
 _BLOCK_BYTES = 16 << 20
 
@@ -24,7 +24,7 @@ Content = bytes | memoryview
 @contextmanager
 def atomic_write(path: Path) -> Generator[Path]:
     """Yield a temporary path that atomically replaces `path` if the `with` block succeeds."""
-    part = path.with_name(f"{PART}{path.name}")
+    part = path.with_name(f"{PARTIAL_PREFIX}{path.name}")
     try:
         yield part
         os.replace(part, path)
@@ -76,14 +76,14 @@ else:
 def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
     """Write a directory of files in the given order, replacing any existing directory.
 
-    If the process is killed at any point, `put_back` leaves either the old or the new directory
-    complete.
+    If the process is killed at any point, `restore_interrupted` leaves either the old or the new
+    directory complete.
 
     Raises:
         OSError: if the directory cannot be written. The partial copy is removed.
     """
     folder = path.parent
-    draft = folder / f"{PART}{path.name}"
+    draft = folder / f"{PARTIAL_PREFIX}{path.name}"
     try:
         folder.mkdir(parents=True, exist_ok=True)
         _remove_partial(folder)
@@ -123,7 +123,7 @@ def _blocks(content: Content) -> Iterator[memoryview]:
             view.obj.madvise(mmap.MADV_DONTNEED)
 
 
-def put_back(folder: Path) -> None:
+def restore_interrupted(folder: Path) -> None:
     """Restore directories in `folder` whose replacement was interrupted between its renames."""
     for old in folder.glob(f"{_OLD_PREFIX}*"):
         path = folder / old.name.removeprefix(_OLD_PREFIX)
@@ -133,8 +133,8 @@ def put_back(folder: Path) -> None:
 
 def _remove_partial(folder: Path) -> None:
     """Remove the partial directories that killed writers left behind."""
-    put_back(folder)
-    for leftover in folder.glob(f"{PART}*"):
+    restore_interrupted(folder)
+    for leftover in folder.glob(f"{PARTIAL_PREFIX}*"):
         shutil.rmtree(leftover, ignore_errors=True)
 
 

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
 
-NOTICE = 10.0
+NOTICE_SECONDS = 10.0
 """Seconds before the first reminder during a wait, and between reminders."""
 
 
@@ -19,22 +19,22 @@ def say(text: str) -> None:
         print(f"offbeat: {text}\n", end="", file=sys.stderr, flush=True)
 
 
-def named(unit: str, numbers: Collection[int]) -> str:
+def format_numbered(unit: str, numbers: Collection[int]) -> str:
     """Return text such as "rank 1" or "ranks 1, 2"."""
     noun = f"{unit}s" if len(numbers) > 1 else unit
     return f"{noun} {', '.join(map(str, sorted(numbers)))}"
 
 
 @contextmanager
-def noticed(waits: str | Callable[[], str]) -> Generator[None]:
+def remind_while_waiting(waits: str | Callable[[], str]) -> Generator[None]:
     """Print the message `waits` and the elapsed time periodically during the `with` block."""
     finished = threading.Event()
 
     def repeat() -> None:
         for count in itertools.count(1):
-            if finished.wait(NOTICE):
+            if finished.wait(NOTICE_SECONDS):
                 return
-            say(f"{waits() if callable(waits) else waits}, {count * NOTICE:.0f} s")
+            say(f"{waits() if callable(waits) else waits}, {count * NOTICE_SECONDS:.0f} s")
 
     thread = threading.Thread(target=repeat, daemon=True)
     thread.start()

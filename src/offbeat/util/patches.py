@@ -120,7 +120,7 @@ def active() -> list[Patch]:
         return list(_ACTIVE)
 
 
-def definers(base: type, name: str) -> list[type]:
+def classes_defining(base: type, name: str) -> list[type]:
     """Return the classes among `base` and its subclasses that define method `name` themselves."""
     classes = [base]
     for cls in classes:  # The list grows during the loop, until it has all descendants.

@@ -54,7 +54,7 @@ def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | Non
 
 
 @contextmanager
-def counting(
+def counting_progress(
     label: str, total: int, unit: str = "run", *, transient: bool = True, log: bool = False
 ) -> Generator[Callable[[str], None]]:
     """Yield a callback that takes the name of each finished unit and advances a progress bar.
@@ -84,7 +84,7 @@ def count_runs(
 ) -> Generator[Callable[[str], None]]:
     """Turn a `progress` argument into a callback that takes the name of each finished run."""
     if progress is True:
-        with counting(label, total, transient=False) as advance:
+        with counting_progress(label, total, transient=False) as advance:
             yield advance
     else:
         yield progress if callable(progress) else lambda _: None

@@ -35,7 +35,7 @@ def keeping_random_state() -> Generator[None]:
         set_random_state(state)
 
 
-def global_random_state() -> tuple[object, ...]:
+def comparable_random_state() -> tuple[object, ...]:
     """Return the three states, PyTorch's first, in a form that `==` can compare."""
     torch_state, (_, numpy_key, *numpy_position), python_state = get_random_state()
     return torch_state.numpy().tobytes(), (numpy_key.tobytes(), *numpy_position), python_state

@@ -57,7 +57,9 @@ START_COALESCING, END_COALESCING = TORCH.declare(
 TORCH.declare("torch.distributed:ProcessGroupGloo._Options", "_devices", "_timeout")
 _SCALER = "torch.amp:GradScaler"
 SCALE, SCALER_STATES = TORCH.declare(_SCALER, "_scale", "_per_optimizer_states")
-FOUND_INF, UNSCALES = TORCH.declare(_SCALER, "_found_inf_per_device", "_step_supports_amp_scaling")
+FOUND_INF, STEP_UNSCALES_GRADIENTS = TORCH.declare(
+    _SCALER, "_found_inf_per_device", "_step_supports_amp_scaling"
+)
 PREFETCH, KEPT_ITERATOR = TORCH.declare(
     "torch.utils.data:DataLoader", "_try_put_index", "_iterator"
 )
@@ -162,7 +164,7 @@ def after_backward(callback: Callable[[], object]) -> None:
     _ENGINE.of(torch.autograd.Variable).queue_callback(callback)
 
 
-def uncompiled(module: nn.Module) -> nn.Module:
+def unwrap_compiled(module: nn.Module) -> nn.Module:
     """Return the module that `torch.compile` has wrapped, or else the module itself."""
     is_wrapper = type(module).__module__.startswith("torch._dynamo.")
     return ORIGINAL_MODULE.of(module) if is_wrapper else module

@@ -2,7 +2,7 @@
 
 The file is imported under its stem, with its folder on `sys.path`, so that a spawned process can
 unpickle its classes under the same names. `reference` converts in the other direction, for saved
-configs, and `forget_edited` makes the next import pick up changes to the file.
+configs, and `unload_edited_modules` makes the next import pick up changes to the file.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ def is_reference(text: str) -> bool:
     return _REFERENCE.fullmatch(text) is not None
 
 
-def within_its_folder(name: str) -> str:
+def without_folder(name: str) -> str:
     """Strip the folder, which differs between machines, from a file reference."""
     return re.split(r"[/\\]", name)[-1] if is_reference(name) else name
 
 
-def is_moved(one: str, other: str) -> bool:
+def is_moved_reference(one: str, other: str) -> bool:
     """Return whether two references differ only in folder, and at least one file is missing."""
     if _is_absolute(one) and _is_absolute(other) and is_reference(one) and is_reference(other):
         is_missing = any(not Path(name.rpartition(":")[0]).exists() for name in (one, other))
-        return is_missing and within_its_folder(one) == within_its_folder(other)
+        return is_missing and without_folder(one) == without_folder(other)
     return False
 
 
@@ -94,7 +94,7 @@ def import_path(reference: str) -> str:
     return f"{path.stem}.{match['name']}"
 
 
-def forget_edited() -> None:
+def unload_edited_modules() -> None:
     """Unload the referenced modules whose files were edited, so that they are imported again."""
     for (name, source), checksums in list(_IMPORTED.items()):
         if any(checksum(file) != at_import for file, at_import in checksums.items()):
@@ -112,12 +112,12 @@ def forget_edited() -> None:
             importlib.invalidate_caches()
 
 
-def imported_in(config: Any) -> Any:
+def import_references(config: Any) -> Any:
     """Import the file references in nested dicts and lists, and replace them by dotted names."""
     if isinstance(config, dict):
-        return {key: imported_in(value) for key, value in config.items()}
+        return {key: import_references(value) for key, value in config.items()}
     if isinstance(config, list):
-        return [imported_in(value) for value in config]
+        return [import_references(value) for value in config]
     if isinstance(config, str) and is_reference(config):
         return import_saved_reference(config)
     return config
@@ -130,11 +130,11 @@ def reference(target: Any) -> str:
     """
     # Prefer `__name__`: the `__qualname__` of `torch.relu` names a class that does not exist.
     return reference_to(
-        target.__module__, target.__name__ if is_named(target) else target.__qualname__
+        target.__module__, target.__name__ if is_importable_by_name(target) else target.__qualname__
     )
 
 
-def is_named(target: Any) -> bool:
+def is_importable_by_name(target: Any) -> bool:
     """Return whether an object is in its module under its `__name__`, unlike a lambda or method."""
     name = getattr(target, "__name__", "")
     return getattr(sys.modules.get(getattr(target, "__module__", "")), name, None) is target
@@ -156,7 +156,7 @@ def reference_to(module_name: str, name: str) -> str:
 
 
 def _import(path: Path) -> ModuleType:
-    """Import a file under its stem, and record its sources' checksums for `forget_edited`."""
+    """Import a file under its stem, and record its checksums for `unload_edited_modules`."""
     if not path.stem.isidentifier() or keyword.iskeyword(path.stem):
         name = re.sub(r"\W", "_", path.stem)
         name = name if name.isidentifier() and not keyword.iskeyword(name) else f"my_{name}"

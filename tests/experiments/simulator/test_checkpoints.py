@@ -35,7 +35,7 @@ from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.sweep import sweep
 from offbeat.system.interrupts import interrupted_by_sigterm
 from offbeat.testing import check_resume
-from offbeat.testing.resumption import is_same_run, stopped_and_resumed
+from offbeat.testing.resumption import is_same_run, run_with_resumptions
 from tests.support.commands import Command
 from tests.support.simulator_checkpoints import FAULTS, TIMED, UNEVEN, tiny
 
@@ -93,7 +93,7 @@ class Langevin(torch.optim.SGD):
 def test_a_resumed_run_equals_one_without_checkpoints(experiment):
     make = functools.partial(Simulation, experiment[1])
     expected = make().run()
-    run, resumptions = stopped_and_resumed(make, Simulation.run, expected.seconds / 5)
+    run, resumptions = run_with_resumptions(make, Simulation.run, expected.seconds / 5)
     assert expected.error is None
     assert len(resumptions) >= 2
     assert is_same_run(run, expected)
@@ -104,7 +104,7 @@ def test_replicas_resume_after_one_has_diverged(method, delay):
     group = [tiny(method, lr=lr, delay=delay, evaluator="auto") for lr in (0.05, 1e200, 0.01)]
     make = functools.partial(ReplicaSimulation, group)
     expected = make().run_all()
-    runs, resumptions = stopped_and_resumed(make, ReplicaSimulation.run_all, 0.04)
+    runs, resumptions = run_with_resumptions(make, ReplicaSimulation.run_all, 0.04)
     assert [run.stop for run in expected] == ["samples", "error", "samples"]
     assert len(resumptions) >= 2
     assert all(map(is_same_run, runs, expected))

@@ -18,10 +18,10 @@ from offbeat import Budget, Cluster, Method, Node, problems, run, simulate
 from offbeat.cli.main import main
 from offbeat.experiments.runs import Metrics, load_run
 from offbeat.experiments.training.divergence import (
-    LOOKED_AT,
-    TURNS,
+    MAX_SLICES,
+    MIN_SLICE_ELEMENTS,
     Diverged,
-    divergence,
+    divergence_error,
     require_finite,
 )
 from offbeat.experiments.training.gradient_backends import PendingGradient, choose_evaluator
@@ -179,10 +179,10 @@ def test_finiteness_check_accepts_large_values_and_rejects_inf_and_nan():
 
 
 def test_large_gradients_are_checked_one_slice_per_step():
-    shapes = ((2 * LOOKED_AT, 3), (5,), (TURNS, LOOKED_AT))
+    shapes = ((2 * MIN_SLICE_ELEMENTS, 3), (5,), (MAX_SLICES, MIN_SLICE_ELEMENTS))
     layout = Layout(("a", "b", "c"), shapes)
-    for size in (LOOKED_AT + 1, layout.size):
-        for place in (0, LOOKED_AT, size // 2, size - 1):
+    for size in (MIN_SLICE_ELEMENTS + 1, layout.size):
+        for place in (0, MIN_SLICE_ELEMENTS, size // 2, size - 1):
             vector = torch.zeros(size)
             vector[place] = float("nan")
             kept: list[torch.Tensor | PiecewiseVector] = [vector]
@@ -191,11 +191,11 @@ def test_large_gradients_are_checked_one_slice_per_step():
                 kept.append(
                     PiecewiseVector(layout=layout, tensors=pieces, new=lambda: torch.empty(0))
                 )
-            found = [[step for step in range(2 * TURNS) if diverges(v, step)] for v in kept]
-            turns = -(-size // max(LOOKED_AT, -(-size // TURNS)))
-            assert 1 < turns <= TURNS
+            found = [[step for step in range(2 * MAX_SLICES) if diverges(v, step)] for v in kept]
+            turns = -(-size // max(MIN_SLICE_ELEMENTS, -(-size // MAX_SLICES)))
+            assert 1 < turns <= MAX_SLICES
             assert all(steps == found[0] for steps in found)
-            assert len(found[0]) in (2 * TURNS // turns, 2 * TURNS // turns + 1)
+            assert len(found[0]) in (2 * MAX_SLICES // turns, 2 * MAX_SLICES // turns + 1)
             assert found[0][0] < turns
 
 
@@ -218,12 +218,12 @@ def row(loss: float) -> Metrics:
 
 
 def test_non_finite_or_huge_final_loss_is_divergence():
-    assert divergence([]) is None
-    assert divergence([row(2.3), row(float("nan")), row(2.2e4)]) is None
-    assert divergence([row(1e-9), row(0.5)]) is None, "however good the start was"
+    assert divergence_error([]) is None
+    assert divergence_error([row(2.3), row(float("nan")), row(2.2e4)]) is None
+    assert divergence_error([row(1e-9), row(0.5)]) is None, "however good the start was"
     text = "diverged: after 1,000 samples the loss is {}, compared with 2.3 at the start; "
     for loss, shown in ((float("nan"), "nan"), (float("inf"), "inf"), (2.4e4, "2.4e+04")):
-        said = divergence([row(2.3), row(loss)])
+        said = divergence_error([row(2.3), row(loss)])
         assert said is not None
         assert said.startswith(text.format(shown))
 

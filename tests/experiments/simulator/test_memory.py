@@ -95,7 +95,7 @@ def test_mean_and_consensus_of_large_models_equal_the_stacked_computation_bitwis
     try:
         distance = experiment_setup.consensus_distance(rows)
         treat_as_large()
-        assert vectors.is_reduced_in_parts(rows[0])
+        assert vectors.should_reduce_in_blocks(rows[0])
         assert torch.equal(vectors.stacked_mean(rows), torch.stack(rows).mean(dim=0))
         assert experiment_setup.consensus_distance(rows) == distance
     finally:

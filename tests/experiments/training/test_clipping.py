@@ -25,7 +25,7 @@ from offbeat.methods import (
     SyncSGD,
 )
 from offbeat.replicas.grouping import can_share
-from offbeat.tensors.clipping import clipped
+from offbeat.tensors.clipping import clip_gradient
 from offbeat.tensors.parameters import SparseVector
 from offbeat.testing import check_resume, simulated, small_experiment
 from offbeat.testing.experiments import Quadratic
@@ -96,9 +96,9 @@ def test_clipped_run_equals_a_plain_loop(method, clip_mean, loop):
 
 def test_a_sparse_gradient_stays_sparse_and_a_half_precision_norm_does_not_overflow():
     sparse = SparseVector(size=5, indices=torch.tensor([1, 3]), values=torch.tensor([3.0, 4.0]))
-    torch.testing.assert_close(clipped(sparse, 1.0).values, torch.tensor([0.6, 0.8]))
+    torch.testing.assert_close(clip_gradient(sparse, 1.0).values, torch.tensor([0.6, 0.8]))
     large = torch.full((4,), 6e4, dtype=torch.float16)
-    assert clipped(large, 2000.0).tolist() == pytest.approx([1000] * 4, rel=1e-3)
+    assert clip_gradient(large, 2000.0).tolist() == pytest.approx([1000] * 4, rel=1e-3)
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from offbeat.experiments.training.vmap import VmapEvaluator, programs_of
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Digits, Split
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
-from offbeat.tensors.parameters import Layout, PiecewiseVector, joined
+from offbeat.tensors.parameters import Layout, PiecewiseVector, as_flat_tensor
 from offbeat.testing import simulated, small_experiment
 
 PROBLEM = Digits(hidden=8)
@@ -264,8 +264,8 @@ def test_piecewise_vector_slices_match_the_flat_vector():
     pieces.keep()
     before[0].zero_()
     assert torch.equal(pieces.dense(), whole)
-    assert joined(whole) is whole
-    assert torch.equal(joined(pieces), whole)
+    assert as_flat_tensor(whole) is whole
+    assert torch.equal(as_flat_tensor(pieces), whole)
 
 
 def test_keep_freed_memory_succeeds_only_with_glibc():

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import torch
 
-from offbeat.cli.output import summary
+from offbeat.cli.output import summary_lines
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, Hogwild, LocalSGD
 from offbeat.optim import Delayed, NormalDelay
@@ -57,7 +57,7 @@ def test_very_unequal_shards_are_noted_once(alpha, count):
 )
 def test_tables_omit_staleness_and_consensus_where_they_are_always_zero(method, workers, absent):
     run = simulated(small_experiment(method, workers=workers, steps=20))
-    lines, columns = dict(summary(run)), runs_view(rankings(run)[0])["columns"]
+    lines, columns = dict(summary_lines(run)), runs_view(rankings(run)[0])["columns"]
     assert {"staleness", "consensus"} - lines.keys() == absent
     assert {"staleness", "consensus"} - {title.split()[0] for title, _ in columns} == absent
 

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from offbeat import testing
-from offbeat.cli.spec import spec_of
+from offbeat.cli.spec import build_from_spec
 from offbeat.cluster import Cluster, Constant
 from offbeat.collectives import compressed_mean, scattered_mean
 from offbeat.compression import E3M0, QSGD, Half, Sign, TopK
@@ -117,8 +117,8 @@ def test_sparta_masks_depend_on_the_seed_and_the_step_and_have_the_given_density
 
 
 def test_desloc_averages_unnamed_states_with_the_parameters():
-    method = spec_of("DESLOC(local_steps=2, state_steps={'exp_avg_sq': 5})", Method)
-    assert spec_of(label(method), Method) == method
+    method = build_from_spec("DESLOC(local_steps=2, state_steps={'exp_avg_sq': 5})", Method)
+    assert build_from_spec(label(method), Method) == method
     simulation = Simulation(small_experiment(method, workers=2, steps=4, optimizer=ADAM))
     assert simulation.run().error is None
     one, other = (node.optimizer.states()[0] for node in simulation.nodes)

@@ -10,7 +10,7 @@ from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD, NoLoCo, SlowMo
-from offbeat.methods.noloco import SlowWeights, pulled_momentum
+from offbeat.methods.noloco import SlowWeights, paired_outer_step
 from offbeat.testing import simulated
 from offbeat.topology import (
     BipartiteMatching,
@@ -29,7 +29,7 @@ def test_the_outer_step_matches_its_formula():
     phi, delta = torch.tensor([1.0, 2.0]), torch.tensor([0.5, -1.0])
     mean_phi, mean_change = torch.tensor([3.0, 1.0]), torch.tensor([-1.0, 4.0])
     settings = {"outer_lr": 0.25, "outer_momentum": 0.5}
-    phi, delta = pulled_momentum(phi, delta, mean_phi, mean_change, **settings)
+    phi, delta = paired_outer_step(phi, delta, mean_phi, mean_change, **settings)
     # 0.5 * 0.5 + 0.25 * (-1) + 0.25 * (3 - 1);  0.5 * (-1) + 0.25 * 4 + 0.25 * (1 - 2)
     assert delta.tolist() == [0.5, 0.25]
     assert phi.tolist() == [1.5, 2.25]

@@ -12,7 +12,7 @@ from offbeat.methods import BackupSyncSGD, RennalaSGD, SyncSGD
 from offbeat.schedule import Cosine
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
-from tests.support.runtime import require_possible
+from tests.support.runtime import require_supported_method
 from tests.support.theory import by_hand, close
 
 EQUAL = Constant(seconds=0.01)
@@ -181,4 +181,4 @@ def test_invalid_settings_are_rejected(method, text):
 
 def test_distribute_rejects_backup_workers():
     with pytest.raises(ValueError, match="lets slow workers run fewer rounds than fast ones"):
-        require_possible(BackupSyncSGD(), 4)
+        require_supported_method(BackupSyncSGD(), 4)

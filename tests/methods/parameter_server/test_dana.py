@@ -62,9 +62,9 @@ def test_dana_with_several_workers_matches_its_formula(beta):
 def test_momenta_track_each_worker_and_their_sum():
     momenta = Momenta()
     first = torch.tensor([1.0, 2.0])
-    assert momenta.renew(0, first, 0.5).tolist() == [1, 2]
-    assert momenta.renew(1, torch.tensor([4.0, 0.0]), 0.5).tolist() == [4, 0]
-    assert momenta.renew(0, torch.tensor([1.0, 0.0]), 0.5).tolist() == [1.5, 1]
+    assert momenta.update_momentum(0, first, 0.5).tolist() == [1, 2]
+    assert momenta.update_momentum(1, torch.tensor([4.0, 0.0]), 0.5).tolist() == [4, 0]
+    assert momenta.update_momentum(0, torch.tensor([1.0, 0.0]), 0.5).tolist() == [1.5, 1]
     assert momenta.total.tolist() == [5.5, 1]
     momenta.forget(1)
     momenta.forget(2)

@@ -20,7 +20,7 @@ from offbeat.methods import SCAFFOLD, FedAvg, FedBuff, FedProx
 from offbeat.methods.scaffold import Controls
 from offbeat.problems import Partition, Split, Supervised
 from offbeat.testing import Quadratic, simulated, small_experiment
-from offbeat.testing.resumption import is_same_run, stopped_and_resumed
+from offbeat.testing.resumption import is_same_run, run_with_resumptions
 from tests.support.theory import close
 
 STEPS, LR, BATCH = 4, 0.1, 8
@@ -181,7 +181,7 @@ def test_a_simulation_that_builds_clients_on_demand_resumes_identically(method, 
     experiment = replace(crowd(method, 16, 24), evaluate_every=10**6)
     expected = simulated(experiment)
     make, every = partial(Simulation, experiment), expected.seconds / 3
-    run, resumptions = stopped_and_resumed(make, Simulation.run, every)
+    run, resumptions = run_with_resumptions(make, Simulation.run, every)
     assert resumptions
     assert is_same_run(run, expected)
 

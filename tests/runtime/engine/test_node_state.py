@@ -39,7 +39,7 @@ from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import CaptureError, capture, read_state, restore
 from offbeat.runtime.engine.tasks import Finished
 from offbeat.schedule import Schedule
-from offbeat.tensors.flat_optimizer import UNUSABLE
+from offbeat.tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from offbeat.testing import small_experiment
 from tests.support.node_states import Held
 from tests.support.runtime import Host, Member, are_quiescent
@@ -94,7 +94,7 @@ OPTIMIZERS = {
     if isinstance(made, type)
     and issubclass(made, torch.optim.Optimizer)
     and made is not torch.optim.Optimizer
-    and name not in UNUSABLE
+    and name not in UNUSABLE_OPTIMIZERS
 } | {"Delayed": delayed, "Combined": combined}
 OF_MATRICES = ("Muon", "LARS", "LAMB", "NormalizedMomentumLARS")
 

@@ -252,7 +252,7 @@ def train_privately(out, folder, closed_port):
     startup.machine = lambda: f"boot/{rank}"
     os.environ["OFFBEAT_SECRET"] = SECRET
     os.environ["OFFBEAT_STREAMS"] = str(3 + rank)  # The rank that dials decides.
-    nodes.LARGE = 0
+    nodes.LARGE_MODEL_BYTES = 0
     model = torch.nn.Linear(2, 1)
     inner = torch.optim.SGD(model.parameters())
     start = functools.partial(offbeat.distribute, model, inner, method=DiLoCo(local_steps=1))

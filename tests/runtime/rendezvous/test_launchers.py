@@ -67,7 +67,7 @@ def test_the_innermost_launcher_sets_the_rank(variables, launcher, local, monkey
 )
 def test_rendezvous_runs_alone_if_the_launcher_started_a_single_process(variables, monkeypatch):
     export(monkeypatch, variables)
-    assert not torchrun.present()
+    assert not torchrun.has_launcher()
     assert rendezvous.Rendezvous.of_job(1).size == 1
 
 

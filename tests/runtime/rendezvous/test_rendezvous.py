@@ -123,7 +123,7 @@ def end_or_exchange(out: Path) -> None:
 
 def come_late(out: Path) -> None:
     rank, _ = rank_and_size()
-    notices.NOTICE = 0.1
+    notices.NOTICE_SECONDS = 0.1
     if rank == 1:
         printed = out / "output-0.txt"
         wait_until(lambda: printed.exists() and "the ranks of the job" in printed.read_text())
@@ -198,7 +198,7 @@ def test_master_addr_lookup_is_retried_until_it_resolves(monkeypatch: pytest.Mon
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.1", 0))]
 
     monkeypatch.setattr(socket, "getaddrinfo", known_at_last)
-    assert torchrun._resolved("rank-0", timeout=60) == "10.0.0.1"
+    assert torchrun._resolve_host("rank-0", timeout=60) == "10.0.0.1"
     assert asked == ["rank-0"] * 3
 
 

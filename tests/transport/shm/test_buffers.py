@@ -24,7 +24,7 @@ from offbeat.transport.shm.buffers import (
     buffer_size,
 )
 from offbeat.transport.shm.contiguous import PAGE
-from offbeat.transport.shm.mappings import BUFFER_LIMIT, MAX_DEFERRED, Mappings
+from offbeat.transport.shm.mappings import MAX_DEFERRED_RESETS, MAX_PEER_BUFFERS, Mappings
 from offbeat.transport.stream import Stream
 from offbeat.transport.transport import Transport
 from offbeat.transport.wire.framing import FrameError, Kind
@@ -293,7 +293,7 @@ def test_inference_mode_tensors_can_be_sent(hosts) -> None:
 def test_burst_of_tensors_arrives_intact_and_in_order(hosts) -> None:
     a, b = hosts(2)
     rng = random.Random(3)
-    sizes = [rng.choice([10, 9000, 20_000, 40_000]) for _ in range(3 * BUFFER_LIMIT)]
+    sizes = [rng.choice([10, 9000, 20_000, 40_000]) for _ in range(3 * MAX_PEER_BUFFERS)]
     for k, size in enumerate(sizes):
         made = a.pool.tensor(size, torch.float32) if k % 2 else torch.empty(size)
         assert a.transport.send(1, made.fill_(k))
@@ -305,7 +305,7 @@ def test_burst_of_tensors_arrives_intact_and_in_order(hosts) -> None:
 
 def test_sender_stays_within_the_buffer_limit_of_its_peer(hosts) -> None:
     a, b = hosts(2)
-    made = [a.pool.tensor(LARGE, torch.float32).fill_(k) for k in range(BUFFER_LIMIT + 7)]
+    made = [a.pool.tensor(LARGE, torch.float32).fill_(k) for k in range(MAX_PEER_BUFFERS + 7)]
     assert a.transport.send(1, made[0])
     for first, second in zip(made[1::2], made[2::2], strict=True):
         assert a.transport.send(1, first, second)
@@ -362,7 +362,7 @@ def test_modified_mappings_are_reset_even_if_the_receiver_is_never_idle(
         b.transport.send(0, torch.ones(1))  # This frame carries the release.
         a.take(1)
         settle(b.transport, a.transport)
-        assert len(mappings._released) <= MAX_DEFERRED + 1
+        assert len(mappings._released) <= MAX_DEFERRED_RESETS + 1
     if count * 4 > MAX_DEFERRED_BYTES:
         assert not mappings._released
 
@@ -505,10 +505,10 @@ def test_out_of_bounds_ranges_and_duplicate_buffers_are_rejected() -> None:
 
 def test_buffers_beyond_the_limit_per_peer_are_rejected() -> None:
     mappings = Mappings(lambda token, length: None)
-    for number in range(BUFFER_LIMIT):
+    for number in range(MAX_PEER_BUFFERS):
         mappings.add(number, MIN_BUFFER_SIZE, sealed(MIN_BUFFER_SIZE))
-    with pytest.raises(FrameError, match=f"the limit of {BUFFER_LIMIT}"):
-        mappings.add(BUFFER_LIMIT, MIN_BUFFER_SIZE, sealed(MIN_BUFFER_SIZE))
+    with pytest.raises(FrameError, match=f"the limit of {MAX_PEER_BUFFERS}"):
+        mappings.add(MAX_PEER_BUFFERS, MIN_BUFFER_SIZE, sealed(MIN_BUFFER_SIZE))
     mappings.close()
 
 

@@ -25,7 +25,7 @@ from offbeat.system.forks import start_fork_server
 from offbeat.tensors.parameters import COPIED
 from offbeat.transport.shm import queues
 from offbeat.transport.shm.buffers import sealed_file
-from offbeat.transport.shm.queues import WAKE, QueueFile, QueuePair
+from offbeat.transport.shm.queues import RECEIVER_ASLEEP, QueueFile, QueuePair
 from offbeat.transport.wire.framing import FrameError, Kind, header
 from tests.support.hosts import PATIENCE, Host, held, member, wait_until
 
@@ -139,7 +139,7 @@ def test_only_the_first_write_to_a_sleeping_receiver_requests_a_wakeup():
     assert not queues.fall_asleep([reader])
     reader.take()
     assert queues.fall_asleep([reader])
-    assert writer.write([b"b"], 0) == WAKE
+    assert writer.write([b"b"], 0) == RECEIVER_ASLEEP
     assert writer.write([b"c"], 0) == 1
     content(reader), content(reader)
     assert queues.fall_asleep([reader])
@@ -184,7 +184,7 @@ def test_queue_between_two_processes_never_misses_a_wakeup():
         pauses = random.Random(1)
         for k in range(3000):
             question = k.to_bytes(4, "little") * pauses.randrange(1, 5000)
-            if questions.write([question], 0) == WAKE:
+            if questions.write([question], 0) == RECEIVER_ASLEEP:
                 ours.send(b"!")
             if pauses.random() < 0.1:
                 time.sleep(pauses.random() * 1e-4)
@@ -206,7 +206,7 @@ def _answer(questions: queues.FrameQueue, answers: queues.FrameQueue, bell: sock
             if queues.fall_asleep([questions]):
                 bell.recv(1)
             queues.wake_up([questions])
-        if answers.write(parts, 0) == WAKE:
+        if answers.write(parts, 0) == RECEIVER_ASLEEP:
             bell.send(b"!")
 
 

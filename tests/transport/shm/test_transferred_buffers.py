@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.tensors.parameters import joined
+from offbeat.tensors.parameters import as_flat_tensor
 from offbeat.transport.shm.buffers import Loan, Pool, ReturnedRange
 from offbeat.transport.shm.contiguous import PAGE
 from offbeat.transport.shm.payload import Where, compose, split
@@ -275,14 +275,14 @@ class Means(Method):
         gradient = await node.gradient()
         ordinary, ready = node.parameters + node.rank, node.scaled(1.0 + node.rank)
         values = [gradient.dense, ordinary, ready]
-        before = [joined(value).clone() for value in values]
+        before = [as_flat_tensor(value).clone() for value in values]
         means = [await node.all_reduce(value) for value in (gradient, ordinary, ready)]
         seen = [mean.clone() for mean in means]
         for mean in means:
             mean.mul_(-1)  # This must not affect other workers.
         await node.barrier()
         for value, kept in zip(values, before, strict=True):
-            assert torch.equal(joined(value), kept)
+            assert torch.equal(as_flat_tensor(value), kept)
         torch.testing.assert_close(seen[1], node.parameters + (len(node.workers) - 1) / 2)
         for mean in seen:
             node.apply(mean, taken_at=gradient.version)

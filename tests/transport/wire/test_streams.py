@@ -11,7 +11,7 @@ import pytest
 from offbeat.transport import acceptor
 from offbeat.transport.wire import streams
 from offbeat.transport.wire.handshake import HandshakeError, dial
-from offbeat.transport.wire.streams import LABEL, STRIPE, Bundle, stream_count
+from offbeat.transport.wire.streams import LABEL, STRIPE_BYTES, Bundle, stream_count
 from offbeat.util.errors import RunError
 from tests.support.hosts import PATIENCE, SECRET, Host
 
@@ -95,7 +95,7 @@ def test_bundle_skips_a_full_connection():
     near, far = connections(2)
     with Bundle(near) as sender, Bundle(far) as receiver:
         sender._room.unregister(near[1])  # As if it were always full.
-        sent = memoryview(random.Random(0).randbytes(5 * STRIPE))
+        sent = memoryview(random.Random(0).randbytes(5 * STRIPE_BYTES))
         received, out, at = memoryview(bytearray(len(sent))), 0, 0
         while at < len(sent):
             with contextlib.suppress(BlockingIOError):
@@ -109,27 +109,27 @@ def test_bundle_skips_a_full_connection():
 def test_invalid_connection_index_after_a_stripe_raises_an_error():
     near, far = connections(2)
     with Bundle(near), Bundle(far) as receiver:
-        near[0].sendall(bytes(STRIPE) + b"\2")
+        near[0].sendall(bytes(STRIPE_BYTES) + b"\2")
         far[0].setblocking(True)
         with pytest.raises(ConnectionError, match="invalid stream 2 of 2"):
-            receiver.recv_into(memoryview(bytearray(2 * STRIPE)))
+            receiver.recv_into(memoryview(bytearray(2 * STRIPE_BYTES)))
 
 
 def test_bytes_before_a_broken_stream_arrive_and_none_after_it():
     near, far = connections(3)
-    sent, received = random.Random(0).randbytes(3 * STRIPE), bytearray()
+    sent, received = random.Random(0).randbytes(3 * STRIPE_BYTES), bytearray()
     with Bundle(far) as bundle, near[0], near[1], near[2]:
-        near[2].sendall(sent[2 * STRIPE :])
-        near[1].sendall(sent[STRIPE : STRIPE + 5])
+        near[2].sendall(sent[2 * STRIPE_BYTES :])
+        near[1].sendall(sent[STRIPE_BYTES : STRIPE_BYTES + 5])
         near[1].close()
         poll = select.poll()
         poll.register(bundle, select.POLLIN)
         assert not poll.poll(0)
-        near[0].sendall(sent[:STRIPE] + b"\1")
+        near[0].sendall(sent[:STRIPE_BYTES] + b"\1")
         buffer, count = memoryview(bytearray(len(sent))), None
         while count != 0:
             assert poll.poll(1000 * PATIENCE)
             with contextlib.suppress(BlockingIOError):
                 count = bundle.recv_into(buffer)
                 received += buffer[:count]
-    assert received == sent[: STRIPE + 5]
+    assert received == sent[: STRIPE_BYTES + 5]

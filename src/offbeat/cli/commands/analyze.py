@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ... import analysis
-from ...analysis.objective import noting
+from ...analysis.objective import collect_warnings
 from ...experiments.naming import problem_key
 from ...experiments.runs import Run
 from ...experiments.setting_text import setup_text
@@ -20,7 +20,7 @@ from ...report.analysis.results import Member
 from ...report.runs.sources import find_runs, named_runs
 from ...util.notices import say
 from ...util.progress import progress_bar
-from ..directories import claimed_output
+from ..directories import locked_output_directory
 from ..errors import UsageError, one_line, usage_error
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
@@ -43,7 +43,7 @@ def analyze(options: Sequence[str]) -> int:
     parsed = parse_command(parser, options)
     if not parsed.directories:
         raise UsageError("nothing to analyze; specify at least one run directory")
-    with claimed_output(parsed.out, "analysis") as out:
+    with locked_output_directory(parsed.out, "analysis") as out:
         fields = dataclasses.fields(analysis.Settings)
         results = Results(analysis.Settings(**{field.name: parsed[field.name] for field in fields}))
         runs = _load_runs(parsed.directories, results)
@@ -101,7 +101,7 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
                 same_seed = first_by_seed.setdefault((problem, run.description.seed), name)
                 for origin in dict.fromkeys([same_problem, same_seed]):
                     if origin != name and "path" in settings.measures:
-                        with noting(results.notes):
+                        with collect_warnings(results.notes):
                             path = analysis.path_between(runs[origin], run, settings)
                         results.paths[origin, name] = path
             except Exception as error:

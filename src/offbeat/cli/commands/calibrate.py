@@ -20,7 +20,11 @@ from ...compression import Compressor
 from ...experiments.config import DEFAULTS, build, experiment_parser, resolve
 from ...experiments.experiment import Budget
 from ...experiments.parsing.argparse_private import actions_of
-from ...experiments.parsing.command_options import COMMAND_DEFAULTS, FIELDS, read_arguments
+from ...experiments.parsing.command_options import (
+    COMMAND_DEFAULTS,
+    EXPERIMENT_FIELDS,
+    read_arguments,
+)
 from ...experiments.runs import load_run
 from ...methods import AllReduceSGD
 from ...runtime.rendezvous.launchers import current_launcher, local_rank
@@ -31,14 +35,14 @@ from ..errors import UsageError, one_line, usage_errors
 from ..main import is_safe_to_fork
 from ..output import console
 from ..parsers import HelpFormatter
-from ..spec import spec_of
-from ..training import checked
+from ..spec import build_from_spec
+from ..training import build_and_check_setup
 
 USED_FIELDS = ("problem", "optimizer", "seed", "threads", "device")
 """The fields of an experiment that affect the measurements."""
 HIDDEN_FIELDS = ("cluster", "budget")
 """Fields that a config file may set but options may not. Only the number of workers is used."""
-SKIPPED = [name for name in FIELDS if name not in (*USED_FIELDS, *HIDDEN_FIELDS)]
+SKIPPED = [name for name in EXPERIMENT_FIELDS if name not in (*USED_FIELDS, *HIDDEN_FIELDS)]
 """The remaining fields, which have no options and are ignored in a config file."""
 COST_UNITS = {
     "optimizer": "per step",
@@ -145,7 +149,9 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
         options = Options(
             seconds=parse_seconds(parsed.seconds, "--seconds"),
             timeout=parse_seconds(parsed.timeout, "--timeout"),
-            compressor=spec_of(parsed.compressor, Compressor) if parsed.compressor else None,
+            compressor=build_from_spec(parsed.compressor, Compressor)
+            if parsed.compressor
+            else None,
         )
         # An experiment needs a method and a budget, which are placeholders here.
         cluster, budget = Cluster(workers=parsed.cluster.workers), Budget(seconds=options.seconds)
@@ -176,7 +182,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
         start_fork_server_early(experiment.device, experiment.problem.imports)
     # Build the model once to report errors early, unless that would hold an accelerator's memory.
     if experiment.device == "cpu":
-        checked(experiment)
+        build_and_check_setup(experiment)
     check_output_and_announce()
     return calibrate_locally(experiment, options)
 

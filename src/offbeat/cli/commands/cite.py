@@ -11,7 +11,7 @@ from ...methods import METHODS
 from ...methods.names import class_name_of
 from ...problems import PROBLEMS
 from ...topology import TOPOLOGIES
-from ...util.call_syntax import nearest
+from ...util.call_syntax import did_you_mean
 from ...util.citation import citations
 from ...util.userfile import import_path, is_reference
 from ..errors import UsageError, usage_errors
@@ -60,5 +60,5 @@ def _class_named(name: str) -> type:
     name = name if name in known else class_name_of(name)
     if name not in known:
         choices = f"; choose from {', '.join(known)}"
-        raise UsageError(f"cannot cite unknown name {name}{nearest(name, known, choices)}")
+        raise UsageError(f"cannot cite unknown name {name}{did_you_mean(name, known, choices)}")
     return known[name]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.table import Table
 
-from ...cluster.catalogue import about, preset_names
+from ...cluster.catalogue import preset_description, preset_names
 from ..output import console
 from ..parsers import take_no_options
 
@@ -18,6 +18,6 @@ def clusters(options: Sequence[str]) -> int:
     table.add_column("cluster", no_wrap=True)
     table.add_column("description", overflow="fold")
     for name in preset_names():
-        table.add_row(name, about(name))
+        table.add_row(name, preset_description(name))
     console().print(table)
     return 0

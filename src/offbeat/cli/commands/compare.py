@@ -22,15 +22,15 @@ from ...cluster import Cluster
 from ...compare import HALF_DECADES, Comparison, compare_runs
 from ...compare import compare as compare_methods
 from ...compare.directory import has_comparison, with_data_version_of
-from ...compare.methods import EXTEND, run_count
-from ...compare.settings import check_varied, current
+from ...compare.methods import DEFAULT_EXTRA_RATES, run_count
+from ...compare.settings import check_varied, get_method_setting
 from ...compare.target import DEFAULT_TARGET
 from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
-from ...experiments.parsing.classes import optimizers_as_methods
+from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
-from ...experiments.parsing.config_file import Config, merged
+from ...experiments.parsing.config_file import Config, merge_settings
 from ...methods import ADPSGD, METHODS
 from ...report.tables import comparison_tables, footnotes, write_csv
 from ...sweep import Cell
@@ -38,11 +38,11 @@ from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.labels import file_name
 from ...util.notices import say
-from ...util.progress import counting
+from ...util.progress import counting_progress
 from ...util.userfile import is_reference
-from ..directories import claimed_output
+from ..directories import locked_output_directory
 from ..errors import UsageError, one_line, usage_errors
-from ..grid_cells import cells_of, listed_values
+from ..grid_cells import build_cells, parse_setting_values
 from ..grid_options import (
     BACKEND_ERRORS,
     add_execution_options,
@@ -52,8 +52,8 @@ from ..grid_options import (
 )
 from ..main import INTERRUPTED
 from ..output import console
-from ..parsers import HelpFormatter, add_names, named_values, numbers
-from ..spec import labeled_method, spec_of
+from ..parsers import HelpFormatter, add_names, parse_numbers, split_name_and_values
+from ..spec import build_from_spec, labeled_method
 from ..training import prepare_jobs
 from . import compare_script
 
@@ -74,7 +74,7 @@ def compare(options: Sequence[str]) -> int:
     with usage_errors():
         arguments = read_arguments(parser, options, _IGNORED_KEYS)
         parsed = resolve(parser, arguments, ignored=_IGNORED_KEYS)
-    file_settings: Config = functools.reduce(merged, arguments.files, {})
+    file_settings: Config = functools.reduce(merge_settings, arguments.files, {})
     given = arguments.given - {"methods"}  # The names that the options and config files set.
     chosen = _methods_or_directories(parsed, file_settings)
     directories = [text for text in chosen if isinstance(text, str) and _names_saved_runs(text)]
@@ -87,7 +87,7 @@ def compare(options: Sequence[str]) -> int:
         _set_seeds(parsed, file_settings, given)
         if parsed.script is not None:
             return _compare_script(parser, parsed, chosen, arguments)
-        if unused := given.intersection(compare_script.OWN):
+        if unused := given.intersection(compare_script.SCRIPT_OPTIONS):
             raise UsageError(f"--{min(unused)} applies only with --script; remove it")
         return _compare_methods(parser, parsed, chosen, arguments)
     others = [text for text in chosen if text not in directories]
@@ -161,7 +161,7 @@ def _parser() -> ArgumentParser:
         "--extend",
         type=int | None,
         help="Add up to this many learning rates beyond the grid when the best is at its edge. "
-        f"Defaults to 0, or to {EXTEND} if the optimizer varies.",
+        f"Defaults to 0, or to {DEFAULT_EXTRA_RATES} if the optimizer varies.",
     )
     parser.add_argument(
         "--target",
@@ -220,10 +220,13 @@ def _compare_methods(
     parser: ArgumentParser, parsed: Namespace, chosen: Sequence[object], arguments: Arguments
 ) -> int:
     """Tune and simulate each method, for each combination of the `--varying` values."""
-    if hint := optimizers_as_methods([text for text in chosen if isinstance(text, str)]):
+    if hint := optimizer_as_method_error([text for text in chosen if isinstance(text, str)]):
         raise UsageError(hint)
     methods = dict(map(labeled_method, chosen or METHODS))
-    rates, seeds = numbers("--rates", parsed.rates, float), numbers("--seeds", parsed.seeds, int)
+    rates, seeds = (
+        parse_numbers("--rates", parsed.rates, float),
+        parse_numbers("--seeds", parsed.seeds, int),
+    )
     execution = execution_arguments(parsed, parsed.device)
     first = next(iter(methods.values()))
     with usage_errors():
@@ -231,9 +234,9 @@ def _compare_methods(
         experiment = with_data_version_of(build(parser, parsed, method=first), parsed.out)
         cells: list[Cell] = []  # One experiment for each combination of the `--varying` values.
         if parsed.varying:
-            values = listed_values("--varying", parsed.varying)
+            values = parse_setting_values("--varying", parsed.varying)
             check_varied(values)
-            cells = cells_of("--varying", values, parser, arguments, _IGNORED_KEYS, method=first)
+            cells = build_cells("--varying", values, parser, arguments, _IGNORED_KEYS, method=first)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], experiment)
     for variant in [cell.experiment for cell in cells] or [experiment]:
@@ -248,7 +251,7 @@ def _compare_methods(
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
         resume_hint = f"rerun the command with --out {directory} to resume"
         try:
-            with counting("compare", total_runs, log=True) as advance:
+            with counting_progress("compare", total_runs, log=True) as advance:
                 result = compare_methods(
                     methods,
                     experiment,
@@ -287,13 +290,15 @@ def _parse_over(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]]:
     Values are YAML, as in `method.local_steps=4,16`. If the setting holds an object, they name
     classes with the same base class, as in `method.topology=Ring,Complete`.
     """
-    name, values = named_values("--over", text)
-    current_values = (current(method, name) for method in methods if name.startswith("method."))
+    name, values = split_name_and_values("--over", text)
+    current_values = (
+        get_method_setting(method, name) for method in methods if name.startswith("method.")
+    )
     example = next(filter(dataclasses.is_dataclass, current_values), None)
     if example is None:
         return name, [yaml12.load(value) for value in values]
     base = [kind for kind in type(example).__mro__ if kind not in (ABC, object)][-1]
-    return name, [spec_of(value, base) for value in values]
+    return name, [build_from_spec(value, base) for value in values]
 
 
 def _compare_script(
@@ -323,7 +328,7 @@ def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:
         result = compare_runs(directories, target=parsed.target, seconds=parsed.at, varying=varying)
     _print(result)
     if parsed.out is not None:
-        with claimed_output(parsed.out, "compare") as directory:
+        with locked_output_directory(parsed.out, "compare") as directory:
             write_csv(result, directory)
         print(f"saved in {directory}")
     return 0

@@ -22,22 +22,22 @@ from ...compare.target import Target
 from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.runs import Run, run_directories
-from ...experiments.scripts import ESTIMATED
+from ...experiments.scripts import ESTIMATED_LOSS_NOTE
 from ...planning.scripts import comparison
 from ...planning.scripts.comparison import Result
 from ...planning.scripts.jobs import MANIFEST, Jobs, final_value
 from ...textio.csv_output import write_rows
 from ...util.labels import file_name
 from ...util.notices import say
-from ...util.progress import counting
-from ..directories import claimed
+from ...util.progress import counting_progress
+from ..directories import lock_directory
 from ..errors import UsageError
 from ..grid_options import grid_directory
 from ..main import INTERRUPTED
 from ..output import console
-from ..parsers import numbers
+from ..parsers import parse_numbers
 
-OWN = ("script", "step_seconds", "metric", "share_batches", "balance_batches")
+SCRIPT_OPTIONS = ("script", "step_seconds", "metric", "share_batches", "balance_batches")
 """The options of `offbeat compare` that apply only with `--script`."""
 MEASURED_FOLDER = "this-machine"
 """The folder for a report of measured times, written if only some methods have predicted times."""
@@ -45,7 +45,7 @@ MEASURED_FOLDER = "this-machine"
 _CLUSTER = ("cluster", "step_seconds")
 _TUNING = ("rates", "tune", "trials", "extend")
 _SEEDS = ("seeds", "num_seeds")
-_ALLOWED = (*OWN, *_CLUSTER, *_TUNING, *_SEEDS, "workers", "target", "out")
+_ALLOWED = (*SCRIPT_OPTIONS, *_CLUSTER, *_TUNING, *_SEEDS, "workers", "target", "out")
 
 
 def add_options(parser: ArgumentParser) -> None:
@@ -99,14 +99,17 @@ def compare_script(
     if parsed.balance_batches:
         if len(asynchronous) == len(methods):
             raise UsageError("--balance-batches needs a synchronous method; add AllReduceSGD")
-        methods = comparison.with_balanced(methods)
-    seeds, rates = numbers("--seeds", parsed.seeds, int), numbers("--rates", parsed.rates, float)
+        methods = comparison.with_balanced_variants(methods)
+    seeds, rates = (
+        parse_numbers("--seeds", parsed.seeds, int),
+        parse_numbers("--rates", parsed.rates, float),
+    )
     tune = parsed.tune if "{lr}" in parsed.script else "none"
     extend: Any = parsed.extend or 0
     settings = {"trials": parsed.trials, "extend": extend, "seed": seeds[0]}
     with (
         grid_directory(parsed.out, "compare", lambda out: (out / MANIFEST).exists()) as directory,
-        claimed(directory),
+        lock_directory(directory),
     ):
         goal = Target.parse("loss" if parsed.target is None else parsed.target)
         metrics = [name_and_regex.partition("=")[0] for name_and_regex in parsed.metric]
@@ -122,7 +125,9 @@ def compare_script(
         )
         trials = searches[0].size * len(comparison.trial_seeds(jobs, seeds))
         try:
-            with counting("compare", len(methods) * (trials + len(seeds)), log=True) as advance:
+            with counting_progress(
+                "compare", len(methods) * (trials + len(seeds)), log=True
+            ) as advance:
                 results = [
                     comparison.train(jobs, methods[search.label], search, seeds, goal, advance)
                     for search in searches
@@ -131,11 +136,11 @@ def compare_script(
             say(f"interrupted: rerun the command with --out {directory} to resume")
             return INTERRUPTED
         comparison.require_equal_steps(results)
-        comparison.add_gaps(results)
+        comparison.add_loss_gaps(results)
         measured = results
         if given.intersection(_CLUSTER):
             results = comparison.with_predicted_times(measured, cluster, parsed.step_seconds)
-        goal = comparison.resolved(goal, results)
+        goal = comparison.resolve_target(goal, results)
         rows = _rows(results, goal, metrics)
         _write_summary(rows, goal, directory)
         _print(rows, _notes(results, parsed.script, goal))
@@ -172,7 +177,7 @@ def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> li
             "learning_rate": result.mean(lambda run: run.description.learning_rate),
             "training_loss": result.mean(final_value),
             "loss_is": "estimated"
-            if any(ESTIMATED in r.notes for r in result.runs)
+            if any(ESTIMATED_LOSS_NOTE in r.notes for r in result.runs)
             else "measured",
             "loss_gap": result.mean(lambda run: run.metrics[-1].get("loss_gap")),
             **{name: result.mean(lambda r, name=name: final_value(r, name)) for name in metrics},

@@ -30,15 +30,15 @@ from ...hogwild import (
 from ...hogwild.threads import require_threads
 from ...hogwild.training import instance_for
 from ...system.cores import available_cores
-from ...util.call_syntax import nearest
+from ...util.call_syntax import did_you_mean
 from ...util.labels import label
 from ...util.notices import say
-from ...util.progress import counting
-from ..directories import claimed_output
+from ...util.progress import counting_progress
+from ..directories import locked_output_directory
 from ..errors import UsageError, one_line, usage_errors
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
-from ..spec import spec_of
+from ..spec import build_from_spec
 
 ALL_SCHEMES = "all"
 
@@ -71,7 +71,7 @@ def hogwild(options: Sequence[str]) -> int:
     # Imported here: `--help` does not need Matplotlib.
     from ...report.hogwild import print_outcomes, write_pages
 
-    with claimed_output(parsed.out, "hogwild") as directory:
+    with locked_output_directory(parsed.out, "hogwild") as directory:
         outcomes, failures = _train_all(runs, parsed)
         if not outcomes:
             raise UsageError(failures[0])
@@ -179,8 +179,8 @@ def _parse_problem(text: str) -> SparseProblem:
     name = text.partition("(")[0]
     if "." not in name and name not in PROBLEMS:
         known = f"; choose from {', '.join(PROBLEMS)}"
-        raise UsageError(f"unknown problem {name}{nearest(name, PROBLEMS, known)}")
-    return spec_of(text, SparseProblem)
+        raise UsageError(f"unknown problem {name}{did_you_mean(name, PROBLEMS, known)}")
+    return build_from_spec(text, SparseProblem)
 
 
 def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[RequestedRun]:
@@ -191,7 +191,7 @@ def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[
     for scheme in schemes:
         if scheme not in SCHEMES:
             choices = f"; choose from {', '.join((*SCHEMES, ALL_SCHEMES))}"
-            raise UsageError(f"unknown scheme {scheme}{nearest(scheme, SCHEMES, choices)}")
+            raise UsageError(f"unknown scheme {scheme}{did_you_mean(scheme, SCHEMES, choices)}")
     threads = parsed.threads or ([] if parsed.workers else [min(2, available_cores())])
     # Pair each number of workers with whether they are simulated.
     counts = [(count, False) for count in dict.fromkeys(threads)]
@@ -233,7 +233,7 @@ def _train_all(runs: Sequence[RequestedRun], parsed: Any) -> tuple[list[Outcome]
         with _translate_memory_errors(run.problem):
             instance_for(run.problem, run.settings)
     total = sum(run.settings.epochs for run in runs)
-    with counting("hogwild", total, "epoch") as advance:
+    with counting_progress("hogwild", total, "epoch") as advance:
         for run in runs:
 
             def report(epoch: int, state: Any, settings: Settings = run.settings) -> None:

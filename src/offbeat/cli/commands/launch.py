@@ -27,29 +27,29 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from ...cluster import AllReduce
 from ...cluster.units import parse_seconds
 from ...core.method import Method
-from ...distributed.balancing.settings import LOSSES, Balance, require_balanceable
+from ...distributed.balancing.settings import LOSS_REDUCTIONS, Balance, require_balanceable
 from ...distributed.options import require_offloadable, require_patience
-from ...distributed.output import LOGS, Output, parse_metrics
+from ...distributed.output import LOG_CHOICES, Output, parse_metrics
 from ...distributed.sharing.job import require_shareable
-from ...experiments.locks import require_unclaimed
+from ...experiments.locks import require_unlocked
 from ...experiments.parsing.argparse_private import options_of
 from ...experiments.parsing.config_file import examples_hint
 from ...experiments.scripts import require_recordable
 from ...integrations import ddp
-from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED, Settings
+from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, Settings
 from ...loggers import require_installed
 from ...methods import AllReduceSGD
 from ...methods.elastic import min_workers_of
 from ...runtime.rendezvous.access import Access
 from ...runtime.rendezvous.launchers import torchrun_variables
 from ...system.platforms import require_linux
-from ...util.call_syntax import nearest
+from ...util.call_syntax import did_you_mean
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
 from ..machines import credentials
-from ..parsers import command_parser, numbers
-from ..spec import spec_of
+from ..parsers import command_parser, parse_numbers
+from ..spec import build_from_spec
 
 _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
     ("--method",): {"help": "Training method, such as 'DiLoCo(local_steps=100)'."},
@@ -61,7 +61,7 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
         "metavar": "DIR",
         "help": "Record each worker's loss and timing on rank 0, for `offbeat report`.",
     },
-    ("--log",): {"choices": LOGS, "help": "With --out, also log for TensorBoard or wandb."},
+    ("--log",): {"choices": LOG_CHOICES, "help": "With --out, also log for TensorBoard or wandb."},
     ("--metric",): {
         "action": "append",
         "metavar": "NAME=REGEX",
@@ -84,7 +84,7 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
         "help": "The largest batch that balancing may give a rank.",
     },
     ("--balance-loss", "--balance_loss"): {
-        "choices": LOSSES,
+        "choices": LOSS_REDUCTIONS,
         "help": "Whether the script's loss is a mean (the default) or a sum over the batch.",
     },
     ("--share-batches", "--share_batches"): {
@@ -113,7 +113,7 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
         "help": "Seconds after which a fault-tolerant method continues without a silent rank on "
         "another machine. Default: the timeout."
     },
-    **{(f"--{name}",): {"help": text} for name, text in credentials.HELP.items()},
+    **{(f"--{name}",): {"help": text} for name, text in credentials.OPTION_HELP.items()},
 }
 
 
@@ -146,13 +146,15 @@ def launch(options: Sequence[str]) -> int:
     if unknown:
         option = unknown[0].partition("=")[0]
         known = {name.replace("_", "-") for name in options_of(parser)}
-        hint = nearest(option, sorted(known), "; see `offbeat launch --help`")
+        hint = did_you_mean(option, sorted(known), "; see `offbeat launch --help`")
         raise UsageError(f"unknown option {option}{hint}")
     script, arguments = parsed.training_script, parsed.training_script_args
     original_sys_path = set(sys.path)
     settings = _parse_settings(parsed)
     _require_python_script(parsed)
-    credentials.export(**{name: getattr(parsed, name) for name in credentials.HELP})
+    credentials.export_to_environment(
+        **{name: getattr(parsed, name) for name in credentials.OPTION_HELP}
+    )
     settings = dataclasses.replace(settings, keeps_ddp=_keeps_ddp(settings))
     # Importing a method from the user's file extends `sys.path`, and the ranks need those paths.
     settings.export([path for path in sys.path if path not in original_sys_path])
@@ -190,7 +192,7 @@ def _parse_settings(parsed: argparse.Namespace) -> Settings:
     """Validate offbeat's own options, and return the settings that the ranks inherit."""
     if parsed.method is None and not parsed.balance_batches:
         raise UsageError("--method is required before the script; see `offbeat methods`")
-    method = spec_of(parsed.method or "AllReduceSGD", Method)
+    method = build_from_spec(parsed.method or "AllReduceSGD", Method)
     if min_workers_of(method) is not None:
         raise UsageError(
             "min_workers is not supported, because an unchanged script cannot continue from a "
@@ -245,7 +247,7 @@ def _parse_balance(parsed: argparse.Namespace, method: Method) -> Balance | None
         raise UsageError("--balance-batches and --share-batches exclude each other; pass one")
     require_balanceable(method)
     if "speeds" in given:
-        given["speeds"] = tuple(numbers("--balance-speeds", given["speeds"], float))
+        given["speeds"] = tuple(parse_numbers("--balance-speeds", given["speeds"], float))
     return Balance(**given, is_launched=True)
 
 
@@ -259,7 +261,7 @@ def _parse_output(parsed: argparse.Namespace) -> Output | None:
     # Only rank 0 writes there, so check early only if this is certain to be its machine.
     if str(parsed.nnodes) in ("1", "1:1"):
         require_recordable(folder)
-        require_unclaimed(folder)
+        require_unlocked(folder)
         if parsed.log is not None:
             require_installed(parsed.log)
     return output
@@ -329,7 +331,7 @@ def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
         say(_describe_failure(error))
         return 1
     except (SignalException, KeyboardInterrupt):
-        say(INTERRUPTED)
+        say(INTERRUPTED_MESSAGE)
         return 128 + signal.SIGINT
     except (ValueError, AssertionError) as error:
         raise UsageError(f"torchrun rejected its options: {one_line(error)}") from error

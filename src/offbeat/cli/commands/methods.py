@@ -15,17 +15,17 @@ from ...methods.elastic import supports_min_workers
 from ...testing.traffic import models_sent
 from ...util.citation import citations
 from ...util.labels import label
-from ...util.progress import counting
+from ...util.progress import counting_progress
 from ..errors import UsageError, one_line
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
-from ..spec import spec_of
+from ..spec import build_from_spec
 
 FAMILIES = list(dict.fromkeys(method.family for method in METHODS.values()))
 
 EXAMPLE_WORKERS = 4
 """The number of workers for which staleness and traffic are shown."""
-WIDE = 124
+WIDE_TERMINAL = 124
 """The terminal width from which the table includes roles and paper titles."""
 LEGEND = f"""\
 Synchronous: each step waits for every worker.
@@ -48,11 +48,11 @@ def methods(options: Sequence[str]) -> int:
         "--sent", action="store_true", help="Simulate each method and add its traffic to the table."
     )
     parsed = parse_command(parser, options)
-    if named_methods := [spec_of(text, Method) for text in parsed.names]:
+    if named_methods := [build_from_spec(text, Method) for text in parsed.names]:
         print("\n\n".join(map(describe_method, named_methods)))
         return 0
     out = console()
-    wide = out.width >= WIDE
+    wide = out.width >= WIDE_TERMINAL
     sent = measure_traffic() if parsed.sent else None
     out.print(methods_table(wide, sent))
     out.print(f"\n{LEGEND}")
@@ -66,7 +66,7 @@ def methods(options: Sequence[str]) -> int:
 def measure_traffic() -> dict[str, float]:
     """Simulate each method, and return its traffic per gradient, in model sizes."""
     sent = dict[str, float]()
-    with counting("simulating", len(METHODS), "method") as advance:
+    with counting_progress("simulating", len(METHODS), "method") as advance:
         for name, method in METHODS.items():
             sent[name] = models_sent(method(), EXAMPLE_WORKERS)
             advance(name)

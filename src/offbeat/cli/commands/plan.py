@@ -21,21 +21,21 @@ from ...compare import HALF_DECADES
 from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.assignments import instantiate
-from ...experiments.parsing.command_options import FIELDS, read_arguments
-from ...experiments.parsing.config_file import Config, merged
+from ...experiments.parsing.command_options import EXPERIMENT_FIELDS, read_arguments
+from ...experiments.parsing.config_file import Config, merge_settings
 from ...methods import ADPSGD
-from ...report.columns import Column, fitted
+from ...report.columns import Column, fit_tables
 from ...report.plan import text, write_page
 from ...system.cores import available_cores
 from ...system.parallel import WorkerKilled
 from ...util.notices import say
-from ...util.progress import counting
-from ..directories import claimed_output
+from ...util.progress import counting_progress
+from ..directories import locked_output_directory
 from ..errors import UsageError, one_line, usage_errors
 from ..output import console
-from ..parsers import HelpFormatter, add_names, numbers
+from ..parsers import HelpFormatter, add_names, parse_numbers
 from ..spec import labeled_method
-from ..training import checked, prepare_jobs
+from ..training import build_and_check_setup, prepare_jobs
 
 _USED_FIELDS = ("problem", "cluster", "optimizer", "budget", "schedule", "partition", "seed")
 """The fields of an experiment that are options of this command."""
@@ -50,7 +50,7 @@ def plan(options: Sequence[str]) -> int:
     if any(option.partition("=")[0].partition(".")[0] == "--method" for option in options):
         raise UsageError("give methods as arguments: offbeat plan ADPSGD 'DiLoCo(local_steps=100)'")
     parser = _parser()
-    unused = [name for name in FIELDS if name not in _USED_FIELDS]
+    unused = [name for name in EXPERIMENT_FIELDS if name not in _USED_FIELDS]
     with usage_errors():
         arguments = read_arguments(parser, options, _METHOD_KEYS)
         renamed = [("workers" if k == "machines" else k, value) for k, value in arguments.options]
@@ -58,7 +58,7 @@ def plan(options: Sequence[str]) -> int:
         parsed = resolve(parser, arguments, ignored=(*_METHOD_KEYS, *unused))
         # Without the parser's defaults, this has only the settings that the user gave.
         explicit = resolve(parser, arguments, ignored=(*_METHOD_KEYS, *unused), complete=False)
-    file_settings: Config = functools.reduce(merged, arguments.files, {})
+    file_settings: Config = functools.reduce(merge_settings, arguments.files, {})
     if ignored := [name for name in unused if name in file_settings and name not in _METHOD_KEYS]:
         say(f"`offbeat plan` does not use {', '.join(ignored)} from the config file")
     given = arguments.given
@@ -82,8 +82,8 @@ def plan(options: Sequence[str]) -> int:
     if proxy_settings:
         progress_total *= 2  # Training on the proxy problem counts as a second pass.
     try:
-        with claimed_output(parsed.out, "plan") as directory:
-            with counting("plan", progress_total, "method", log=True) as advance:
+        with locked_output_directory(parsed.out, "plan") as directory:
+            with counting_progress("plan", progress_total, "method", log=True) as advance:
                 result = planning.plan(
                     methods or None,
                     cluster=cluster,
@@ -119,7 +119,7 @@ def plan(options: Sequence[str]) -> int:
 
 
 def _parser() -> ArgumentParser:
-    skip = set(FIELDS) - set(_USED_FIELDS)
+    skip = set(EXPERIMENT_FIELDS) - set(_USED_FIELDS)
     parser = experiment_parser("offbeat plan", formatter_class=HelpFormatter, skip=skip)
     parser.description = (
         "Nothing is trained unless --problem is given. The default optimizer is AdamW, or SGD "
@@ -202,11 +202,11 @@ def _proxy_settings(parsed: Namespace, experiment: Experiment, given: set[str]) 
             if name in given:
                 raise UsageError(f"--{name} applies to a proxy problem; add --problem or remove it")
         return {}
-    checked(experiment)
+    build_and_check_setup(experiment)
     return {
         "problem": experiment.problem,
         "target": parsed.target,
-        "rates": numbers("--rates", parsed.rates, float) if parsed.tune == "grid" else (),
+        "rates": parse_numbers("--rates", parsed.rates, float) if parsed.tune == "grid" else (),
         "budget": experiment.budget,
         "schedule": experiment.schedule,
         "partition": experiment.partition,
@@ -225,7 +225,7 @@ def _print(result: planning.Plan) -> None:
         for title in rows[0]
     )
     out = console()
-    for table in fitted([head], columns, out.width):
+    for table in fit_tables([head], columns, out.width):
         out.print(table)
         out.print()
     for failure in text.failures(result):

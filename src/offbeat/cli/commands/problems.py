@@ -10,8 +10,8 @@ import torch
 from rich.table import Table
 
 from ...problems import PROBLEMS, Problem
-from ...problems.tasks.common import VARIES
-from ...report.columns import Column, fitted
+from ...problems.tasks.common import ANY_CLASSES
+from ...report.columns import Column, fit_tables
 from ..output import console
 from ..parsers import take_no_options
 
@@ -35,7 +35,7 @@ def problems_tables(width: int) -> list[Table]:
     for name, cls in PROBLEMS.items():
         summary = cls.summary
         assert summary is not None
-        if summary.classes == VARIES:  # It reads the user's files, so the sizes are unknown.
+        if summary.classes == ANY_CLASSES:  # It reads the user's files, so the sizes are unknown.
             available, sizes = "-", [(network, "-") for network in network_names(cls) or ["-"]]
         else:
             problem = cls()
@@ -57,7 +57,7 @@ def problems_tables(width: int) -> list[Table]:
         Column(title=title, cells=cells, justify="right" if title == "parameters" else "left")
         for title, cells in zip(titles, zip(*table_rows, strict=True), strict=True)
     )
-    return fitted([head], columns, width)
+    return fit_tables([head], columns, width)
 
 
 def network_sizes(problem: Any) -> list[tuple[str, int]]:

@@ -10,7 +10,7 @@ import torch
 
 from ...api import replay as replay_run
 from ...experiments.runs import load_parameters, require_finished
-from ...experiments.saved import NO_MODEL
+from ...experiments.saved import NO_MODEL_MESSAGE
 from ...util.notices import say
 from ..directories import require_unclaimed
 from ..errors import UsageError, one_line
@@ -33,7 +33,7 @@ def replay(options: Sequence[str]) -> int:
     except (OSError, ValueError, KeyError, TypeError):
         raise UsageError(f"{directory / 'run.json'} is corrupt: the run mode is missing") from None
     if mode in ("loop", "predicted"):  # These modes record a user's script, without its model.
-        raise UsageError(NO_MODEL.format(directory))
+        raise UsageError(NO_MODEL_MESSAGE.format(directory))
     if mode != "processes":
         raise UsageError(
             f"{directory} contains a {mode} run; only real runs can be replayed. Repeat it with "

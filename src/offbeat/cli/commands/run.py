@@ -24,7 +24,7 @@ from ...runtime.rendezvous.launchers import local_rank
 from ...system.forks import start_fork_server_early
 from ...util.errors import NotResumed
 from ...util.notices import say
-from ..directories import claimed, existing_directory, output_directory
+from ..directories import existing_directory, lock_directory, output_directory
 from ..errors import one_line, usage_errors
 from ..machines import options as machine_options
 from ..machines import resuming
@@ -33,10 +33,10 @@ from ..main import is_safe_to_fork
 from ..training import (
     Execute,
     add_checkpoint_options,
-    checked,
+    build_and_check_setup,
     checkpoint_interval,
     parse_experiment,
-    summarize,
+    print_outcome,
     train_and_save,
     training_parser,
 )
@@ -49,7 +49,7 @@ def run(options: Sequence[str]) -> int:
     add_checkpoint_options(parser)
     with usage_errors():
         arguments = read_arguments(parser, options)
-    resumed, arguments = resuming.resumption(arguments)
+    resumed, arguments = resuming.choose_checkpoint(arguments)
     parsed, experiment = parse_experiment(parser, arguments, DEFAULTS | {"cluster": {"workers": 2}})
     with usage_errors():
         require_device(own_device(experiment.device, local_rank()))
@@ -68,7 +68,7 @@ def run(options: Sequence[str]) -> int:
     if is_safe_to_fork() and parsed.nodes is None:
         start_fork_server_early(experiment.device, experiment.problem.imports)
     try:
-        with machine_options.machines(parsed, experiment, arguments, checkpointing) as execute:
+        with machine_options.open_executor(parsed, experiment, arguments, checkpointing) as execute:
             return _coordinate(parsed, experiment, execute, resumed)
     except NotCoordinator as done:
         return done.code
@@ -76,19 +76,19 @@ def run(options: Sequence[str]) -> int:
 
 def is_launched_rank() -> bool:
     """Return whether a launcher such as torchrun started this process."""
-    return torchrun.present()
+    return torchrun.has_launcher()
 
 
 def _coordinate(
     parsed: Namespace, experiment: Experiment, execute: Execute, resumed: resuming.Resumption
 ) -> int:
     """Lock the run directory, train, save and print the summary. Return the exit code."""
-    checked(experiment)
+    build_and_check_setup(experiment)
     name = type(experiment.method).__name__
     with (
         _directory(parsed, name) as directory,
-        claimed(directory),
-        resuming.marked(directory) as mark_finished,
+        lock_directory(directory),
+        resuming.job_marker(directory) as mark_finished,
     ):
         resumed.require_newest(directory)
         if parsed.out is None and parsed.get("checkpoint") and not parsed.get("resume"):
@@ -105,7 +105,7 @@ def _coordinate(
         except NotResumed as error:
             say(f"{one_line(error)}; {directory} is unchanged")
             return 1
-    return summarize("run", result, directory, plots=parsed.plots)
+    return print_outcome("run", result, directory, plots=parsed.plots)
 
 
 def _directory(parsed: Namespace, name: str) -> AbstractContextManager[Path]:

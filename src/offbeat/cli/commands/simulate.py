@@ -15,15 +15,15 @@ from ...experiments.simulator.default_rate import with_stable_learning_rate
 from ...experiments.simulator.run_directory import clean_up, finished_run, simulate_in
 from ...experiments.training.checkpoint import checkpoints
 from ...util.notices import say
-from ..directories import claimed, claimed_output, existing_directory
+from ..directories import existing_directory, lock_directory, locked_output_directory
 from ..errors import UsageError, one_line, usage_errors
 from ..training import (
     add_checkpoint_options,
-    checked,
+    build_and_check_setup,
     checkpoint_interval,
     directory_to_resume,
     parse_experiment,
-    summarize,
+    print_outcome,
     train_and_save,
     training_parser,
     with_saved_settings,
@@ -37,7 +37,7 @@ def simulate(options: Sequence[str]) -> int:
     with usage_errors():
         arguments = read_arguments(parser, options)
     if (directory := directory_to_resume(arguments)) is not None:
-        with existing_directory(directory), claimed(directory):
+        with existing_directory(directory), lock_directory(directory):
             if (run := finished_run(directory)) is not None:
                 if arguments.sets("budget"):
                     raise UsageError(
@@ -58,7 +58,7 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
     interval = checkpoint_interval(parsed.checkpoint, checkpoint)
     if checkpoint is not None:
         checkpoint.require_same(experiment)
-    checked(experiment)
+    build_and_check_setup(experiment)
     if checkpoint is None and not _sets_optimizer_or_rate(arguments):
         # Lower the default learning rate if a CSV problem diverges with it.
         experiment = with_stable_learning_rate(experiment)
@@ -68,7 +68,7 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
             resumed.every = interval or resumed.every
         else:
             name = type(experiment.method).__name__
-            directory = stack.enter_context(claimed_output(parsed.out, name))
+            directory = stack.enter_context(locked_output_directory(parsed.out, name))
             checkpointing = None if interval is None else Checkpointing(directory, interval)
         resume_command = shlex.join(["offbeat", "simulate", "--resume", str(directory)])
         if checkpointing is not None and resumed is None and parsed.out is None:
@@ -76,7 +76,7 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
         execute = partial(simulate_in, checkpointing=checkpointing)
         result = train_and_save(execute, experiment, directory, parsed.log)
         clean_up(result, checkpointing)
-    code = summarize("simulate", result, directory, plots=parsed.plots)
+    code = print_outcome("simulate", result, directory, plots=parsed.plots)
     if result.stop == "interrupted" and checkpoints(directory):
         say(f"resume this run with `{resume_command}`")
     return code

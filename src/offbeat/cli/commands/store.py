@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from ...runtime.rendezvous.store import serve_store
 from ...util.notices import say
 from ..errors import UsageError
-from ..machines.credentials import HELP, access_of
+from ..machines.credentials import OPTION_HELP, read_access_options
 from ..parsers import command_parser, parse_command
 
 
@@ -25,13 +25,13 @@ def store(options: Sequence[str]) -> int:
         "private address or 0.0.0.0.",
     )
     for name in ("secret", "tls"):
-        parser.add_argument(f"--{name}", type=str | None, help=HELP[name])
+        parser.add_argument(f"--{name}", type=str | None, help=OPTION_HELP[name])
     parsed = parse_command(parser, options)
     address: str = parsed.address
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"the address is {address!r}; it must be HOST:PORT, such as node0:29500")
-    access = access_of(secret=parsed.secret, tls=parsed.tls)
+    access = read_access_options(secret=parsed.secret, tls=parsed.tls)
     try:
         server = serve_store(host.strip("[]"), int(port), access)
     except (OSError, UnicodeError) as error:

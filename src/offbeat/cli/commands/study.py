@@ -19,7 +19,7 @@ from typing import Any
 
 from rich.markup import escape
 
-from ...report.columns import Column, fitted
+from ...report.columns import Column, fit_tables
 from ...studies import (
     SCALES,
     Study,
@@ -35,19 +35,19 @@ from ...studies import (
     run_study,
     study_names,
 )
-from ...studies.adapting.variables import constants
-from ...studies.cells import unquoted
-from ...studies.entry import OWN_SETTINGS, check_enterable, with_entry
-from ...studies.execute import as_saved
+from ...studies.adapting.variables import settable_variables
+from ...studies.cells import parse_if_number
+from ...studies.entry import ENTRY_SETTINGS, check_enterable, with_entry
+from ...studies.execute import at_saved_scale
 from ...studies.loading import with_fallback
 from ...studies.schema import CATALOG
 from ...util.notices import say
-from ...util.progress import counting
+from ...util.progress import counting_progress
 from ..errors import UsageError, one_line
 from ..grid_options import BACKEND_ERRORS, add_execution_options, execution_arguments
 from ..main import INTERRUPTED
 from ..output import console
-from ..parsers import command_parser, named_values, numbers, own_options
+from ..parsers import command_parser, parse_known_options, parse_numbers, split_name_and_values
 
 
 def study(options: Sequence[str]) -> int:
@@ -55,7 +55,7 @@ def study(options: Sequence[str]) -> int:
     if "--help" in options or "-h" in options:
         _add_options(command_parser("study")).parse_args(["--help"])
     # The other words are the study's name, and then overrides such as `--problem Digits`.
-    parsed, other_words = own_options(_add_options, options)
+    parsed, other_words = parse_known_options(_add_options, options)
     if not options or other_words == ["list"]:
         _print_studies()
         return 0
@@ -83,7 +83,9 @@ def study(options: Sequence[str]) -> int:
             chosen = with_entry(saved.study, entry, tune)
             train = partial(run_entry, saved, entry, directory, tune=tune, **execution)
         else:
-            chosen = as_saved(chosen, directory)  # Keep the scale of an older release's directory.
+            chosen = at_saved_scale(
+                chosen, directory
+            )  # Keep the scale of an older release's directory.
             # Replace a problem that is not installed, and skip parts that do not fit `--problem`.
             chosen = for_own_problem(with_fallback(chosen))
             train = partial(run_study, chosen, directory, **execution)
@@ -108,7 +110,7 @@ def study(options: Sequence[str]) -> int:
 
 def _load(name_or_file: str, parsed: Any, overrides: dict[str, str]) -> Study:
     """Load the study with the scale, seeds, variables and parts that the options select."""
-    seeds = [] if parsed.seeds is None else numbers("--seeds", parsed.seeds, int)
+    seeds = [] if parsed.seeds is None else parse_numbers("--seeds", parsed.seeds, int)
     # `--seeds 3`, `--seeds 0,1,2` and `--num_seeds 3` all ask for three seeds.
     seed_count = seeds[0] if len(seeds) == 1 else len(seeds) or parsed.num_seeds
     chosen = load_study(
@@ -190,13 +192,13 @@ def _pop_entry_settings(parsed: Any, overrides: dict[str, str]) -> dict[str, str
         return {}
     if "method" in overrides:
         raise UsageError("--enter and --method are both given; remove --method")
-    names = [name for name in overrides if name.partition(".")[0] in OWN_SETTINGS]
+    names = [name for name in overrides if name.partition(".")[0] in ENTRY_SETTINGS]
     return {"method": parsed.enter} | {name: overrides.pop(name) for name in names}
 
 
 def _parse_tune(text: str) -> tuple[str, list[Any]]:
-    name, values = named_values("--tune", text)
-    return name, list(map(unquoted, values))
+    name, values = split_name_and_values("--tune", text)
+    return name, list(map(parse_if_number, values))
 
 
 def _parse_set(text: str) -> tuple[str, str]:
@@ -208,7 +210,7 @@ def _parse_set(text: str) -> tuple[str, str]:
 
 def _print_cost(chosen: Study, execution: dict[str, Any], names: Iterable[str]) -> None:
     """Print the variables, and the estimated time and memory of the parts in `names`."""
-    if variables := constants(chosen) | chosen.variables:
+    if variables := settable_variables(chosen) | chosen.variables:
         print(f"variables for --set: {', '.join(f'{k}={v}' for k, v in variables.items())}")
     sys.stdout.flush()
     check_study(chosen, load_data=True)
@@ -283,7 +285,7 @@ def _run(
 ) -> int:
     """Call `train` with a progress bar, `show` its result, and return the exit code."""
     try:
-        with counting(chosen.name, total_runs, log=chosen.scale != "smoke") as advance:
+        with counting_progress(chosen.name, total_runs, log=chosen.scale != "smoke") as advance:
             result = train(progress=advance)
     except BACKEND_ERRORS as error:
         say(one_line(error))
@@ -315,6 +317,6 @@ def _print_ranking(result: StudyResult) -> None:
             for title, *cells in zip(table.head, *table.rows, strict=True)
         ]
         print(f"\n{table.title}")
-        for block in fitted(columns[:2], columns[2:], output.width):
+        for block in fit_tables(columns[:2], columns[2:], output.width):
             output.print(block)
     print(f"{tables[0].note}\n\nsaved in {result.directory}")

@@ -13,17 +13,17 @@ from ...experiments.parsing.argparse_private import actions_of
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.options import parse_values
 from ...grid.early_stopping import is_stopped
-from ...report.columns import Column, fitted
+from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, Rows, pivot, run_cells, stable_rates
 from ...sweep.execute import MANIFEST, is_done, with_data_version_of
-from ...sweep.pivot import markdown, measure_of, text_of
-from ...sweep.results import SEED, columns_of
-from ...sweep.stable import MARGIN, chance_of
+from ...sweep.pivot import format_group, markdown_table, tabulated_metric
+from ...sweep.results import SEED, swept_values
+from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
 from ...util.files import atomic_write
 from ...util.notices import say
-from ...util.progress import counting
+from ...util.progress import counting_progress
 from ..errors import UsageError, one_line, usage_errors
-from ..grid_cells import cells_of, field_name, listed_values
+from ..grid_cells import build_cells, field_name, parse_setting_values
 from ..grid_options import (
     BACKEND_ERRORS,
     add_execution_options,
@@ -49,10 +49,13 @@ def sweep(options: Sequence[str]) -> int:
     _add_sweep_options(parser)
     with usage_errors():
         parsed, arguments = _split_arguments(read_arguments(parser, options))
-        over, cell_parser = listed_values("--over", parsed.over), experiment_parser("offbeat sweep")
+        over, cell_parser = (
+            parse_setting_values("--over", parsed.over),
+            experiment_parser("offbeat sweep"),
+        )
         # A resumed sweep must split and encode its data as it did at first.
         cells = with_data_version_of(
-            cells_of("--over", over, cell_parser, arguments), Path(parsed.out)
+            build_cells("--over", over, cell_parser, arguments), Path(parsed.out)
         )
     execution = execution_arguments(parsed, cells[0].experiment.device)
     if parsed.backend == "local":
@@ -65,7 +68,7 @@ def sweep(options: Sequence[str]) -> int:
             grid_directory(
                 parsed.out, "sweep", lambda path: (path / MANIFEST).is_file()
             ) as directory,
-            counting("sweep", len(cells), "cell") as advance,
+            counting_progress("sweep", len(cells), "cell") as advance,
         ):
             rows = run_cells(cells, directory, light=parsed.light, progress=advance, **execution)
     except BACKEND_ERRORS as error:
@@ -102,7 +105,7 @@ def _add_sweep_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--margin",
         type=float,
-        default=MARGIN,
+        default=ACCURACY_MARGIN,
         help="Accuracy above chance that every run must exceed for a value to count as stable.",
     )
 
@@ -141,7 +144,7 @@ def _check_experiments(cells: Sequence[Cell], backend: str) -> None:
 
 def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
     """Arrange the results in tables over two swept settings, followed by those of `--stable`."""
-    experiment, measure = cells[0].experiment, measure_of(rows)
+    experiment, measure = cells[0].experiment, tabulated_metric(rows)
     seed_count = len(dict.fromkeys(cell.values.get(SEED) for cell in cells))
     title = f"{experiment.evaluate_on} {measure}{', %' if measure == 'accuracy' else ''}"
     if seed_count > 1 and SEED not in (parsed.rows, parsed.columns):
@@ -155,7 +158,8 @@ def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> li
             Column(
                 title=f"{table.columns}\n{value}" if table.columns and k == 0 else value or measure,
                 cells=[
-                    text_of(table.groups.get((row, value)), measure) for row in table.row_values
+                    format_group(table.groups.get((row, value)), measure)
+                    for row in table.row_values
                 ],
             )
             for k, value in enumerate(table.column_values)
@@ -170,12 +174,12 @@ def _stable_tables(
     cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]
 ) -> Generator[Table]:
     """Yield the tables of `--stable`, one for each chance accuracy among the cells' problems."""
-    chances = {cell.name: chance_of(cell.experiment) for cell in cells}
+    chances = {cell.name: chance_accuracy(cell.experiment) for cell in cells}
     for chance in dict.fromkeys(chances.values()):
         same_chance = [row for row in rows if chances[row.cell] == chance]
         stable = stable_rates(same_chance, parsed.stable, chance, parsed.margin)
         other_settings, _ = stable[0]
-        greatest = max(columns_of(same_chance)[parsed.stable], key=float)
+        greatest = max(swept_values(same_chance)[parsed.stable], key=float)
         # If the largest value that was tried is stable, larger ones may be too.
         limits = [f">= {rate}" if rate == greatest else rate or "none" for _, rate in stable]
         yield (
@@ -232,7 +236,7 @@ def _as_markdown(label_columns: Sequence[Column], columns: Sequence[Column]) -> 
     if column_setting:
         corner += f" \\ {column_setting}"
     cells = list(zip(*(column.cells for column in (*label_columns, *columns)), strict=True))
-    return markdown([corner, *titles], cells)
+    return markdown_table([corner, *titles], cells)
 
 
 def _print_and_save(tables: Sequence[Table], notes: Sequence[str], directory: Path) -> None:
@@ -241,7 +245,7 @@ def _print_and_save(tables: Sequence[Table], notes: Sequence[str], directory: Pa
     markdown_parts: list[str] = []
     for title, label_columns, columns in tables:
         out.print(title, markup=False, highlight=False, soft_wrap=True)
-        for table in fitted(label_columns, columns, out.width):
+        for table in fit_tables(label_columns, columns, out.width):
             out.print(table)
         out.print()
         markdown_parts.append(f"{title}\n\n{_as_markdown(label_columns, columns)}")

@@ -12,7 +12,7 @@ from ...topology import TOPOLOGIES, Topology
 from ..errors import UsageError, one_line
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
-from ..spec import spec_of
+from ..spec import build_from_spec
 
 DEFAULT_SIZE = 2410
 """The number of parameters of the default problem's model."""
@@ -57,7 +57,7 @@ def topologies(options: Sequence[str]) -> int:
         raise UsageError(f"--draw {path}: the path must end in {' or '.join(IMAGE_SUFFIXES)}")
     if parsed.round is not None and path is None:
         raise UsageError("--round requires --draw PATH")
-    chosen = {text: spec_of(text, Topology) for text in parsed.names or _default_names()}
+    chosen = {text: build_from_spec(text, Topology) for text in parsed.names or _default_names()}
     by_label, reasons = _properties_of(chosen, workers)
     out = console(least=118)
     message_bytes: int = 4 * parsed.parameters if parsed.bytes is None else parsed.bytes

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from ...runtime.rendezvous.access import SECRET, Access, read_secret, read_tls
+from ...runtime.rendezvous.access import SECRET_VARIABLE, Access, read_secret, read_tls
 from ...transport.wire.tls import TLS
 from ..errors import UsageError
 
-HELP = {
+OPTION_HELP = {
     "secret": "File containing the shared authentication secret, or - for the first line of "
-    f"stdin. Defaults to the {SECRET} environment variable.",
+    f"stdin. Defaults to the {SECRET_VARIABLE} environment variable.",
     "tls": "Directory containing cert.pem, key.pem and ca.pem. Enables mutual TLS authentication "
     "and encryption. Defaults to OFFBEAT_TLS.",
     "port": "Port to listen on, or a range such as 29600-29607 with one port per rank of this "
@@ -31,12 +31,12 @@ def shared_secret(file: str | None) -> bytes:
     if secret is None:
         raise UsageError(
             "a multi-machine run requires a shared secret: pass --secret FILE or set "
-            f"{SECRET}, for example to the output of `openssl rand -hex 32`"
+            f"{SECRET_VARIABLE}, for example to the output of `openssl rand -hex 32`"
         )
     return secret
 
 
-def certificates(folder: str | None) -> TLS | None:
+def read_certificates(folder: str | None) -> TLS | None:
     """Return the certificates in a folder. Raises UsageError if one is missing or unusable."""
     try:
         return read_tls("--tls", folder)
@@ -44,20 +44,20 @@ def certificates(folder: str | None) -> TLS | None:
         raise UsageError(str(error)) from error
 
 
-def export(**options: str | None) -> None:
-    """Check the options in `HELP`, and set OFFBEAT_SECRET, OFFBEAT_TLS etc. for child processes."""
-    access = access_of(**options)
+def export_to_environment(**options: str | None) -> None:
+    """Check the access options, and set OFFBEAT_SECRET, OFFBEAT_TLS etc. for child processes."""
+    access = read_access_options(**options)
     # The option names a file, but the variable holds the secret itself.
     if options.pop("secret") is not None and access.secret is not None:
-        os.environ[SECRET] = access.secret.decode()
+        os.environ[SECRET_VARIABLE] = access.secret.decode()
     if (folder := options["tls"]) is not None:
         options["tls"] = str(Path(folder).expanduser().absolute())
     os.environ.update({f"OFFBEAT_{k.upper()}": v for k, v in options.items() if v is not None})
 
 
-def access_of(**options: str | None) -> Access:
-    """Read the options in `HELP`, or their environment variables. Raises UsageError if invalid."""
+def read_access_options(**options: str | None) -> Access:
+    """Read the access options, or their environment variables. Raises UsageError if invalid."""
     try:
-        return Access.of(*(options.get(name) for name in HELP), dashes="--")
+        return Access.of(*(options.get(name) for name in OPTION_HELP), dashes="--")
     except ValueError as error:
         raise UsageError(str(error)) from error

@@ -31,14 +31,14 @@ from ...runtime.rendezvous.endpoints import tcp_address
 from ...system.interrupts import exit_on_sigterm
 from ...transport.wire.addresses import socket_address
 from ...util.errors import RunError
-from ...util.notices import noticed, say
+from ...util.notices import remind_while_waiting, say
 from ..errors import UsageError, one_line
 from ..main import INTERRUPTED
 from ..training import Execute
-from .credentials import certificates, shared_secret
+from .credentials import read_certificates, shared_secret
 from .resuming import CheckpointSettings, Ended
 
-LIFELINE = "OFFBEAT_LIFELINE"
+LIFELINE_VARIABLE = "OFFBEAT_LIFELINE"
 """Environment variable naming a descriptor that reaches EOF when the launching command exits."""
 
 
@@ -51,18 +51,18 @@ class NotCoordinator(Exception):
 
 
 @contextmanager
-def join(
+def coordinate_or_join(
     parsed: Namespace, experiment: Experiment, checkpointing: CheckpointSettings
 ) -> Generator[Execute]:
     """Yield the function that coordinates the run if the `--join` address is local and free.
 
     Otherwise take part as an agent, and raise NotCoordinator when the run ends.
     """
-    address = endpoint(parsed.join)
+    address = resolve_join_address(parsed.join)
     slots = 1 if parsed.slots is None else parsed.slots
     if slots < 0:
         raise UsageError(f"--slots is {slots}; it must be at least 0")
-    secret, tls = shared_secret(parsed.secret), certificates(parsed.tls)
+    secret, tls = shared_secret(parsed.secret), read_certificates(parsed.tls)
     needed = process_count(experiment)
     rendezvous = RendezvousSettings(
         listen=address,
@@ -72,7 +72,7 @@ def join(
         tls=tls,
         hint="start the same command on more machines, or raise --slots",
     )
-    lifeline = os.environ.get(LIFELINE)
+    lifeline = os.environ.get(LIFELINE_VARIABLE)
     settings = AgentSettings(
         coordinator=address,
         slots=slots,
@@ -161,7 +161,7 @@ def notify_ended(over: Ended, rendezvous: RendezvousSettings, needed: int) -> No
         ControlChannel(
             COORDINATOR, [rendezvous.listen], rendezvous.secret, say, rendezvous.tls
         ) as channel,
-        noticed("waiting to notify the other machines; press Ctrl-C to stop"),
+        remind_while_waiting("waiting to notify the other machines; press Ctrl-C to stop"),
     ):
         rendezvous.on_listening(channel.addresses[-1])
         while (slots_to_notify > 0 or connected) and time.monotonic() < deadline:
@@ -175,7 +175,7 @@ def notify_ended(over: Ended, rendezvous: RendezvousSettings, needed: int) -> No
     raise NotCoordinator(over.code)
 
 
-def endpoint(text: str) -> str:
+def resolve_join_address(text: str) -> str:
     """Resolve HOST:PORT to "tcp:ip:port".
 
     Raises:

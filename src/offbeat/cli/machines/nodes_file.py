@@ -31,8 +31,8 @@ from ...textio.text import DataError, read_lines
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
 from ..errors import UsageError
-from .credentials import certificates
-from .joining import LIFELINE, endpoint, tcp_address
+from .credentials import read_certificates
+from .joining import LIFELINE_VARIABLE, resolve_join_address, tcp_address
 
 EXIT_TIMEOUT = 10.0
 """The seconds that the remote shells have to exit after the run before they are killed."""
@@ -48,7 +48,7 @@ class Machine:
 
 
 @contextmanager
-def launch_hosts(
+def remote_shells(
     parsed: Namespace, experiment: Experiment, arguments: Arguments
 ) -> Generator[RendezvousSettings]:
     """Yield settings with which the coordinator starts the remote shells. Stop them on exit."""
@@ -62,11 +62,11 @@ def launch_hosts(
         )
     if not _split_rsh(parsed.rsh):
         raise UsageError("--rsh is empty; specify a command such as ssh")
-    secret, tls = secrets.token_hex(32), certificates(parsed.tls)
+    secret, tls = secrets.token_hex(32), read_certificates(parsed.tls)
     listen = (
         tcp_address(_address_for([machine.name for machine in machines]), 0)
         if parsed.join is None
-        else endpoint(parsed.join)
+        else resolve_join_address(parsed.join)
     )
     forwarded = _remote_options(arguments)
     shells: list[tuple[Machine, subprocess.Popen[bytes]]] = []
@@ -106,7 +106,7 @@ def launch_hosts(
 def _shell_line(command: Sequence[str]) -> str:
     """Return a line that runs `command` in the current directory in any login shell, even csh."""
     # Descriptor 0, which is stdin, is the lifeline.
-    line = f"cd {shlex.quote(os.getcwd())} && exec env {LIFELINE}=0 {shlex.join(command)}"
+    line = f"cd {shlex.quote(os.getcwd())} && exec env {LIFELINE_VARIABLE}=0 {shlex.join(command)}"
     return line.replace("!", "'\\!'")  # csh expands "!" even inside quotes.
 
 

@@ -20,9 +20,9 @@ from ...runtime.rendezvous import torchrun
 from ...util.errors import RunError
 from ..errors import UsageError, one_line
 from ..training import Execute
-from .credentials import HELP
-from .joining import join
-from .nodes_file import launch_hosts
+from .credentials import OPTION_HELP
+from .joining import coordinate_or_join
+from .nodes_file import remote_shells
 from .ranks import launch_rank
 from .resuming import CheckpointSettings
 
@@ -48,7 +48,7 @@ def add_options(parser: ArgumentParser) -> None:
         help="Number of processes to start on this machine. Defaults to 1.",
     )
     for name in ("secret", "tls"):
-        group.add_argument(f"--{name}", type=str | None, help=HELP[name])
+        group.add_argument(f"--{name}", type=str | None, help=OPTION_HELP[name])
     group.add_argument(
         "--patience",
         type=float,
@@ -67,11 +67,11 @@ def add_options(parser: ArgumentParser) -> None:
 
 def awaits_agents(parsed: Namespace) -> bool:
     """Return whether the run includes processes that this command does not start."""
-    return parsed.nodes is None and (parsed.join is not None or torchrun.present())
+    return parsed.nodes is None and (parsed.join is not None or torchrun.has_launcher())
 
 
 @contextmanager
-def machines(
+def open_executor(
     parsed: Namespace,
     experiment: Experiment,
     arguments: Arguments,
@@ -90,12 +90,12 @@ def machines(
         # Make it an option, so that --nodes forwards it to the other machines.
         arguments = replace(arguments, options=[*arguments.options, ("tls", folder)])
     if parsed.nodes is not None:
-        with launch_hosts(parsed, experiment, arguments) as rendezvous:
+        with remote_shells(parsed, experiment, arguments) as rendezvous:
             yield checkpointing.executor(rendezvous)
     elif parsed.join is not None:
-        with join(parsed, experiment, checkpointing) as execute:
+        with coordinate_or_join(parsed, experiment, checkpointing) as execute:
             yield execute
-    elif torchrun.present():
+    elif torchrun.has_launcher():
         yield launch_rank(parsed.patience, experiment, checkpointing, parsed.tls)
     else:
         try:

@@ -18,7 +18,7 @@ from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
 from ..training import Execute
-from .credentials import access_of
+from .credentials import read_access_options
 from .joining import NotCoordinator, notify_ended, run_agent
 from .resuming import CheckpointSettings
 
@@ -37,8 +37,8 @@ def launch_rank(
             "together: remove its first join, or run without the launcher"
         )
     needed = process_count(experiment)
-    # Here `tls` can only come from OFFBEAT_TLS, which `access_of` reads, as --tls needs --join.
-    access = Access() if tls is None else access_of()
+    # Here `tls` can only come from OFFBEAT_TLS, because --tls needs --join.
+    access = Access() if tls is None else read_access_options()
     try:
         job = torchrun.join_job(timeout)
         if job.size != needed:

@@ -1,7 +1,7 @@
 """`--checkpoint` and `--resume` of `offbeat run`.
 
-`resumption` selects the checkpoint, either for `--resume` or because torchrun restarted the job
-with the same `--out`. `Resumption.over` then checks whether any training is left, and
+`choose_checkpoint` selects the checkpoint, either for `--resume` or because torchrun restarted the
+job with the same `--out`. `Resumption.over` then checks whether any training is left, and
 `CheckpointSettings` passes the checkpoint and the interval on to the coordinator.
 """
 
@@ -24,7 +24,7 @@ from ...experiments.training.checkpoint import (
     checkpoints,
     latest_checkpoint,
 )
-from ...experiments.training.divergence import divergence
+from ...experiments.training.divergence import divergence_error
 from ...experiments.training.experiment_setup import Progress
 from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.rendezvous import torchrun
@@ -42,7 +42,7 @@ def restart_directory(out: str | None) -> str | None:
     torchrun counts restarts only on the failed rank's machine, and a cluster scheduler that reruns
     the command does not count them. So a restart is detected from the checkpoints or the marker.
     """
-    if out is None or not torchrun.leads():
+    if out is None or not torchrun.is_rank_zero():
         return None
     return out if checkpoints(Path(out)) or _has_marker_of_this_job(Path(out)) else None
 
@@ -54,7 +54,7 @@ def _has_marker_of_this_job(directory: Path) -> bool:
 
 
 @contextmanager
-def marked(directory: Path) -> Generator[Callable[[], None]]:
+def job_marker(directory: Path) -> Generator[Callable[[], None]]:
     """Write a marker that identifies the job using a run directory.
 
     Call the yielded function on success. The marker is removed on exit if it was called, or if the
@@ -62,7 +62,7 @@ def marked(directory: Path) -> Generator[Callable[[], None]]:
     """
     marker = directory / _MARKER_FILE
     successes: list[bool] = []  # Empty until the yielded function is called.
-    if torchrun.leads() and (job := torchrun.job()) is not None:
+    if torchrun.is_rank_zero() and (job := torchrun.job_identity()) is not None:
         marker.write_text(job, encoding="utf-8")
     try:
         yield lambda: successes.append(True)
@@ -145,7 +145,7 @@ class Resumption:
         results = _saved_results(Path(directory), self.checkpoint)
         if limit is None or results is None:
             return None
-        diverged = divergence(results.metrics)
+        diverged = divergence_error(results.metrics)
         if results.error is not None and diverged is None:
             return None  # Resuming from the checkpoint may succeed.
         if diverged is not None:
@@ -201,7 +201,7 @@ def _samples_exhausted(checkpoint: Checkpoint, experiment: Experiment) -> bool:
         return False  # The error is reported when the checkpoint is resumed.
 
 
-def resumption(arguments: Arguments) -> tuple[Resumption, Arguments]:
+def choose_checkpoint(arguments: Arguments) -> tuple[Resumption, Arguments]:
     """Return the checkpoint to resume from, and the arguments with its experiment as defaults.
 
     Restarted ranks resume from the latest checkpoint in `--out`, if there is one.

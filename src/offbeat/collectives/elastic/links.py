@@ -1,7 +1,7 @@
 """Decides which end of a broken connection has to leave.
 
-`Quorum` calls `cut` when a worker reports a lost peer, polls the workers that `to_ask` returns,
-passes their replies to `answer`, and removes the worker that `culprit` names.
+`Quorum` calls `cut` when a worker reports a lost peer, polls the workers that `workers_to_poll`
+returns, passes their replies to `answer`, and removes the worker that `culprit` names.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Links:
         if rank in self.asked and poll == self.poll:
             self.unheard[rank] = tuple(unheard)
 
-    def to_ask(self, ranks: set[int]) -> list[int]:
+    def workers_to_poll(self, ranks: set[int]) -> list[int]:
         """Forget all workers but `ranks`, and return those that must be asked now."""
         self.broken = {link for link in self.broken if ranks.issuperset(link)}
         already_asked = self.asked

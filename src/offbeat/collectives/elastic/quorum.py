@@ -206,7 +206,7 @@ class Quorum:
         replies: Replies = []
         while self._links.broken:
             probe = Verdict(PROBE, False, self._links.poll, self.members)
-            replies += [(rank, probe) for rank in self._links.to_ask(self.ranks)]
+            replies += [(rank, probe) for rank in self._links.workers_to_poll(self.ranks)]
             holders = {*self.members} - self.loading.keys()
             if (culprit := self._links.culprit(holders)) is None:
                 break

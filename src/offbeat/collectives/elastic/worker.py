@@ -21,7 +21,7 @@ from ...core.messages import message
 from ...core.method import NextRound
 from ...core.node import Collective, Node
 from ...core.suspensions import Group, PeerLost, Receive, Started
-from ...encoding.slices import Slice, read_slice, slices, write_slice
+from ...encoding.slices import Slice, cut_into_slices, read_slice, write_slice
 from ...tensors.parameters import Dense
 from ...tensors.vectors import are_finite
 from ...util.errors import Diverged
@@ -33,9 +33,9 @@ _KEY_BITS = 32
 """The width of a collective's key. The bits above it hold the epoch of an attempt."""
 SLICE_BYTES = 4 << 20
 """The size of the messages in which real processes transfer their state."""
-WINDOW = 8
+SLICES_IN_FLIGHT = 8
 """The maximum number of slices in flight to one worker."""
-MOST_DROPS = 5
+MAX_CONSECUTIVE_DROPS = 5
 """The number of consecutive non-finite contributions at which a worker raises `Diverged`."""
 
 
@@ -152,10 +152,11 @@ class Participant(ABC):
         if not self.on_any_shard(not all(map(are_finite, tensors))):
             return
         self._drops += 1
-        if self._drops == MOST_DROPS:
+        if self._drops == MAX_CONSECUTIVE_DROPS:
             raise Diverged(
-                f"diverged: worker {self.node.rank} had non-finite values in {MOST_DROPS} "
-                "contributions in a row, each time from a peer's state; check its data and hardware"
+                f"diverged: worker {self.node.rank} had non-finite values in "
+                f"{MAX_CONSECUTIVE_DROPS} contributions in a row, each time from a peer's state; "
+                "check its data and hardware"
             )
         raise NonFinite(self.node.rank)
 
@@ -259,12 +260,12 @@ class Participant(ABC):
             del tensors  # Do not keep them alive while waiting for another state.
 
     def _slices(self, tensors: Sequence[Tensor]) -> list[Slice]:
-        return slices(tensors, self.slice_bytes) if self.slice_bytes else []
+        return cut_into_slices(tensors, self.slice_bytes) if self.slice_bytes else []
 
     async def _send_slices(self, joiner: int, parts: Sequence[Slice], epoch: int) -> None:
-        """Send the slices. After the first `WINDOW`, each waits for a request from the joiner."""
+        """Send the slices. After the first `SLICES_IN_FLIGHT`, the joiner must ask for each."""
         for index, part in enumerate(parts):
-            if index >= WINDOW and await self._receive_slice_data(joiner, epoch) is None:
+            if index >= SLICES_IN_FLIGHT and await self._receive_slice_data(joiner, epoch) is None:
                 return
             self.node.send(joiner, StateSlice(read_slice(part), epoch))
 
@@ -273,7 +274,7 @@ class Participant(ABC):
             if (data := await self._receive_slice_data(donor, epoch)) is None:
                 return
             write_slice(part, data)
-            if index + WINDOW < len(parts):  # Ask for one more slice.
+            if index + SLICES_IN_FLIGHT < len(parts):  # Ask for one more slice.
                 self.node.send(donor, StateSlice(torch.empty(0, dtype=torch.uint8), epoch))
         self.tell(Request("ready", JOIN, epoch))
 

@@ -16,16 +16,16 @@ from typing import Any
 
 from ...encoding import decode, encode
 from ...runtime.rendezvous.torchrun import Rank
-from ...util.notices import named, say
-from ..monitoring.counters import waiting
+from ...util.notices import format_numbered, say
+from ..monitoring.counters import wait_context
 from .datasets import Fingerprint, are_alike
 from .exchange import ABSENT, Exchange
 from .settings import Balance
-from .sizes import MAX_STEPS, CannotBalance, Plan, Timing, divide, revised
+from .sizes import MAX_STEPS, CannotBalance, Plan, Timing, divide, revise_plan
 
 TIMEOUT = 60.0
 """Seconds after which a rank takes its own batches instead of waiting for another's post."""
-WATCHED_EXCHANGES = 4
+EXCHANGES_BEFORE_FIXED_SPEEDS = 4
 """Speeds given by the user apply only after this many exchanges, to detect problems first."""
 
 
@@ -107,14 +107,14 @@ class Agreement:
 
         Late ranks are left out. If balancing must stop, the result is one post with the reason.
         """
-        with waiting():  # If a rank missed the previous exchange, do not wait for it again.
+        with wait_context():  # If a rank missed the previous exchange, do not wait for it again.
             values = exchange.result(TIMEOUT if self._had_all_posts else 0)
         posts: list[Post] = [decode(v, (Post, Plan, Timing)) for v in values if v != ABSENT]
         absent = [rank for rank, value in enumerate(values) if value == ABSENT]
         if absent and self._had_all_posts:
             self.say_once(
                 f"{self.settings.name()} leaves some batches equal, because "
-                f"{named('rank', absent)} fell more than {TIMEOUT:g} s behind"
+                f"{format_numbered('rank', absent)} fell more than {TIMEOUT:g} s behind"
             )
         self._had_all_posts = not absent
         try:
@@ -129,7 +129,7 @@ class Agreement:
 
     def differs(self, name: str, text: str) -> bool:
         """Return whether `text` differs between ranks. All ranks call this before a collective."""
-        with waiting():
+        with wait_context():
             values = Exchange(self.job, name, text.encode()).result(TIMEOUT)
         return len({*values} - {ABSENT}) > 1
 
@@ -144,10 +144,10 @@ class Agreement:
         timings = [p.timing for p in posts if p.timing is not None and p.plan.speeds == plan.speeds]
         reads_ahead = all(post.plan.reads_ahead for post in posts)
         if (speeds := self.settings.speeds) is not None:
-            if plan.exchanges >= WATCHED_EXCHANGES and len(set(speeds)) > 1:
+            if plan.exchanges >= EXCHANGES_BEFORE_FIXED_SPEEDS and len(set(speeds)) > 1:
                 plan = replace(plan, speeds=speeds)
         elif len(timings) == len(posts):
-            plan = revised(plan, timings, batch_size, self.least, self.settings.max_batch_size)
+            plan = revise_plan(plan, timings, batch_size, self.least, self.settings.max_batch_size)
         return replace(plan, reads_ahead=reads_ahead, exchanges=plan.exchanges + 1)
 
     def _adopt(self, plan: Plan, batch_size: int) -> None:

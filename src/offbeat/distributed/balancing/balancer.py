@@ -29,14 +29,14 @@ from ...util.private_names import require
 from ...util.torch_private import KEPT_ITERATOR, current_autograd_node, disable_dynamo
 from ..collective_calls import CollectiveCall, observe_collectives
 from ..monitoring.clock import BusyClock
-from ..monitoring.counters import BALANCED
+from ..monitoring.counters import BalancingStatus
 from . import loaders
 from .agreement import Agreement
-from .collectives import STREAK, CollectiveWatch, Phase
+from .collectives import STREAK_STEPS, CollectiveWatch, Phase
 from .epoch import Epoch, Split
 from .settings import Balance, averages_every_gradient
 
-UNFED_STEPS = 10
+MAX_UNFED_PASSES = 10
 """Balancing is turned off after this many backward passes without a batch from a loader."""
 RECENT_STEPS = 5
 """If the script fails within this many steps of a change of sizes, the change is reported."""
@@ -166,7 +166,7 @@ class Balancer:
             self._double_fed_passes = self._double_fed_passes + 1 if len(epochs) > 1 else 0
             # Prefer an epoch that is being balanced already, and else take the latest.
             self._training_epoch = next((e for e in epochs if e.has_joined), epochs[-1])
-        if self._double_fed_passes == STREAK:
+        if self._double_fed_passes == STREAK_STEPS:
             self.agreement.decline("two loaders feed one step")
         return self._training_epoch
 
@@ -185,7 +185,7 @@ class Balancer:
             self._training_epoch = None
             if is_training:
                 self._unfed_passes += 1
-            if self._unfed_passes == UNFED_STEPS:
+            if self._unfed_passes == MAX_UNFED_PASSES:
                 caveat = "; stored batches, as in itertools.cycle, keep their sizes without weights"
                 problem = "no DataLoader feeds the steps"
                 self.agreement.decline(problem + caveat if self.agreement.has_divided else problem)
@@ -206,7 +206,7 @@ class Balancer:
             "balancing batches for a loss that sums over the samples of all ranks"
             if self.is_summed
             else "balancing batches, which assumes that the loss is a mean over the batch; if it "
-            f"is a sum, {self.settings.declare_sum}"
+            f"is a sum, {self.settings.summed_loss_advice}"
         )
 
     def _backward(
@@ -254,7 +254,7 @@ class Balancer:
         if self._clock is None:
             return
         agreement = self.agreement
-        BALANCED.sizes = sizes = agreement.sizes
+        BalancingStatus.sizes = sizes = agreement.sizes
         self._clock.lap(split)
         for lap_split, seconds in self._clock.finished():  # An accelerator may lag behind.
             is_planned = bool(sizes) and lap_split and lap_split.own == sizes[agreement.job.rank]
@@ -294,4 +294,4 @@ class Balancer:
         self.agreement.close()
         self.cleanup.close()
         self._training_epoch, self._drawn_from = None, {}
-        BALANCED.sizes = None
+        BalancingStatus.sizes = None

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from ...util.callers import is_called_from
-from ..collective_calls import CollectiveCall, world_collectives
+from ..collective_calls import CollectiveCall, count_world_collectives
 from .agreement import Agreement
 
 _TRUSTED_MODULES = (
@@ -23,7 +23,7 @@ _TRUSTED_MODULES = (
     "torch.distributed.algorithms.",
 )
 """The modules of torch whose collectives work with unequal batches."""
-STREAK = 3
+STREAK_STEPS = 3
 """A pattern must occur in this many consecutive steps before it turns balancing off."""
 
 
@@ -45,7 +45,7 @@ class CollectiveWatch:
         """The batch size of the latest training step, or None outside a training epoch."""
         self._compared_shapes = set[tuple[str, torch.Size]]()
         self._expected_count = self._streak = 0
-        """The expected `world_collectives()`, and how many steps in a row have exceeded it."""
+        """The expected count of collectives, and how many steps in a row have exceeded it."""
 
     def problem(self, call: CollectiveCall, *, is_summed: bool) -> str | None:
         """Return why this call prevents unequal batches, or None if it is harmless."""
@@ -73,7 +73,9 @@ class CollectiveWatch:
         # from its first step, so this check ends once batches are divided.
         agreement = self._agreement
         if is_count and self.phase is not Phase.OTHER and not (is_summed or agreement.has_divided):
-            return f"{problem} (if the loss is divided by it, {agreement.settings.declare_sum})"
+            return (
+                f"{problem} (if the loss is divided by it, {agreement.settings.summed_loss_advice})"
+            )
         return None
 
     def _depends_on_batch_size(self, call: CollectiveCall, shape: torch.Size) -> bool:
@@ -93,12 +95,12 @@ class CollectiveWatch:
 
     def restart_count(self) -> None:
         """Treat all collectives so far as seen, for `has_hidden_collectives`."""
-        self._expected_count = world_collectives()
+        self._expected_count = count_world_collectives()
 
     def has_hidden_collectives(self) -> bool:
         """Return whether recent steps had collectives that bypass Python. Call it once per step.
 
         The process group has then counted more collectives than `problem` has seen.
         """
-        self._streak = self._streak + 1 if world_collectives() > self._expected_count else 0
-        return self._streak >= STREAK
+        self._streak = self._streak + 1 if count_world_collectives() > self._expected_count else 0
+        return self._streak >= STREAK_STEPS

@@ -21,11 +21,11 @@ from torch.utils.data import DataLoader, Dataset
 from ...util.random_state import keeping_random_state, seed_generators
 
 Fingerprint = list[list[float]]
-"""A row with a checksum of the dataset's length, and then a row for each of `SAMPLES` samples.
+"""A row with a checksum of the dataset's length, and then a row for each probed sample.
 
 A sample's row has one number per part, such as its image and its label. Random parts are NaN.
 """
-SAMPLES = 4
+PROBED_SAMPLES = 4
 _FINGERPRINTS = WeakKeyDictionary[DataLoader[Any], Fingerprint]()
 
 
@@ -75,7 +75,7 @@ class _Probe(Dataset[Fingerprint]):
     def __getitem__(self, _: int) -> Fingerprint:
         length = len(self._dataset) if hasattr(self._dataset, "__len__") else 0
         rows: Fingerprint = [_length_row(self._dataset)]
-        for index in np.linspace(0, length - 1, min(SAMPLES, length), dtype=int).tolist():
+        for index in np.linspace(0, length - 1, min(PROBED_SAMPLES, length), dtype=int).tolist():
             # Load the sample twice. Parts that differ are random, and must not be compared.
             pairs = zip(self._load(index), self._load(index), strict=False)
             rows.append([a if a == b else math.nan for a, b in pairs])

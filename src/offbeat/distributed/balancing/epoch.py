@@ -18,12 +18,12 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from ...util.random_state import global_random_state
+from ...util.random_state import comparable_random_state
 from .agreement import Agreement, Post
 from .cursor import Cursor
 from .datasets import fingerprint
 from .exchange import Exchange
-from .loaders import batch_size_of, has_state, problem_of
+from .loaders import batch_size_of, has_stateful_sampler, why_not_divisible
 from .sizes import Timing
 
 BLOCK = 16
@@ -101,9 +101,9 @@ class Epoch(Iterator[list[Any]]):
     def _read(self, number: int) -> list[Any] | None:
         """Return the sampler's batch of this number, or None if the epoch is shorter."""
         while self._drawn + len(self._read_ahead) <= number:
-            random_state = global_random_state() if self._key_prefix is not None else None
+            random_state = comparable_random_state() if self._key_prefix is not None else None
             batch = next(self._batches, None)
-            if random_state is not None and random_state != global_random_state():
+            if random_state is not None and random_state != comparable_random_state():
                 # The sampler uses a global generator. Stop reading ahead, which would reorder its
                 # random numbers and the script's.
                 self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
@@ -118,14 +118,14 @@ class Epoch(Iterator[list[Any]]):
         with self._lock:
             agreement, self.has_joined = self._agreement, True
             self._key_prefix = str(agreement.next_epoch())
-            if problem := problem_of(self.loader, agreement.least, agreement.settings):
+            if problem := why_not_divisible(self.loader, agreement.least, agreement.settings):
                 agreement.decline(problem)
             elif self._has_read_all and self._drawn > self.cursor.first_draws:
                 agreement.say_once(
                     f"{agreement.settings.name()} cannot divide an epoch that the loader requests "
                     "at once; lower its num_workers or prefetch_factor"
                 )
-            if has_state(self.loader):
+            if has_stateful_sampler(self.loader):
                 agreement.plan = replace(agreement.plan, reads_ahead=False)
             self._stale_keys, agreement.stale_keys = agreement.stale_keys, []
             self._next_exchange_at = self._drawn

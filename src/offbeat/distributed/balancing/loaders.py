@@ -30,7 +30,7 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
     return size
 
 
-def has_state(loader: DataLoader[Any]) -> bool:
+def has_stateful_sampler(loader: DataLoader[Any]) -> bool:
     """Return whether the script can save the sampler's position, which reading ahead would move."""
     return hasattr(getattr(_batch_sampler(loader), "sampler", None), "state_dict")
 
@@ -39,7 +39,9 @@ def has_indices(loader: DataLoader[Any]) -> bool:
     return loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
 
 
-def problem_of(loader: DataLoader[Any], min_batch_size: int, settings: Balance) -> str | None:
+def why_not_divisible(
+    loader: DataLoader[Any], min_batch_size: int, settings: Balance
+) -> str | None:
     """Return why this loader's batches cannot be divided, or None if they can."""
     if isinstance(loader.dataset, IterableDataset):
         return f"{type(loader.dataset).__name__} is an iterable dataset, which has no indices"

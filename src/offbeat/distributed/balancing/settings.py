@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ...core.method import Method
 
-LOSSES = ("mean", "sum")
+LOSS_REDUCTIONS = ("mean", "sum")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +26,7 @@ class Balance:
         if self.max_batch_size is not None and self.max_batch_size < 1:
             name = self.name("max_batch_size")
             raise ValueError(f"{name} is {self.max_batch_size}; it must be positive")
-        if self.loss not in LOSSES:
+        if self.loss not in LOSS_REDUCTIONS:
             raise ValueError(f"{self.name('loss')} is {self.loss!r}; it must be 'mean' or 'sum'")
 
     def name(self, setting: str = "") -> str:
@@ -36,7 +36,7 @@ class Balance:
         return f"balance({setting}=)" if setting else "optimizer.balance()"
 
     @property
-    def declare_sum(self) -> str:
+    def summed_loss_advice(self) -> str:
         """The advice on how to declare that the loss is a sum."""
         return "pass --balance-loss sum" if self.is_launched else "pass loss='sum' to balance()"
 

@@ -1,6 +1,6 @@
 """Decide on batch sizes. These are pure functions, so all ranks reach the same decision.
 
-`Agreement` calls `revised` with all ranks' step times to get new relative speeds, and `divide`
+`Agreement` calls `revise_plan` with all ranks' step times to get new relative speeds, and `divide`
 turns those into batch sizes. `least` and `most` are the smallest and the largest batch that a rank
 may get.
 """
@@ -17,9 +17,9 @@ from ...util.apportion import apportion
 
 MIN_STEPS, MAX_STEPS = 4, 32
 """The minimum and maximum number of recent steps from which a rank's speed is estimated."""
-MIN_SECONDS = 0.002
+MIN_SAVED_SECONDS = 0.002
 """The minimum saving per step that justifies a change of batch sizes."""
-SAME = 1.1
+NOISE_FACTOR = 1.1
 """Speeds or times count as equal within this factor."""
 
 
@@ -72,7 +72,7 @@ def divide(batch_size: int, speeds: tuple[float, ...], least: int, most: int | N
     return apportion(batch_size * len(speeds), speeds, least, most or math.inf)
 
 
-def revised(
+def revise_plan(
     plan: Plan, timings: Sequence[Timing], batch_size: int, least: int, most: int | None
 ) -> Plan:
     """Return the plan, with new speeds if even a pessimistic estimate saves enough time.
@@ -86,19 +86,21 @@ def revised(
     if plan.equal_seconds is not None:
         low_ratio = timings[slowest].low / plan.equal_seconds
         high_ratio = timings[slowest].high / plan.equal_seconds
-        is_unchanged = low_ratio > 1 / SAME and high_ratio < SAME
+        is_unchanged = low_ratio > 1 / NOISE_FACTOR and high_ratio < NOISE_FACTOR
         if is_unchanged and sizes[slowest] <= 0.75 * batch_size:
             raise CannotBalance(
                 f"rank {slowest} is as slow with {sizes[slowest]} samples as with {batch_size}; "
                 "an asynchronous method with shared batches would not wait for it"
             )
-        if high_ratio <= 1 / SAME or low_ratio >= SAME:  # The time has changed, so stop checking.
+        if (
+            high_ratio <= 1 / NOISE_FACTOR or low_ratio >= NOISE_FACTOR
+        ):  # The time has changed, so stop checking.
             plan = replace(plan, equal_seconds=None)
     measured_speeds = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
     typical_speed = statistics.median_high(measured_speeds)
     # Treat speeds close to the typical one as equal, because such differences are noise.
     speeds = tuple(
-        typical_speed if 1 / SAME < speed / typical_speed < SAME else speed
+        typical_speed if 1 / NOISE_FACTOR < speed / typical_speed < NOISE_FACTOR else speed
         for speed in measured_speeds
     )
     new_sizes = divide(batch_size, speeds, least, most)
@@ -108,7 +110,7 @@ def revised(
         t.high * new / old for t, new, old in zip(timings, new_sizes, sizes, strict=True)
     )
     min_gain = _min_gain(plan, min(timing.steps for timing in timings))
-    if current_seconds - predicted_seconds < max(min_gain * current_seconds, MIN_SECONDS):
+    if current_seconds - predicted_seconds < max(min_gain * current_seconds, MIN_SAVED_SECONDS):
         return plan
     if len(set(new_sizes)) == 1:
         return replace(plan, speeds=None, equal_seconds=None)

@@ -45,13 +45,25 @@ from ...runtime.engine.scheduler import Scheduler
 from ...util.errors import RunError
 from ...util.notices import say
 from ..model.dtensors import local
-from ..model.trained_parameters import EMBEDDED, TrainedParameters, hyperparameters, settings_of
+from ..model.trained_parameters import (
+    EMBEDDED_STATE_KEY,
+    TrainedParameters,
+    hyperparameters,
+    settings_of,
+)
 from ..model.write_guard import WriteGuard
 from ..protocol.channel import RankGone
 from ..protocol.rank_host import RankHost
 from ..protocol.snapshot_vote import Part, SnapshotVote, Vote
 from ..protocol.transfer import broadcast
-from ..state_dict import all_have_parts, as_bytes, exact_part, header, own_part, require_loadable
+from ..state_dict import (
+    all_have_parts,
+    as_bytes,
+    exact_part,
+    header,
+    node_states_of_this_rank,
+    require_loadable,
+)
 from ..step.gradients import UserGradients
 from ..step.hyperparameters import Hyperparameters
 from ..step.nodes import LoopNode, applies_mean_gradient
@@ -67,13 +79,13 @@ from .optimizer_state import (
     send_checkpoint,
 )
 from .portable import (
-    CUSTOM,
-    METHOD_STATE,
+    CUSTOM_STATE_KEY,
+    METHOD_STATE_PREFIX,
     Portable,
-    as_optimizer,
-    embed,
+    embed_method_state,
+    optimizer_stand_in,
     standard_state_dict,
-    with_optimizer,
+    with_optimizer_state,
 )
 from .remains import StoppedState, report_missing
 
@@ -145,7 +157,7 @@ class Checkpoints:
         """Return the state of this rank's inner optimizers, by parameter."""
         named = self.trained.named
         state = defaultdict[Tensor, Any](dict)
-        if dcp.is_calling():
+        if dcp.is_called_by_dcp():
             # DCP reads only the keys, and would step an optimizer whose state is empty.
             state.update({p: dict.fromkeys(self._state_keys[name]) for name, p in named})
             return state
@@ -158,7 +170,7 @@ class Checkpoints:
                 if node._optimizer is not None and node._optimizer.has_stepped:
                     node_states.states |= node._optimizer.states_by_name()
         state.update(self.optimizer.state)
-        state.update(as_optimizer(self.optimizer, named, node_states).state)
+        state.update(optimizer_stand_in(self.optimizer, named, node_states).state)
         return state
 
     @cached_property
@@ -166,7 +178,7 @@ class Checkpoints:
         """The keys that each parameter's state has in a state dict for DCP, by parameter name."""
         keys = {name: list(state) for name, state in dcp.initial_states(self._worker).items()}
         if outer_state.has_outer_state(self._method):
-            keys[self.trained.named[0][0]].append(f"{METHOD_STATE}_{self._shard}")
+            keys[self.trained.named[0][0]].append(f"{METHOD_STATE_PREFIX}_{self._shard}")
         return keys
 
     def save(self, steps: int, *, exact: bool | None, in_consensus: bool) -> dict[str, Any]:
@@ -183,7 +195,7 @@ class Checkpoints:
                 "add_param_group() on the optimizer that distribute() returned"
             )
         with self.ending_on_error(tolerates_failure=True):
-            if dcp.is_calling():
+            if dcp.is_called_by_dcp():
                 return self._save_for_dcp()
             saved = self._header(steps)
             part = self._vote.require() if exact else None
@@ -205,9 +217,9 @@ class Checkpoints:
         result = self._with_optimizer(saved | parameters, standard)
         if applies_mean_gradient(self._method):
             return result  # Such a method has no state of its own to embed.
-        return embed(result, saved, self.trained.named)
+        return embed_method_state(result, saved, self.trained.named)
 
-    def remains(self, steps: int) -> StoppedState:
+    def capture_stopped_state(self, steps: int) -> StoppedState:
         """Capture the method state that `state_dict()` needs after training has stopped."""
         saved = self._header(steps) | {"outer": {}}
         with suppress(RuntimeError):  # The device may have failed, or be out of memory.
@@ -226,7 +238,7 @@ class Checkpoints:
         """Add the optimizer's state in torch's layout, and in its custom one if it has one."""
         user_optimizer = self._worker.own
         custom = None if user_optimizer is None else user_optimizer.custom_state()
-        return with_optimizer(saved, standard, custom)
+        return with_optimizer_state(saved, standard, custom)
 
     def _add_loop_changes(self, part: Part) -> Part:
         """Return a snapshot updated with the loop's changes to the model and optimizer."""
@@ -255,7 +267,7 @@ class Checkpoints:
             copies = {name: _cloned(initial[name]) for name, _ in missing}
             load_states(gathered, missing, OptimizerStates(copies))
         if outer := self._outer_state():  # Store it in the state of the first parameter.
-            gathered.state[named[0][1]][f"{METHOD_STATE}_{self._shard}"] = outer
+            gathered.state[named[0][1]][f"{METHOD_STATE_PREFIX}_{self._shard}"] = outer
         return standard_state_dict(gathered)
 
     def _gather_optimizer(self, worker: int) -> Optimizer:
@@ -269,7 +281,7 @@ class Checkpoints:
                     raise
                 missing.append(rank)
         report_missing(missing)
-        gathered = as_optimizer(self.optimizer, self.trained.named, fetched)
+        gathered = optimizer_stand_in(self.optimizer, self.trained.named, fetched)
         # Parameters that the method has not stepped keep their state from the user's optimizer.
         trained = {parameter for _, parameter in self.trained.named}
         for group in self.optimizer.param_groups:
@@ -290,9 +302,9 @@ class Checkpoints:
 
     # Loading
 
-    def take_loaded(self) -> dict[str, Any] | None:
+    def pop_embedded_state(self) -> dict[str, Any] | None:
         """Remove the method state that loading a state dict has left in the plain optimizer."""
-        return self.optimizer.param_groups[0].pop(EMBEDDED, None)
+        return self.optimizer.param_groups[0].pop(EMBEDDED_STATE_KEY, None)
 
     def agree_on_loaded(self, embedded: dict[str, Any] | None) -> dict[str, Any] | None:
         """Return the state dict to load if rank 0's embedded state applies. All ranks call this."""
@@ -346,7 +358,7 @@ class Checkpoints:
         # Skip the check only for a plain optimizer's state dict in a format of its own.
         if not self._custom_state(state_dict) or "offbeat" in state_dict:
             require_loadable(state_dict, self._channel, self.optimizer, self._shard)
-        part = own_part(state_dict, self._channel) if exact else None
+        part = node_states_of_this_rank(state_dict, self._channel) if exact else None
         return None if part is None else self.rank_host.rewinder.restored(self.new_nodes(), part)
 
     def _load(self, state_dict: Mapping[str, Any], *, keeps_weights: bool) -> None:
@@ -391,9 +403,9 @@ class Checkpoints:
             return {}
         entries = dict[str, Any](saved)
         if "offbeat" in entries:
-            return entries.get(CUSTOM, {})
+            return entries.get(CUSTOM_STATE_KEY, {})
         is_custom = self.trained.mesh is None and not has_standard_state(self.optimizer)
-        return entries if is_custom and not dcp.is_calling() else {}
+        return entries if is_custom and not dcp.is_called_by_dcp() else {}
 
     def _broadcast_portable(self, saved: Mapping[str, Any], *, keeps_weights: bool) -> Portable:
         """Return the portable state in rank 0's state dict, or raise ValueError on all ranks."""
@@ -451,7 +463,7 @@ class Checkpoints:
             self._load_optimizer(portable)
             nodes = self.new_nodes()
             for node in nodes:
-                node.round = int(portable.outer.get(outer_state.ROUND, 0))
+                node.round = int(portable.outer.get(outer_state.ROUND_KEY, 0))
                 views = node.layout.views(node.parameters)
                 for name, view in zip(node.layout.names, views, strict=True):
                     view.copy_(portable.parameters[name])

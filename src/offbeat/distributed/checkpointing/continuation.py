@@ -2,8 +2,9 @@
 
 A *block* lasts from a `distribute` call until its optimizer is closed. A script may open one per
 epoch, and expects outer momentum and the like to persist. So a finishing block attaches its
-`final_states` to the optimizer, as a `Continuation`. In the next block, the ranks `agree` on
-whether to resume exactly, to keep only the outer momentum, or to start afresh.
+`final_states` to the optimizer, as a `Continuation`. In the next block, the ranks
+`agree_on_continuation` on whether to resume exactly, to keep only the outer momentum, or to start
+afresh.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from ...tensors.parameters import Layout
 from ...util.errors import CaptureError, RunError
 from ...util.notices import say
 from ..model.dtensors import local
-from ..model.inner_optimizer import members
+from ..model.inner_optimizer import unpack_combined
 from ..model.trained_parameters import TrainedParameters
 from ..protocol.rank_host import RankHost
-from ..protocol.rounds import Sent, renumber
+from ..protocol.rounds import Sent, renumber_mailbox
 from ..startup import JobSettings
 from ..step.nodes import applies_mean_gradient
 
@@ -52,13 +53,13 @@ class Continuation:
     @staticmethod
     def take(optimizer: Optimizer, settings: JobSettings) -> Continuation | None:
         """Remove the previous block's state from the optimizer; return it if the method matches."""
-        previous: Continuation | None = vars(members(optimizer)[0]).pop(_ATTRIBUTE, None)
+        previous: Continuation | None = vars(unpack_combined(optimizer)[0]).pop(_ATTRIBUTE, None)
         is_same_method = previous is not None and previous.settings.method == settings.method
         return previous if is_same_method else None
 
     def keep(self, optimizer: Optimizer) -> None:
         """Attach this state to the optimizer, or to the first one in a `Combined`."""
-        vars(members(optimizer)[0])[_ATTRIBUTE] = self
+        vars(unpack_combined(optimizer)[0])[_ATTRIBUTE] = self
 
     def resume(self, rank_host: RankHost) -> None:
         """Load the state into nodes that have not started."""
@@ -67,7 +68,7 @@ class Continuation:
         with rank_host.host.lock:
             for rank, state in self.states.items():
                 restore(scheduler, state)
-                renumber(scheduler.mailboxes[rank], rank, rank_host.host.records.received)
+                renumber_mailbox(scheduler.mailboxes[rank], rank, rank_host.host.records.received)
 
     def transfer_momentum(self, node: Node) -> None:
         """Copy the outer momentum, by name, to a worker that started from other parameters."""
@@ -112,7 +113,7 @@ def checksum_of_values(named: Iterable[tuple[str, Tensor]], value: int = 0) -> i
     return value
 
 
-def agree(
+def agree_on_continuation(
     job: Rendezvous,
     previous: Continuation | None,
     settings: JobSettings,

@@ -19,7 +19,7 @@ from ..step.nodes import LoopNode
 from .outer_state import before_first_step
 
 
-def is_calling() -> bool:
+def is_called_by_dcp() -> bool:
     """Return whether DCP is on the call stack. It passes nothing that would identify it."""
     return is_called_from("torch.distributed.checkpoint.state_dict")
 

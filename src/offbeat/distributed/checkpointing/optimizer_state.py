@@ -24,7 +24,7 @@ from ...util.errors import RunError
 from ..model.dtensors import state_like
 from ..model.inner_optimizer import local_state
 from ..protocol.channel import Channel
-from ..protocol.transfer import CHECKPOINT, receive_values, send_values
+from ..protocol.transfer import CHECKPOINT_TAG, receive_values, send_values
 
 T = TypeVar("T")
 
@@ -127,15 +127,15 @@ def send_checkpoint(channel: Channel, ranks: list[int], read: Callable[[], T]) -
     If reading or sending raises ValueError, send its text instead, so that all ranks raise it.
     """
     try:
-        send_values(channel, [value := read()], "a state dict", to=ranks, tag=CHECKPOINT)
+        send_values(channel, [value := read()], "a state dict", to=ranks, tag=CHECKPOINT_TAG)
     except ValueError as error:
-        send_values(channel, [str(error)], "an error", to=ranks, tag=CHECKPOINT)
+        send_values(channel, [str(error)], "an error", to=ranks, tag=CHECKPOINT_TAG)
         raise ValueError(str(error)) from error
     return value
 
 
 def receive_checkpoint(channel: Channel, source: int, what: str) -> Any:
-    (value,) = receive_values(channel, source, what, tag=CHECKPOINT)
+    (value,) = receive_values(channel, source, what, tag=CHECKPOINT_TAG)
     if isinstance(value, str):
         raise ValueError(value)
     return value

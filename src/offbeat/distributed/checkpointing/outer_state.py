@@ -18,9 +18,9 @@ from ...core.method import Method
 from ...core.node import Node
 from ...runtime.engine.node_state import NodeState
 from ...tensors.flat_optimizer import OuterOptimizer
-from ...util.callers import OWN_OPTIMIZERS, marked
+from ...util.callers import OWN_OPTIMIZERS, set_context_var
 
-ROUND = "round"
+ROUND_KEY = "round"
 
 
 def has_outer_state(method: Method) -> bool:
@@ -72,7 +72,7 @@ def _flatten(
         if isinstance(state, outer_state_types)
     }
     tables |= {name: {"parameters": x, **buffers} for name, (x, buffers) in outers.items()}
-    return {ROUND: torch.tensor(round)} | {
+    return {ROUND_KEY: torch.tensor(round)} | {
         f"{name}/{key}": value
         for name, table in tables.items()
         for key, value in table.items()
@@ -85,7 +85,7 @@ def _buffers(outer: OuterOptimizer) -> dict[str, Any]:
     if buffers := outer._optimizer.states()[0]:
         return buffers
     # Step a copy on zeros, since an optimizer creates its buffers only in its first step.
-    with marked(OWN_OPTIMIZERS):
+    with set_context_var(OWN_OPTIMIZERS):
         scratch = copy.deepcopy(outer._optimizer.inner)
     (parameter,) = scratch.param_groups[0]["params"]
     parameter.data.zero_()

@@ -21,19 +21,19 @@ from ...core.method import Method
 from ...core.node import Node
 from ...runtime.engine.node_state import NodeState
 from ..model.dtensors import local
-from ..model.trained_parameters import EMBEDDED, hyperparameters, plain
-from ..protocol.rounds import match_prefix
+from ..model.trained_parameters import EMBEDDED_STATE_KEY, hyperparameters, plain_settings
+from ..protocol.rounds import match_wrapper_prefix
 from ..step.own_optimizer import OwnOptimizer
 from . import outer_state
 from .continuation import checksum_of_values
 from .optimizer_state import OptimizerStates, load_states
 
-Named = Sequence[tuple[str, nn.Parameter]]
-METHOD_STATE = "offbeat"
+NamedParameters = Sequence[tuple[str, nn.Parameter]]
+METHOD_STATE_PREFIX = "offbeat"
 """The prefix of the key under which method state is stored in a parameter's optimizer state."""
-CUSTOM = "custom"
+CUSTOM_STATE_KEY = "custom"
 """The key of the wrapped optimizer's state dict, if that has a format of its own."""
-STANDARD = ("state", "param_groups")
+STANDARD_KEYS = ("state", "param_groups")
 _PARAMETER_SHAPED_KEYS = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum")
 
 
@@ -51,7 +51,9 @@ class Portable:
     custom: dict[str, Any] = field(default_factory=dict[str, Any])
     """The state dict of an optimizer with its own format. It replaces `states` and `groups`."""
 
-    def read_standard(self, saved: Mapping[str, Any], optimizer: Optimizer, named: Named) -> None:
+    def read_standard(
+        self, saved: Mapping[str, Any], optimizer: Optimizer, named: NamedParameters
+    ) -> None:
         """Read `state` and `param_groups`, matching parameters by position as torch does."""
         names = {parameter: name for name, parameter in named}
         pairs = zip(optimizer.param_groups, saved["param_groups"], strict=True)
@@ -64,7 +66,7 @@ class Portable:
                     continue
                 state: dict[str, Any] = {}
                 for entry, value in saved["state"].get(key, {}).items():
-                    if str(entry).startswith(METHOD_STATE):
+                    if str(entry).startswith(METHOD_STATE_PREFIX):
                         self.outer = dict(value)
                     elif isinstance(value, Tensor) and value.dim():
                         if entry in _PARAMETER_SHAPED_KEYS:
@@ -100,14 +102,14 @@ class Portable:
         for position, counters in collected.groups.items():
             self.groups[position] |= counters
 
-    def fit(self, named: Named, outer: Mapping[str, Tensor]) -> None:
+    def fit(self, named: NamedParameters, outer: Mapping[str, Tensor]) -> None:
         """Rename the parameters to match the model, which may have gained or lost a wrapper.
 
         Raises:
             ValueError: If this state does not match the model and the method's current outer state.
         """
         current = {name: local(parameter) for name, parameter in named}
-        self.parameters = match_prefix(self.parameters, current)
+        self.parameters = match_wrapper_prefix(self.parameters, current)
         for name in current | self.parameters:
             _require_shape(f"parameter {name}", current.get(name), self.parameters.get(name))
         for key, value in self.outer.items():
@@ -123,7 +125,9 @@ def _require_shape(what: str, current: Tensor | None, saved: Tensor | None) -> N
         )
 
 
-def as_optimizer(optimizer: Optimizer, named: Named, states: OptimizerStates) -> Optimizer:
+def optimizer_stand_in(
+    optimizer: Optimizer, named: NamedParameters, states: OptimizerStates
+) -> Optimizer:
     """Return an object with only `state` and `param_groups`, as if `optimizer` held `states`."""
     groups = [dict(group) for group in optimizer.param_groups]
     stand_in = cast(Optimizer, SimpleNamespace(state={}, param_groups=groups))
@@ -131,7 +135,7 @@ def as_optimizer(optimizer: Optimizer, named: Named, states: OptimizerStates) ->
     return stand_in
 
 
-def with_optimizer(
+def with_optimizer_state(
     saved: dict[str, Any], standard: dict[str, Any], custom: dict[str, Any] | None
 ) -> dict[str, Any]:
     """Return offbeat's entries `saved`, plus those that the user's optimizer can load by itself.
@@ -139,20 +143,22 @@ def with_optimizer(
     Args:
         standard: The result of `standard_state_dict`.
         custom: The optimizer's state dict, if it has a format of its own. Its entries take the
-            place of `standard`'s, and the whole is stored again under `CUSTOM`.
+            place of `standard`'s, and the whole is stored again under `CUSTOM_STATE_KEY`.
     """
     if (custom := copy.deepcopy(custom)) is None:
         return saved | standard
-    standard |= {key: custom[key] for key in STANDARD if key in custom}
-    return custom | saved | standard | {CUSTOM: custom}
+    standard |= {key: custom[key] for key in STANDARD_KEYS if key in custom}
+    return custom | saved | standard | {CUSTOM_STATE_KEY: custom}
 
 
-def embed(saved: dict[str, Any], method_state: dict[str, Any], named: Named) -> dict[str, Any]:
+def embed_method_state(
+    saved: dict[str, Any], method_state: dict[str, Any], named: NamedParameters
+) -> dict[str, Any]:
     """Add `method_state` to the first group of `saved`, as a plain optimizer drops other keys."""
-    embedded = {key: value for key, value in method_state.items() if key not in STANDARD}
+    embedded = {key: value for key, value in method_state.items() if key not in STANDARD_KEYS}
     embedded["checksum"] = checksum_of_values(named)
     first, *others = saved["param_groups"]
-    return saved | {"param_groups": [first | {EMBEDDED: embedded}, *others]}
+    return saved | {"param_groups": [first | {EMBEDDED_STATE_KEY: embedded}, *others]}
 
 
 def standard_state_dict(optimizer: Optimizer) -> dict[str, Any]:
@@ -167,7 +173,7 @@ def standard_state_dict(optimizer: Optimizer) -> dict[str, Any]:
         },
         "param_groups": [
             {key: copy.copy(value) for key, value in group.items() if isinstance(value, list)}
-            | plain(group)
+            | plain_settings(group)
             | {"params": [index[parameter] for parameter in group["params"]]}
             for group in optimizer.param_groups
         ],

@@ -15,12 +15,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ...util.errors import Diverged
-from ...util.notices import named, say
+from ...util.notices import format_numbered, say
 from ..model.dtensors import local
 from ..model.trained_parameters import TrainedParameters
 from ..step.discarded import all_finite
 from ..step.own_optimizer import has_standard_state
-from .portable import embed, standard_state_dict, with_optimizer
+from .portable import embed_method_state, standard_state_dict, with_optimizer_state
 
 
 def require_finite(parameters: list[nn.Parameter], rank: int, steps: int) -> None:
@@ -35,8 +35,8 @@ def report_missing(ranks: list[int]) -> None:
     """Warn that a state dict lacks the optimizer state of the servers on these ranks."""
     if ranks:
         say(
-            f"this checkpoint lacks the optimizer state on {named('rank', ranks)}, which cannot "
-            "be reached; that state starts afresh when you resume"
+            f"this checkpoint lacks the optimizer state on {format_numbered('rank', ranks)}, "
+            "which cannot be reached; that state starts afresh when you resume"
         )
 
 
@@ -48,7 +48,7 @@ class StoppedState:
 
     Args:
         saved: offbeat's entries of the state dict, which are the `header` and the outer state.
-        embeds: Whether to also store `saved` in a parameter group; see `embed`.
+        embeds: Whether to also store `saved` in a parameter group; see `embed_method_state`.
         missing: The other ranks that ran servers, whose optimizer state cannot be fetched.
     """
 
@@ -72,9 +72,9 @@ class StoppedState:
         require_finite([p for _, p in parameters], saved["rank"], saved["steps"])
         report_missing(self._missing)
         is_standard = self._is_sharded or has_standard_state(optimizer)
-        result = with_optimizer(
+        result = with_optimizer_state(
             saved | {"parameters": {name: local(p).clone() for name, p in parameters}},
             copy.deepcopy(standard_state_dict(optimizer)),
             None if is_standard else optimizer.state_dict(),
         )
-        return embed(result, saved, parameters) if self._embeds else result
+        return embed_method_state(result, saved, parameters) if self._embeds else result

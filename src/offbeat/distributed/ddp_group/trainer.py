@@ -30,12 +30,12 @@ from ..checkpointing.optimizer_state import OptimizerStates, load_states
 from ..checkpointing.portable import standard_state_dict
 from ..method_trainer import MethodTrainer
 from ..model.buffers import SharedStatistics, restoring_buffers
-from ..model.trained_parameters import EMBEDDED, TrainedParameters, settings_of
+from ..model.trained_parameters import EMBEDDED_STATE_KEY, TrainedParameters, settings_of
 from ..monitoring.counters import WAITING
 from ..options import Options
 from ..rank_trainer import Phase, RankTrainer
 from ..startup import JobSettings
-from ..state_dict import Stateful, encodable, is_loader
+from ..state_dict import Stateful, is_loader, to_encodable
 from ..step.nodes import applies_mean_gradient
 from ..worker.siblings import Siblings
 from .averaging import WorkerAverager
@@ -108,7 +108,7 @@ class DDPGroupTrainer(RankTrainer):
         """Copy the leader's model and hyperparameters to the followers, and start averaging."""
         trained = self.trained
         if self._trainer is None:  # Only the leader keeps optimizer and method state.
-            self.optimizer.param_groups[0].pop(EMBEDDED, None)
+            self.optimizer.param_groups[0].pop(EMBEDDED_STATE_KEY, None)
             for parameter in trained.parameters:
                 self.optimizer.state.pop(parameter, None)
         self._share_model([p for p in trained.module.parameters() if p.device == trained.device])
@@ -307,7 +307,7 @@ class DDPGroupTrainer(RankTrainer):
             return
         # Averaged gradients are non-finite on all ranks or on none.
         is_averaged, self.averager.is_averaged = self.averager.is_averaged, False
-        if self._discarded.is_due() and is_averaged:
+        if self._discarded.discards_whole_step() and is_averaged:
             self._call("zero_grad()", lambda trainer: trainer.discard_gradients())
             self._share_parameters()
         elif self._trainer is not None:
@@ -338,14 +338,14 @@ class DDPGroupTrainer(RankTrainer):
     # Saving
 
     def live_state(self) -> Mapping[Tensor, Any]:
-        if not dcp.is_calling():
+        if not dcp.is_called_by_dcp():
             return {} if self._trainer is None else self._trainer.live_state()
         parameters = self.trained.parameters
         states = self._call("DCP", lambda trainer: [*map(trainer.live_state().get, parameters)])
         return dict(zip(parameters, states, strict=True))
 
     def state_dict(self, *, exact: bool | None) -> dict[str, Any]:
-        if dcp.is_calling():  # DCP needs the same state dict on all ranks.
+        if dcp.is_called_by_dcp():  # DCP needs the same state dict on all ranks.
             return self._call("DCP", lambda trainer: trainer.state_dict(exact=exact))
         if self._trainer is not None:
             return self._trainer.state_dict(exact=exact)
@@ -360,7 +360,7 @@ class DDPGroupTrainer(RankTrainer):
 
     def _share_objects(self, objects: Sequence[Stateful]) -> None:
         states = self._run_on_leader(
-            lambda: encode([each.state_dict() for each in objects], encodable)
+            lambda: encode([each.state_dict() for each in objects], to_encodable)
         )
         if self._trainer is None:
             for each, state in zip(objects, decode(states, device="cpu"), strict=True):

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ...collectives.elastic.worker import MOST_DROPS
+from ...collectives.elastic.worker import MAX_CONSECUTIVE_DROPS
 from ...runtime.host.devices import without_autocast
 from ...tensors.missing import MISSING, missing_tensors
 from ...util.errors import Diverged
@@ -57,7 +57,9 @@ class ElasticAverager(GradientAverager):
             return gradient
         self._consecutive_drops += 1
         text = f"rank {self._channel.rank} has a non-finite gradient"
-        if self._consecutive_drops == MOST_DROPS:
-            raise Diverged(f"{text} in {MOST_DROPS} steps in a row; check its data and hardware")
+        if self._consecutive_drops == MAX_CONSECUTIVE_DROPS:
+            raise Diverged(
+                f"{text} in {MAX_CONSECUTIVE_DROPS} steps in a row; check its data and hardware"
+            )
         say(f"{text}, which is dropped")
         return gradient.fill_(MISSING)

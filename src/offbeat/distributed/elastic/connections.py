@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 
 from ...runtime.host.elastic import ElasticHost, Hello
-from ...runtime.rendezvous.access import UNREACHABLE
+from ...runtime.rendezvous.access import UNREACHABLE_ADVICE
 from ...runtime.rendezvous.rendezvous import numbered, reachable
 from ...util.errors import RunError
-from ...util.notices import noticed
+from ...util.notices import remind_while_waiting
 from ..protocol.channel import Channel
 from .shards import Endpoint
 
@@ -44,11 +44,13 @@ class Connections:
         for rank, (incarnation, _) in earlier.items():
             address = addresses[rank]
             try:
-                with noticed(f"rank {self._rank} cannot reach rank {rank} at {address}"):
+                with remind_while_waiting(
+                    f"rank {self._rank} cannot reach rank {rank} at {address}"
+                ):
                     self._elastic.connect({rank: (incarnation, address)}, self._channel.timeout)
             except ConnectionError as error:
                 self._channel.require_alive()
-                raise RunError(f"rank {self._rank} {error}; {UNREACHABLE}") from None
+                raise RunError(f"rank {self._rank} {error}; {UNREACHABLE_ADVICE}") from None
 
     def require_reachable(self, registered: Set[int]) -> None:
         """Raise RunError if one of these ranks has departed without ever connecting to this one."""
@@ -62,7 +64,7 @@ class Connections:
             caller, callee, addresses = unreached[0], self._rank, self.own.addresses
         raise RunError(
             f"rank {caller} reached the store, but not rank {callee} at {addresses.split()[-1]}; "
-            f"{UNREACHABLE}"
+            f"{UNREACHABLE_ADVICE}"
         ) from None
 
     def locate(self, peers: Peers) -> None:

@@ -30,7 +30,7 @@ from ..model.trained_parameters import IMPLEMENTATION_FLAGS, TrainedParameters, 
 from ..protocol.channel import RankGone
 from ..protocol.rank_host import RankHost
 from ..protocol.transfer import Part, receive_values, send_values
-from ..state_dict import Stateful, as_bytes, as_tensor, encodable, is_loader
+from ..state_dict import Stateful, as_bytes, as_tensor, is_loader, to_encodable
 from ..step.discarded import all_finite
 from ..step.hyperparameters import Hyperparameters
 
@@ -139,7 +139,7 @@ class Handover:
             loaders={name: _sendable_state(loader) for name, loader in self._loaders.items()},
             objects_follow=bool(self._objects),
         )
-        return encode_apart(state, inline, encodable)
+        return encode_apart(state, inline, to_encodable)
 
     def publish_objects(self) -> None:
         """Send the registered objects, except loaders, to the ranks that have just joined."""
@@ -152,7 +152,7 @@ class Handover:
             "the registered objects",
             to=self._awaiting_objects,
             tag=self._epoch,
-            replace=encodable,
+            replace=to_encodable,
         )
         with self._host.lock:
             self._awaiting_objects.clear()
@@ -265,14 +265,14 @@ def _sendable_state(stateful: Stateful) -> Any:
     """Return the object's state dict, or `Unsendable` if that cannot be encoded."""
     state = stateful.state_dict()
     try:
-        encode_apart(state, 0, encodable)
+        encode_apart(state, 0, to_encodable)
     except EncodingError as error:
         return Unsendable(reason=str(error))
     return state
 
 
 def _has_finite_state(stateful: Stateful) -> bool:
-    _, tensors = encode_apart(_sendable_state(stateful), 0, encodable)
+    _, tensors = encode_apart(_sendable_state(stateful), 0, to_encodable)
     return all_finite(tensors)
 
 

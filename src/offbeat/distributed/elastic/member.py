@@ -29,9 +29,9 @@ from ...methods.elastic import min_workers_of
 from ...runtime.host.elastic import ElasticHost
 from ...runtime.rendezvous.rendezvous import Rendezvous, machine
 from ...runtime.rendezvous.store import set_once
-from ...runtime.rendezvous.torchrun import awaited
+from ...runtime.rendezvous.torchrun import waiting_for
 from ...tensors.parameters import Layout
-from ...transport.wire.addresses import address_towards, socket_names
+from ...transport.wire.addresses import address_towards, new_socket_prefix
 from ...util.errors import RunError
 from ...util.notices import say
 from ..options import Options
@@ -41,7 +41,7 @@ from ..startup import JobSettings
 from ..worker.siblings import Siblings
 from .connections import Connections, Peers
 from .log import MISSED_HEARTBEATS, JobLog
-from .membership_state import FINISHED, Barrier, Effect, MembershipState, Process, Removal
+from .membership_state import FINISHED_REASON, Barrier, Effect, MembershipState, Process, Removal
 from .shards import Endpoint
 
 HEARTBEAT_TIMEOUT = 30.0
@@ -108,7 +108,7 @@ class Member:
     def enter(self) -> None:
         """Register, connect to the other ranks and wait until the job is running."""
         # Hold the lock, so that a later rank gets no reply until its incarnation is known here.
-        with awaited(self.rank, "the job's log"), self._host.lock:
+        with waiting_for(self.rank, "the job's log"), self._host.lock:
             self.log.register(*self._connections.own)
         self._channel.require_alive()
         self._connections.dial(self._earlier_peers)
@@ -221,7 +221,7 @@ class Member:
         process, reason, can_rejoin = removal
         text = f"rank {process.rank} was removed from the job: {reason}"
         if process.token == self.log.token:
-            self.is_too_late = reason == FINISHED
+            self.is_too_late = reason == FINISHED_REASON
             self._host.fail(RunError(f"{text}; restart it to rejoin" if can_rejoin else text))
         elif process.rank != self.rank:
             self.elastic.evict(process.rank, process.incarnation)
@@ -252,7 +252,7 @@ def _open_host(
     """Return a host that listens for other ranks. Their machines are not known yet."""
     access, machines = options.access, [0] * job.size
     interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
-    listen = [f"{socket_names()}/{job.rank}", interface]
+    listen = [f"{new_socket_prefix()}/{job.rank}", interface]
     secret = access.job_secret(_job_nonce(job, settings))
     return RankHost(job, options, listen, machines, secret, record, device, settings.all_reduce)
 
@@ -263,7 +263,7 @@ def _job_nonce(job: Rendezvous, settings: JobSettings) -> bytes:
     Raises:
         RunError: If this process does not match the job in the store.
     """
-    with awaited(job.rank, "rank 0 to start the job"):
+    with waiting_for(job.rank, "rank 0 to start the job"):
         if job.rank == 0:
             set_once(job.store, "terms", encode((secrets.token_bytes(32), job.size, settings)))
         nonce, size, first_settings = decode(job.store.get("terms"), types=(JobSettings, Layout))

@@ -28,7 +28,7 @@ from ...runtime.rendezvous.store import find_store
 from ...util.errors import RunError, TrainingFinished
 from ...util.notices import say
 from ..checkpointing.optimizer_state import OptimizerStates, broadcast_states
-from ..method_trainer import Membership, unsupported
+from ..method_trainer import Membership, raise_unsupported
 from ..model.dtensors import local
 from ..model.trained_parameters import hyperparameters
 from ..protocol.rank_host import RankHost
@@ -38,12 +38,12 @@ from ..startup import broadcast_model
 from ..state_dict import Stateful, require_loadable
 from ..step.discarded import all_finite
 from ..step.nodes import applies_mean_gradient
-from ..worker.layout import consecutive_ranks, worker_rendezvous
+from ..worker.layout import checked_mesh_size, worker_rendezvous
 from ..worker.siblings import Siblings
 from .averaging import ElasticAverager
 from .handover import Handover
 from .member import Member
-from .membership_state import FINISHED, Barrier
+from .membership_state import FINISHED_REASON, Barrier
 
 
 class ElasticMembership(Membership):
@@ -63,14 +63,14 @@ class ElasticMembership(Membership):
     def rendezvous(self) -> Rendezvous:
         options, mesh = self.trainer.options, self.trainer.trained.mesh
         if mesh is None and options.mesh is not None:
-            unsupported("mesh for a model without DTensors", "pass ranks_per_worker")
+            raise_unsupported("mesh for a model without DTensors", "pass ranks_per_worker")
         if mesh is not None and options.record is not None:
-            unsupported("record for a sharded model", "remove one of them")
+            raise_unsupported("record for a sharded model", "remove one of them")
         if self._block_lock.locked():
-            unsupported("nested blocks", "pass all optimizers to one distribute() as a list")
-        if not torchrun.present():
-            unsupported("ranks from a process group", f"set {', '.join(torchrun.VARIABLES)}")
-        worker_size = (options.ranks_per_worker or 1) if mesh is None else consecutive_ranks(mesh)
+            raise_unsupported("nested blocks", "pass all optimizers to one distribute() as a list")
+        if not torchrun.has_launcher():
+            raise_unsupported("ranks from a process group", f"set {', '.join(torchrun.VARIABLES)}")
+        worker_size = (options.ranks_per_worker or 1) if mesh is None else checked_mesh_size(mesh)
         rank, size = (n // worker_size for n in torchrun.rank_and_size())  # These count workers.
         connect = find_store(options.timeout, options.access)
         self._address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
@@ -81,7 +81,7 @@ class ElasticMembership(Membership):
             _, self._shard_ranks = worker_rendezvous(connect, worker_size, options.timeout)
             self.trainer.trained.shard = self._shard_ranks.rank
             prefix += f"/shard-{self._shard_ranks.rank}"  # Only the log is common to all shards.
-        with torchrun.awaited(rank, "the store"):
+        with torchrun.waiting_for(rank, "the store"):
             return Rendezvous(rank=rank, size=size, store=connect(prefix))
 
     def connect(self) -> RankHost:
@@ -134,7 +134,9 @@ class ElasticMembership(Membership):
             if not self._member.is_too_late:
                 raise
             self._finished_blocks[self._address] = self._block_number + 1
-            raise TrainingFinished(f"rank {self.trainer.rank} cannot join: {FINISHED}") from None
+            raise TrainingFinished(
+                f"rank {self.trainer.rank} cannot join: {FINISHED_REASON}"
+            ) from None
 
     def start(self) -> None:
         trainer = self.trainer
@@ -176,7 +178,7 @@ class ElasticMembership(Membership):
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
         if self._has_stepped:
-            unsupported("register_state() after step()", "call it at the start of the block")
+            raise_unsupported("register_state() after step()", "call it at the start of the block")
         return self._handover.register(name, stateful)
 
     def prepare(self, node: Node) -> None:
@@ -277,7 +279,7 @@ class ElasticMembership(Membership):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         trainer = self.trainer
         if self._has_stepped:
-            unsupported("load_state_dict() after step()", "call it at the start of the block")
+            raise_unsupported("load_state_dict() after step()", "call it at the start of the block")
         if self.is_joiner:
             # Keep the peer's state, which is newer. Load only the hyperparameters, which a
             # scheduler from the same checkpoint needs.

@@ -18,8 +18,8 @@ from ...collectives.elastic import Quorum, Request, Verdict
 from ...collectives.elastic.quorum import ADMIT
 from .shards import Endpoint, Shards
 
-FINISHED = "the other ranks have finished training; to train again, start a new store"
-DISCONNECTED = "other ranks cannot reach it"
+FINISHED_REASON = "the other ranks have finished training; to train again, start a new store"
+DISCONNECTED_REASON = "other ranks cannot reach it"
 
 
 class Entry(NamedTuple):
@@ -144,7 +144,7 @@ class MembershipState:
             )
         process.shards.endpoints[entry.shard] = Endpoint(machine, addresses)
         if self.is_finished:
-            self._remove(process, FINISHED, can_rejoin=False)
+            self._remove(process, FINISHED_REASON, can_rejoin=False)
 
     # Event handlers, which `apply` finds by name. `shard` is the shard that logged the event.
     # `Shards.gather` returns an empty list until all shards of the worker have logged it.
@@ -226,7 +226,7 @@ class MembershipState:
     def _deliver_verdicts(self, replies: list[tuple[int, Verdict]]) -> None:
         """Remove the workers that the quorum has expelled, and deliver verdicts to the others."""
         while self.quorum is not None and self.quorum.expelled:
-            self._remove(self.processes[self.quorum.expelled.pop()], DISCONNECTED)
+            self._remove(self.processes[self.quorum.expelled.pop()], DISCONNECTED_REASON)
         for rank, verdict in replies:
             if (process := self.processes.get(rank)) is not None and process.role != "done":
                 self.effects.append(Delivery(process, verdict, process.shards.recipient(verdict)))
@@ -245,7 +245,7 @@ class MembershipState:
             self.is_finished = True
             self._release_barrier(done)
             for process in self.with_role("connecting", "joiner"):
-                self._remove(process, FINISHED, can_rejoin=False)
+                self._remove(process, FINISHED_REASON, can_rejoin=False)
         elif self.quorum.lost:  # All ranks that held the training state have failed.
             reason = f"{self.quorum.shortfall()}; restart all ranks from a checkpoint"
             self.quorum = None

@@ -74,7 +74,7 @@ class Binding:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the training loop is using the module, from `hold` to `absorb` or `reclaim`."""
+        """Whether the loop is using the module, from `hold` to `absorb` or `discard_writes`."""
         return self._loaded is not None
 
     @property
@@ -123,7 +123,7 @@ class Binding:
         self.alias(x)
         self._loaded = None
 
-    def reclaim(self) -> None:
+    def discard_writes(self) -> None:
         """End the loop's use of the module as `absorb` does, but discard its writes."""
         self._loaded = None
 
@@ -136,7 +136,7 @@ class Binding:
                 self._add_writes(x, [index])
 
     @contextlib.contextmanager
-    def updating(self, x: Tensor) -> Generator[None]:
+    def applying_updates_to(self, x: Tensor) -> Generator[None]:
         """Return a context in which updates to the module's parameters are applied to `x`.
 
         A parameter with less precision is updated in its own dtype, and `x` keeps the residual.

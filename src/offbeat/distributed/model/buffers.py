@@ -28,17 +28,17 @@ from ..protocol.torch_collectives import TorchCollectives
 from ..protocol.transfer import overwrite, receive_values, send_values
 from .dtensors import local
 
-GRACE = 5.0
+GRACE_SECONDS = 5.0
 """Seconds that `reestimate_statistics` waits for other ranks to call it too."""
 
 
 @message
 class Buffers:
-    layout: Tensor  # (n, 2) int64: each buffer's `signature` and bytes; n is 0 without data
+    layout: Tensor  # (n, 2) int64: each buffer's `buffer_signature` and bytes; n is 0 without data
     data: Tensor  # uint8; empty if a backend carries it
 
 
-def signature(buffer: Tensor) -> int:
+def buffer_signature(buffer: Tensor) -> int:
     """Hash a buffer's shape and dtype. A buffer takes another rank's value only if these are equal.
 
     Other buffers, such as caches that grow with the input, keep their own values.
@@ -52,9 +52,9 @@ def _hash(shape: torch.Size, dtype: torch.dtype) -> int:
 
 
 def load_matching(targets: Mapping[str, Tensor], values: Iterable[tuple[str, Tensor]]) -> None:
-    """Overwrite each target with another rank's value of the same name and `signature`."""
+    """Overwrite each target with another rank's value of the same name and `buffer_signature`."""
     for name, value in values:
-        if name in targets and signature(targets[name]) == signature(value):
+        if name in targets and buffer_signature(targets[name]) == buffer_signature(value):
             overwrite(targets[name].detach(), value)
 
 
@@ -109,7 +109,7 @@ class BufferBroadcast:
         self._buffers = sorted(map(local, buffers), key=lambda buffer: -buffer.itemsize)
         self._sent: Buffers | None = None
         if buffers and channel.rank == 0:
-            rows = [(signature(b), b.nbytes) for b in self._buffers if has_data]
+            rows = [(buffer_signature(b), b.nbytes) for b in self._buffers if has_data]
             layout = torch.tensor(rows, dtype=torch.int64).view(-1, 2)
             nothing = torch.empty(0, dtype=torch.uint8)
             self._sent = Buffers(layout, _concatenate_bytes(self._buffers) if has_data else nothing)
@@ -132,13 +132,13 @@ class BufferBroadcast:
             values = [
                 (buffer, part.view(buffer.dtype).view(buffer.shape))
                 for buffer, theirs, part in parts
-                if len(part) and signature(buffer) == theirs
+                if len(part) and buffer_signature(buffer) == theirs
             ]
             self._shared.defer(self._buffers, values)
 
 
 def broadcast_buffers(channel: Channel, module: nn.Module, source: int) -> None:
-    """Broadcast the buffers of rank `source`, except those whose `signature` differs."""
+    """Broadcast the buffers of rank `source`, except those whose `buffer_signature` differs."""
     buffers = {name: local(buffer) for name, buffer in module.named_buffers()}
     what = f"rank {source}'s buffers"
     if channel.rank == source:
@@ -207,8 +207,8 @@ class SharedStatistics:
         return has_rank_0_begun
 
     def _have_begun(self, key: str, ranks: Sequence[int]) -> bool:
-        """Return whether these ranks begin the same re-estimation within `GRACE` seconds."""
-        deadline = time.monotonic() + GRACE
+        """Return whether these ranks begin the same re-estimation within `GRACE_SECONDS`."""
+        deadline = time.monotonic() + GRACE_SECONDS
         while not self._job.store.check([f"{key}/began/{rank}" for rank in ranks]):
             if time.monotonic() > deadline:
                 return False

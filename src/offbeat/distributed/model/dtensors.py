@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ...util.callers import OWN_COLLECTIVES, marked
+from ...util.callers import OWN_COLLECTIVES, set_context_var
 from ...util.torch_private import LOCAL_TENSOR
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def local_gradient(gradient: Tensor, parameter: Tensor) -> Tensor:
     return gradient
 
 
-def like(parameter: Tensor, shard: Tensor) -> Tensor:
+def like_parameter(parameter: Tensor, shard: Tensor) -> Tensor:
     """Give a local tensor the device, memory format and sharding of a parameter."""
     template = local(parameter)
     shard = shard.to(template.device)
@@ -66,7 +66,7 @@ def state_like(optimizer: Optimizer, parameter: Tensor, state: Mapping[str, Any]
         if not isinstance(value, Tensor) or (value.dim() == 0 and not moves_counters):
             return value
         if value.dim() and value.shape == local(parameter).shape:
-            return like(parameter, value)
+            return like_parameter(parameter, value)
         return value.to(parameter.device)
 
     return {key: place(value) for key, value in state.items()}
@@ -86,7 +86,7 @@ def broadcast_replicated(parameters: Sequence[Tensor], mesh: DeviceMesh) -> None
             placed = zip(parameter.device_mesh.get_all_groups(), parameter.placements, strict=True)
             groups = [group for group, placement in placed if placement.is_replicate()]
         for group in groups:
-            with marked(OWN_COLLECTIVES):
+            with set_context_var(OWN_COLLECTIVES):
                 dist.broadcast(local(parameter), dist.get_global_rank(group, 0), group)
 
 

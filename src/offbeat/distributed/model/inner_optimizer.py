@@ -1,8 +1,8 @@
 """Run a copy of the user's optimizer on a flat vector, for servers and recorded jobs.
 
 A server has no module, and a replay has no script, so neither can step the user's optimizer itself.
-`rebind` makes the copy and `InnerOptimizer` steps it. The other functions inspect optimizers that
-wrap others.
+`copy_for_parameters` makes the copy and `InnerOptimizer` steps it. The other functions inspect
+optimizers that wrap others.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, SparseAdam
 
 from ...optim import Combined
-from ...tensors.flat_optimizer import UNUSABLE, OptimizerFactory
+from ...tensors.flat_optimizer import UNUSABLE_OPTIMIZERS, OptimizerFactory
 from ...tensors.missing import missing_parameters, to_sparse
 from ...tensors.mixed_precision import MixedPrecisionOptimizer
 from ...tensors.parameters import Dense, Layout
@@ -25,14 +25,14 @@ from ...util.torch_private import WRAPPED_BY_SCHEDULER, reset_hooks
 from .dtensors import local
 
 
-def members(optimizer: Optimizer) -> list[Optimizer]:
+def unpack_combined(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers in a `Combined`, or else the optimizer itself."""
     if type(optimizer) is Combined:
-        return [member for part in optimizer.optimizers for member in members(part)]
+        return [member for part in optimizer.optimizers for member in unpack_combined(part)]
     return [optimizer]
 
 
-def nested(optimizer: Optimizer) -> list[Optimizer]:
+def nested_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer and all optimizers that it wraps, directly or indirectly."""
     optimizers = [optimizer]
     for outer in optimizers:  # The list grows during the loop.
@@ -59,10 +59,10 @@ def has_replaced_step(optimizer: Optimizer) -> bool:
 
 
 def require_copyable(optimizer: Optimizer, needed_by: str) -> None:
-    """Raise ValueError if `rebind` cannot copy the optimizer for the feature `needed_by`."""
-    for member in members(optimizer):
+    """Raise ValueError if the optimizer cannot be copied for the feature `needed_by`."""
+    for member in unpack_combined(optimizer):
         name = type(member).__name__
-        if wrapped := nested(member)[1:]:
+        if wrapped := nested_optimizers(member)[1:]:
             raise ValueError(
                 f"optimizer {name} wraps another optimizer ({type(wrapped[0]).__name__}), but "
                 f"{needed_by} needs to copy it; pass a list of optimizers, or one that stores its "
@@ -83,7 +83,7 @@ def local_state(state: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def rebind(
+def copy_for_parameters(
     optimizer: Optimizer,
     counterparts: Mapping[Tensor, nn.Parameter],
     settings: Sequence[Mapping[str, Any]],
@@ -96,7 +96,7 @@ def rebind(
     """
     copies: list[Optimizer] = []
     position = 0  # The index of the user's group, which its copy stores as "original".
-    for member in members(optimizer):
+    for member in unpack_combined(optimizer):
         # Bypass the constructor, whose arguments cannot be recovered.
         clone = object.__new__(type(member))
         clone.__dict__.update(member.__dict__)
@@ -125,7 +125,7 @@ class InnerOptimizer(MixedPrecisionOptimizer):
     parameter, so they make it call `separate`, which stops fusing tensors.
     """
 
-    unusable: ClassVar[Mapping[str, str]] = {"LBFGS": UNUSABLE["LBFGS"]}
+    unusable: ClassVar[Mapping[str, str]] = {"LBFGS": UNUSABLE_OPTIMIZERS["LBFGS"]}
 
     def __init__(
         self,
@@ -138,7 +138,9 @@ class InnerOptimizer(MixedPrecisionOptimizer):
         """Indices of parameters to skip even if their gradients are not marked as missing."""
         self._missing: Collection[int] = ()
         super().__init__(parameters, layout, factory, dtypes)
-        sparse = [member for member in members(self.inner) if isinstance(member, SparseAdam)]
+        sparse = [
+            member for member in unpack_combined(self.inner) if isinstance(member, SparseAdam)
+        ]
         self._sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
         if self._sparse:
             self.separate()

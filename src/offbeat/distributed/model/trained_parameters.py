@@ -17,18 +17,18 @@ from torch.optim import Optimizer, SparseAdam
 
 from ...core.method import Method
 from ...optim import Delayed
-from ...tensors.checks import require_separate, require_shapes
+from ...tensors.checks import require_initialized, require_separate_memory
 from ...tensors.missing import MISSING, missing_tensors, to_dense, to_sparse
 from ...tensors.parameters import Layout
 from .binding import Binding
-from .dtensors import fsdp_modules, like, local, local_gradient, worker_mesh
-from .inner_optimizer import InnerOptimizer, nested
+from .dtensors import fsdp_modules, like_parameter, local, local_gradient, worker_mesh
+from .inner_optimizer import InnerOptimizer, nested_optimizers
 
 IMPLEMENTATION_FLAGS = {"foreach", "fused", "capturable", "differentiable"}
 """Options of PyTorch's optimizers that select an implementation, not a result."""
-SCHEDULED = frozenset({"lr", "momentum", "betas", "weight_decay"})
+SCHEDULED_SETTINGS = frozenset({"lr", "momentum", "betas", "weight_decay"})
 """The hyperparameters that schedules usually change."""
-EMBEDDED = "offbeat"
+EMBEDDED_STATE_KEY = "offbeat"
 """The key under which a state dict's first parameter group carries the method's state."""
 
 
@@ -61,8 +61,8 @@ class TrainedParameters:
         kept: Collection[Tensor] = (),
     ) -> None:
         require_types(module, optimizer)
-        require_shapes(module, "distribute()")
-        for member in nested(optimizer):
+        require_initialized(module, "distribute()")
+        for member in nested_optimizers(optimizer):
             require_usable(member)
         for sharded in fsdp_modules(module):
             sharded.reshard()
@@ -77,11 +77,13 @@ class TrainedParameters:
         """The parameters that are not in the optimizer."""
         self._require_all_in_model(optimizer)
         self.parameters = [parameter for _, parameter in self.named]
-        sparse = [member for member in nested(optimizer) if isinstance(member, SparseAdam)]
+        sparse = [
+            member for member in nested_optimizers(optimizer) if isinstance(member, SparseAdam)
+        ]
         in_sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
         self._sparse = {index for index, p in enumerate(self.parameters) if p in in_sparse}
         shards = {name: local(parameter) for name, parameter in self.named}
-        require_separate([(name, nn.Parameter(shard)) for name, shard in shards.items()])
+        require_separate_memory([(name, nn.Parameter(shard)) for name, shard in shards.items()])
         self.layout = Layout(tuple(shards), tuple(tuple(s.shape) for s in shards.values()))
         self.device = _common_device(shards)
         self.dtype = functools.reduce(torch.promote_types, (p.dtype for p in self.parameters))
@@ -96,7 +98,7 @@ class TrainedParameters:
         """Return all parameters and buffers by name."""
         return dict([*self.named, *self._frozen, *self.foreign, *self.module.named_buffers()])
 
-    def addition(self) -> str | None:
+    def describe_new_parameters(self) -> str | None:
         """Describe a change that gives the optimizer other parameters to train, if there is one."""
         if _group_sizes(self._optimizer) != self._group_sizes:
             return "a new parameter group"
@@ -135,7 +137,7 @@ class TrainedParameters:
         """Return the indices of the parameters for which this rank has no gradient."""
         return [i for i, p in enumerate(self.parameters) if p.grad is None or not has_data]
 
-    def no_gradients(self) -> list[Tensor]:
+    def missing_gradients(self) -> list[Tensor]:
         """Return a tensor for each parameter that marks its gradient as missing."""
         return [self._missing_gradient(shape) for shape in self.layout.shapes]
 
@@ -147,7 +149,7 @@ class TrainedParameters:
                 parameter.grad = None
             elif tensor is not (current := parameter.grad):
                 if index in self.binding.copied:
-                    tensor = like(parameter, tensor.to(parameter.dtype))
+                    tensor = like_parameter(parameter, tensor.to(parameter.dtype))
                 is_sparse = index in self._sparse or (current is not None and current.is_sparse)
                 parameter.grad = to_sparse(tensor) if is_sparse else tensor
 
@@ -220,7 +222,7 @@ _EXACT_TYPES = frozenset({bool, *_SETTING_TYPES})  # A faster test for the usual
 
 def settings_of(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return the hyperparameters of each group: numbers, tuples, booleans, strings and None."""
-    return [*map(plain, optimizer.param_groups)]
+    return [*map(plain_settings, optimizer.param_groups)]
 
 
 class ChangeDetector:
@@ -255,7 +257,7 @@ def changed_settings(
     ]
 
 
-def plain(group: Mapping[str, Any]) -> dict[str, Any]:
+def plain_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a group's hyperparameters, with one-element tensors converted to numbers."""
     settings: dict[str, Any] = {}
     for key, value in group.items():
@@ -266,17 +268,21 @@ def plain(group: Mapping[str, Any]) -> dict[str, Any]:
     return settings
 
 
-def to_json(settings: Sequence[Mapping[str, Any]], keys: Collection[str] = SCHEDULED) -> str:
+def settings_to_json(
+    settings: Sequence[Mapping[str, Any]], keys: Collection[str] = SCHEDULED_SETTINGS
+) -> str:
     """Serialize some hyperparameters of each parameter group."""
     groups = [{k: v for k, v in g.items() if k in keys and v is not None} for g in settings]
     return json.dumps(groups, default=float)
 
 
-def from_json(text: str | bytes) -> list[dict[str, Any]]:
+def settings_from_json(text: str | bytes) -> list[dict[str, Any]]:
     groups: list[dict[str, Any]] = json.loads(text)
     return [{k: tuple(v) if isinstance(v, list) else v for k, v in g.items()} for g in groups]
 
 
 def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a parameter group without its parameters and any embedded method state."""
-    return {k: v for k, v in group.items() if k not in ("params", "param_names", EMBEDDED)}
+    return {
+        k: v for k, v in group.items() if k not in ("params", "param_names", EMBEDDED_STATE_KEY)
+    }

@@ -23,7 +23,7 @@ from ...util.errors import RunError
 from ...util.patches import Patch, replace
 from ...util.torch_private import OPTIMIZER_HOOKS
 from .dtensors import local
-from .inner_optimizer import nested
+from .inner_optimizer import nested_optimizers
 from .trained_parameters import TrainedParameters
 
 _TRAINED_BY_GUARD: dict[WriteGuard, set[Tensor]] = {}
@@ -59,7 +59,7 @@ class WriteGuard:
         _TRAINED_BY_GUARD[self] = set(trained.parameters)
         self._hooks: list[RemovableHandle | Patch] = [
             hook
-            for member in nested(optimizer)
+            for member in nested_optimizers(optimizer)
             if hasattr(member, OPTIMIZER_HOOKS[0])  # Some wrappers have no hooks.
             for hook in (
                 member.register_step_pre_hook(self._refuse_step),

@@ -22,8 +22,8 @@ from torch import Tensor
 from ..model.dtensors import local
 from .losses import Scalar
 
-COORDINATES = 4096
-MAX_PENDING = 64
+MAX_COORDINATES = 4096
+MAX_PENDING_SAMPLES = 64
 """The number of samples kept per worker while others have not sent theirs."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
@@ -49,7 +49,7 @@ class Coordinates:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         sizes = [local(parameter).numel() for parameter in parameters]
         total, ends = sum(sizes), np.cumsum(sizes)
-        drawn = np.random.default_rng(0).choice(total, min(total, COORDINATES), replace=False)
+        drawn = np.random.default_rng(0).choice(total, min(total, MAX_COORDINATES), replace=False)
         drawn.sort()
         # Split the indices by parameter, and make each relative to the start of its parameter.
         parts = np.split(drawn, drawn.searchsorted(ends[:-1]))
@@ -84,7 +84,7 @@ class Alignment:
     """Combines the samples that the workers took at the same step or time."""
 
     def __init__(self, workers: int) -> None:
-        self.pending = [deque[Sample](maxlen=MAX_PENDING) for _ in range(workers)]
+        self.pending = [deque[Sample](maxlen=MAX_PENDING_SAMPLES) for _ in range(workers)]
 
     def estimates(self, absent: Collection[int]) -> Iterator[tuple[Sample, float, float]]:
         """Yield the earliest sample, consensus distance and excess loss of each complete group.

@@ -52,14 +52,14 @@ class WaitClock:
 WAITING = WaitClock()
 
 
-class BALANCED:
+class BalancingStatus:
     """The state that batch balancing publishes for the status line."""
 
     sizes: ClassVar[Sequence[int] | None] = None
     """Each rank's batch size: None unless batches are balanced, and empty if they cannot be."""
 
 
-def waiting() -> AbstractContextManager[None]:
+def wait_context() -> AbstractContextManager[None]:
     """Return `WAITING` in the main thread or a backward pass, and a no-op context elsewhere."""
     is_main = threading.current_thread() is threading.main_thread()
     return WAITING if is_main or current_autograd_node() is not None else nullcontext()
@@ -77,7 +77,7 @@ def counting_waits(*, on_device: bool) -> Generator[None]:
 
 
 def _as_wait(original: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with waiting():
+    with wait_context():
         return original(*args, **kwargs)
 
 

@@ -24,22 +24,22 @@ from pathlib import Path
 from torch.optim import Optimizer
 
 from ...core.method import Method
-from ...experiments.curves import MONITORED
+from ...experiments.curves import DIAGNOSTIC_METRICS
 from ...experiments.metrics import COLUMNS
 from ...experiments.runs import UNFINISHED, Metrics, Run
 from ...experiments.scripts import (
-    CONTINUED,
-    ESTIMATED,
-    RESUMED,
-    RUNNING,
+    CONTINUED_NOTE,
+    ESTIMATED_LOSS_NOTE,
+    RESUMED_NOTE,
+    RUNNING_NOTE,
     earlier_metrics,
     script_directory,
     script_run,
 )
-from ...loggers import Isolated, open_logger
+from ...loggers import SubprocessLogger, open_logger
 from ...textio.csv_output import write_rows
 from ...util.notices import say
-from ..output import Output, Recorder, read_output
+from ..output import ErrorGuard, Output, watch_output
 from .coordinates import Alignment
 from .reports import Report, Totals
 
@@ -47,10 +47,10 @@ STEPS_PER_ROW, MAX_ROWS = 10, 400
 """A row of metrics.csv covers this many steps per worker at first; see `_Rows`."""
 MAX_TRACED = 100_000
 """The number of steps after which the trace, which reports draw as a timeline, ends."""
-DELAY = 3.0
+EVENT_DELAY_SECONDS = 3.0
 """Seconds for which events are held back, so that those of all workers can be put in order."""
-_RESERVED_NAMES = {*COLUMNS, *MONITORED, "excess"}
-WORKER_COLUMNS = ("worker", "steps", "seconds", "bytes", *MONITORED)
+_RESERVED_NAMES = {*COLUMNS, *DIAGNOSTIC_METRICS, "excess"}
+WORKER_COLUMNS = ("worker", "steps", "seconds", "bytes", *DIAGNOSTIC_METRICS)
 MIN_SECONDS_BETWEEN_SAVES, MAX_TIME_FRACTION_SAVING = 2.0, 0.001
 _NO_LOSS = "the loss of some steps is unknown, because they did not call backward() on a scalar"
 _INCOMPLETE = "recording failed at some point, so values may be missing; see the job's output"
@@ -71,14 +71,14 @@ class RunDirectory:
         optimizer: Optimizer,
         workers: int,
         *,
-        recorder: Recorder,
+        recorder: ErrorGuard,
         progress: Callable[[], tuple[float, int]],
     ) -> None:
         self._folder, self._workers, self._progress = output.folder, workers, progress
         self._lock, self._error_guard = threading.RLock(), recorder
         self._save_at = 0.0
         """The job's time at which the next save is due. It is infinite after `finish`."""
-        self._log_guard, self._logger = Recorder(f"the {output.log} log"), None
+        self._log_guard, self._logger = ErrorGuard(f"the {output.log} log"), None
         run = script_run(method, optimizer, workers, has_resumed=False)
         with ExitStack() as stack:
             self._earlier_folder = stack.enter_context(script_directory(output.folder))
@@ -90,11 +90,13 @@ class RunDirectory:
         if output.log is not None:
             with self._log_guard:
                 is_wandb = output.log.startswith("wandb")
-                self._logger = (Isolated if is_wandb else open_logger)(output.log, output.folder)
+                self._logger = (SubprocessLogger if is_wandb else open_logger)(
+                    output.log, output.folder
+                )
         self._unmatched_metrics = set(output.metrics)
         if output.metrics:
             atexit.register(self._report_unmatched)
-            read_output(output.metrics, self._add_metric)
+            watch_output(output.metrics, self._add_metric)
 
     def resume(self) -> None:
         """Continue the earlier record, because the script has loaded a checkpoint."""
@@ -128,7 +130,7 @@ class RunDirectory:
             run.stop, run.error, run.summary = "error" if error else "finished", error, summary
             if error and isinstance(sys.exception(), KeyboardInterrupt):
                 run.stop, run.error = "interrupted", None
-            run.notes.remove(RUNNING)
+            run.notes.remove(RUNNING_NOTE)
             if not (error or totals[0].steps):
                 self._note("no optimizer step was recorded; a compiled optimizer's are not seen")
             with self._error_guard, self._resources:
@@ -251,7 +253,7 @@ class History:
         # Thin them out to at most `MAX_ROWS`, counting from the end so that the last row stays.
         stride = max(1, math.ceil(len(earlier) / MAX_ROWS))
         self._earlier = earlier[::-stride][::-1]
-        self.run.notes.append(CONTINUED.format(self._time_offset) if earlier else RESUMED)
+        self.run.notes.append(CONTINUED_NOTE.format(self._time_offset) if earlier else RESUMED_NOTE)
 
     @property
     def _time_offset(self) -> float:
@@ -266,7 +268,11 @@ class History:
         worker_rows, trace = self._by_worker[worker], self.run.trace
         for step in report.steps:
             figures = step.loss, step.learning_rate, step.computing, step.waiting, step.staleness
-            values = {name: x for name, x in zip(MONITORED, figures, strict=True) if x is not None}
+            values = {
+                name: x
+                for name, x in zip(DIAGNOSTIC_METRICS, figures, strict=True)
+                if x is not None
+            }
             worker_rows.at(int(step.end)).add(step.end, values | {"bytes": step.bytes})
             for name, value in (step.recorded or {}).items():
                 values[f"method_{name}" if name in _RESERVED_NAMES else name] = value
@@ -298,13 +304,13 @@ class History:
         heapq.heappush(self._events, (seconds, next(self._order), step, values))
 
     def update(self, now: float, absent: Collection[int]) -> None:
-        """Add events older than `DELAY` to the rows. Await no samples of `absent` workers."""
+        """Add the events that are old enough to the rows, without waiting for `absent` workers."""
         for sample, distance, excess in self._alignment.estimates(absent):
             self.consensus = distance
-            if ESTIMATED not in self.run.notes:
-                self.run.notes.append(ESTIMATED)
+            if ESTIMATED_LOSS_NOTE not in self.run.notes:
+                self.run.notes.append(ESTIMATED_LOSS_NOTE)
             self.add_event(sample.seconds, sample.key, {"consensus": distance, "excess": excess})
-        while self._events and self._events[0][0] <= now - DELAY:
+        while self._events and self._events[0][0] <= now - EVENT_DELAY_SECONDS:
             seconds, _, step, values = heapq.heappop(self._events)
             self._steps += 1 if "bytes" in values else 0
             progress = step if self._is_synchronous else max(0, self._steps - 1) // self._workers
@@ -329,7 +335,13 @@ class History:
             steps = sent = 0
             for row in filter(lambda row: row.steps, rows):
                 steps, sent = steps + row.steps, sent + row.sums["bytes"]
-                yield worker, steps, self._time_offset + row.end, sent, *map(row.mean, MONITORED)
+                yield (
+                    worker,
+                    steps,
+                    self._time_offset + row.end,
+                    sent,
+                    *map(row.mean, DIAGNOSTIC_METRICS),
+                )
 
     def _metrics(self) -> Iterator[Metrics]:
         """Yield the rows of metrics.csv. The loss is the workers' mean, minus its excess.

@@ -18,11 +18,11 @@ from torch.amp.grad_scaler import GradScaler
 from ...util.patches import wrap
 from ...util.torch_private import SCALE, SCALER_STATES, current_autograd_node, disable_dynamo
 from ..model.dtensors import local
-from ..output import Recorder
+from ..output import ErrorGuard
 
 Scalar = Tensor | float
 """A value on an accelerator stays a tensor, because reading it would wait for the device."""
-SKIPPED = -math.inf
+SKIPPED_LOSS = -math.inf
 """The placeholder for the loss of a step that a `GradScaler` has skipped."""
 
 
@@ -38,7 +38,7 @@ class LossReader:
 
     def __init__(
         self,
-        recorder: Recorder,
+        recorder: ErrorGuard,
         after_backward: Callable[[Scalar], None],
         after_skip: Callable[[list[int]], None] = lambda optimizers: None,
         parameters: Callable[[], Iterable[Tensor]] = tuple,
@@ -110,14 +110,14 @@ class LossReader:
         if not losses or len(known) < len(losses):
             return None
         total: Scalar = sum(known)
-        # Return `SKIPPED` if the scaler has found an overflow, without waiting for the device.
+        # Return `SKIPPED_LOSS` if the scaler has found an overflow, without waiting for the device.
         states = () if self._scaler is None else SCALER_STATES.of(self._scaler).values()
         flags = (flag for state in states for flag in state["found_inf_per_device"].values())
         for found_inf in flags:
             if isinstance(total, Tensor):
-                total = total.masked_fill(found_inf.to(total.device).sum() > 0, SKIPPED)
+                total = total.masked_fill(found_inf.to(total.device).sum() > 0, SKIPPED_LOSS)
             elif found_inf.item():
-                return SKIPPED
+                return SKIPPED_LOSS
         return total
 
     def close(self) -> None:

@@ -24,13 +24,13 @@ from torch.optim import Optimizer
 from ...core.method import Method
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.notices import say
-from ..output import Output, Recorder
-from ..sharing.loop import LOOPS
+from ..output import ErrorGuard, Output
+from ..sharing.loop import OPEN_LOOPS
 from ..sharing.speeds import is_sharing_requested
 from .clock import BusyClock
-from .coordinates import MAX_PENDING, Coordinates, Sample, is_sampled, tick
-from .counters import BALANCED, STEP_OBSERVERS, WAITING
-from .losses import SKIPPED, LossReader, Scalar
+from .coordinates import MAX_PENDING_SAMPLES, Coordinates, Sample, is_sampled, tick
+from .counters import STEP_OBSERVERS, WAITING, BalancingStatus
+from .losses import SKIPPED_LOSS, LossReader, Scalar
 from .reports import Mailbox, Report, Step, Totals
 from .status import Status
 
@@ -80,18 +80,18 @@ class Monitor:
         self._totals, self._send_lock, self._has_sent_last = Totals(), threading.Lock(), False
         self._unread: list[_Unread] = []
         self._unsent_steps = deque[Step](maxlen=MAX_UNSENT_STEPS)
-        self._unsent_samples = deque[Sample](maxlen=MAX_PENDING)
+        self._unsent_samples = deque[Sample](maxlen=MAX_PENDING_SAMPLES)
         self._sample: Tensor | None = None
         """This step's parameters and gradients at the sampled `Coordinates`, if one was due."""
         self._coordinates: Coordinates | None = None
         self._sample_key, self._step_bytes = -1, 0
-        self._follows = 0
+        self._followed_id = 0
         """The id of the optimizer whose steps are recorded."""
         self._passes = self._passes_per_step = 0
         """The number of backward passes in this step so far, and in the previous step."""
         self._is_sampling = output is not None and workers > 1 and method.family != "all-reduce"
         self._latest_step: Step | None = None
-        self._has_remedy, self._error_guard = is_sharing_requested(), Recorder("the job's record")
+        self._has_remedy, self._error_guard = is_sharing_requested(), ErrorGuard("the job's record")
         self._collector: Collector | None = None
         self._directory = None
         if worker == 0 and output is not None:
@@ -131,8 +131,8 @@ class Monitor:
 
     def follow(self, optimizer: Optimizer) -> None:
         """Record the steps of this optimizer from now on."""
-        is_new = self._follows != id(optimizer)
-        self._follows, self._optimizer = id(optimizer), weakref.ref(optimizer)
+        is_new = self._followed_id != id(optimizer)
+        self._followed_id, self._optimizer = id(optimizer), weakref.ref(optimizer)
         if is_new and self._is_sampling:
             with self._error_guard:
                 self._coordinates = Coordinates([p for p in self._parameters() if p.requires_grad])
@@ -151,7 +151,7 @@ class Monitor:
 
     def _after_skip(self, optimizers: list[int]) -> None:
         """Count a step that a scaler has skipped without calling the optimizer."""
-        if self._follows in optimizers and (optimizer := self._optimizer()) is not None:
+        if self._followed_id in optimizers and (optimizer := self._optimizer()) is not None:
             self.on_step(optimizer, 0)
 
     def _after_backward(self, scale: Scalar) -> None:
@@ -177,8 +177,8 @@ class Monitor:
     ) -> None:
         """Record the end of any optimizer's step, for which this rank has sent `sent` bytes."""
         self._step_bytes += sent
-        self._has_remedy |= bool(LOOPS) or BALANCED.sizes is not None
-        if id(optimizer) != self._follows:
+        self._has_remedy |= bool(OPEN_LOOPS) or BalancingStatus.sizes is not None
+        if id(optimizer) != self._followed_id:
             if self._loss_reader is not None:
                 self._loss_reader.note_other_step()
             return
@@ -214,7 +214,7 @@ class Monitor:
         unread, self._unread = self._unread, []
         for step, loss, rate, sample, sample_key in unread:
             value = None if loss is None else float(loss)
-            if value == SKIPPED:  # Drop the sample too, since its gradients have overflowed.
+            if value == SKIPPED_LOSS:  # Drop the sample too, since its gradients have overflowed.
                 step, value, sample = step._replace(is_skipped=True), None, None
             self._latest_step = step._replace(loss=value, learning_rate=float(rate))
             self._unsent_steps.append(self._latest_step)
@@ -328,7 +328,7 @@ class Collector:
                 if self._directory is not None:
                     self._directory.add(worker, report)
 
-    def close(self, now: float, error: str | None, recorder: Recorder) -> None:
+    def close(self, now: float, error: str | None, recorder: ErrorGuard) -> None:
         """Wait briefly for the last reports, print the summary and finish the run directory."""
         with self._lock:
             deadline = time.monotonic() + (LAST_REPORTS_TIMEOUT if error is None else 0.0)

@@ -6,8 +6,8 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 
-from ...util.notices import named
-from .counters import BALANCED
+from ...util.notices import format_numbered
+from .counters import BalancingStatus
 from .reports import Report, Totals
 
 FIRST_STATUS_SECONDS, MAX_STATUS_INTERVAL = 10.0, 60.0
@@ -86,11 +86,11 @@ class Status:
             pace = max(each.seconds for each in recent) * len(recent) / steps
             text += f", {pace:.3g} s per step"
         if silent := self.silent_workers(now):
-            return f"{text}; {named(self._unit, silent)} stopped reporting"
+            return f"{text}; {format_numbered(self._unit, silent)} stopped reporting"
         # A stalled worker still reports, but has not ended a step for a long time.
         stalled = {w for w, each in enumerate(self.totals) if now - each.seconds > SILENT_SECONDS}
         if self._waiting and (busy := stalled - self._waiting - self.finished):
-            return f"{text}; the others are waiting for {named(self._unit, busy)}"
+            return f"{text}; the others are waiting for {format_numbered(self._unit, busy)}"
         return f"{text}; {self._compare_speeds(recent)}" if steps else text
 
     def summary(self) -> list[str]:
@@ -121,7 +121,7 @@ class Status:
             share = 1 - computing / sum(spans[worker].seconds for worker in workers)
             return f"waited {max(share, 0):.0%} of the time"
 
-        sizes = BALANCED.sizes or ()
+        sizes = BalancingStatus.sizes or ()
         listed = ", ".join(map(str, sizes[:MAX_LISTED_WORKERS]))
         if len(sizes) > MAX_LISTED_WORKERS:
             listed += ", ..."

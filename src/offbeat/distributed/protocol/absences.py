@@ -6,20 +6,20 @@ from ... import methods
 from ...util.notices import say
 from .channel import Channel
 
-SILENCE = 3.0
+SILENCE_SECONDS = 3.0
 """Seconds for which AD-PSGD waits for the answer of a neighbor that may be frozen."""
-UNUSED = "its part of the data is no longer used"
-TAKEN_OVER = "the others take over its batches, except those that are reserved for it"
-UNFINISHED = "its remaining steps are lost"
+DATA_UNUSED = "its part of the data is no longer used"
+BATCHES_TAKEN_OVER = "the others take over its batches, except those that are reserved for it"
+STEPS_LOST = "its remaining steps are lost"
 """These three are the consequences that `AbsenceReporter.report` can name."""
 
 
 def skip_silent_neighbor(channel: Channel) -> None:
     """End an AD-PSGD worker's wait for the `Difference` that answers its offer of parameters.
 
-    Call this after `SILENCE` seconds in a step. A neighbor on this machine sends no heartbeats, but
-    would have answered by then. A remote one may be behind a slow link, so the worker waits while
-    any data arrives from it.
+    Call this after `SILENCE_SECONDS` seconds in a step. A neighbor on this machine sends no
+    heartbeats, but would have answered by then. A remote one may be behind a slow link, so the
+    worker waits while any data arrives from it.
     """
     host = channel.host
     with host.lock:
@@ -31,7 +31,7 @@ def skip_silent_neighbor(channel: Channel) -> None:
             if overdue is not None and peer in overdue.peers:
                 continue  # This answer is already awaited in the background.
             is_local = host.machines[peer] == host.machines[channel.rank]
-            if is_local or peer in host.transport.silent(SILENCE):
+            if is_local or peer in host.transport.silent(SILENCE_SECONDS):
                 # Keep stepping despite unsent offers. There is at most one per neighbor.
                 host.limits_outbox = False
                 host.scheduler.give_up(task)

@@ -217,7 +217,7 @@ class Channel:
             RunError: If the wait times out.
         """
         self.send_to_others(own)
-        kind, messages = type(own), dict[int, M]()
+        kind, messages = type(own), dict[int, Any]()
 
         def find(awaited: int) -> M | None:
             for rank in self.all_others:

@@ -119,9 +119,9 @@ class RankHost:
         Return None after a timeout or a signal, or if `backends` needs the training thread.
         """
         with DeferredSignals(self.host.transport.wake) as arrived:
-            return self.request_unless(arrived, timeout)
+            return self.await_request_or_signal(arrived, timeout)
 
-    def request_unless(
+    def await_request_or_signal(
         self, arrived: set[int], timeout: float
     ) -> tuple[Task, GradientRequest] | None:
         """Like `await_request`, for a caller whose `DeferredSignals` adds signals to `arrived`."""

@@ -180,18 +180,18 @@ class RoundRewinder:
         except EncodingError as error:
             raise CaptureError(f"the state dict is corrupt: {error}") from error
         node = scheduler.nodes.get(state.rank, scheduler.nodes[self._channel.rank])
-        return replace(state, parameters=match_prefix(state.parameters, node.layout.names))
+        return replace(state, parameters=match_wrapper_prefix(state.parameters, node.layout.names))
 
     def replace(self, scheduler: Scheduler) -> None:
         """Switch to the restored nodes during a pause. Messages wait until `Host.begin`."""
         for rank, mailbox in scheduler.mailboxes.items():
-            renumber(mailbox, rank, self._host.records.received)
+            renumber_mailbox(mailbox, rank, self._host.records.received)
         with self._host.lock:
             self._host.replace(scheduler)
             self._at_round_start = self._at_request = None
 
 
-def renumber(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
+def renumber_mailbox(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
     """Renumber the messages of a restored mailbox to match this job's message counts."""
     job_counts = {source: received.get((source, rank), 0) for source in mailbox.counts}
     for kind, queue in mailbox.by_type.items():
@@ -202,7 +202,7 @@ def renumber(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
     mailbox.counts = {source: count for (source, to), count in received.items() if to == rank}
 
 
-def match_prefix(saved: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
+def match_wrapper_prefix(saved: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
     """Rename saved parameters to have the wrapper prefix of `names`, such as DDP's `module.`."""
     new_prefix, old_prefix = _wrapper_prefix(names), _wrapper_prefix(saved)
     return {new_prefix + name.removeprefix(old_prefix): tensor for name, tensor in saved.items()}

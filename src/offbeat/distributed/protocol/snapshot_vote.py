@@ -29,9 +29,9 @@ from .channel import POLL_INTERVAL, Channel
 from .quiescence import Quiescence
 from .rounds import RoundRewinder
 
-GRACE = 10.0
+GRACE_SECONDS = 10.0
 """Seconds to wait for a rank of an asynchronous method to call `state_dict()` at a later step."""
-IDLE = 0.9
+IDLE_FRACTION = 0.9
 """The fraction of the timeout without a step after which such a rank declines the snapshot."""
 _CALL = "state_dict()"
 
@@ -258,7 +258,7 @@ class SnapshotVote:
         timeout = self._channel.timeout
         grace, idle_limit = 0.0, timeout
         if not self._host.scheduler.method.synchronous:
-            grace, idle_limit = min(GRACE, timeout / 4), IDLE * timeout
+            grace, idle_limit = min(GRACE_SECONDS, timeout / 4), IDLE_FRACTION * timeout
         position = self._position
         last_behind_at = last_moved_at = time.monotonic()
         while True:

@@ -115,7 +115,7 @@ class TorchCollectives(Backends):
             self._sources, self._unsent_to = sorted(neighbors.into), set(neighbors.out)
             self._queue_exchange_if_complete()
 
-    def takes(self, to: int, sent: Any) -> bool:
+    def try_send(self, to: int, sent: Any) -> bool:
         """Take over a message from the worker if the backend carries its type, or return False."""
         if type(sent) is self._gossip_type:
             self._outgoing[to] = sent
@@ -126,7 +126,7 @@ class TorchCollectives(Backends):
         elif to == (self.rank + 1) % self.size:
             # The worker sends this message to every rank, but one all-gather serves them all.
             self._queued.append(functools.partial(self._all_gather, sent))
-        self._host.scheduler.acted()
+        self._host.scheduler.mark_side_effect()
         self._host.records.sent[self.rank, to] += 1
         return True
 

@@ -15,15 +15,15 @@ from torch import Tensor
 
 from ...core.messages import message
 from ...encoding import decode_apart, encode_apart
-from ...encoding.slices import read_slice, slices, write_slice
+from ...encoding.slices import cut_into_slices, read_slice, write_slice
 from .channel import Channel
 
 SLICE_BYTES = 4 << 20
 SLICES_PER_RECEIPT = 8
-"""The slices after which the sender waits for receipts. With the `COLLECTIVE` tag, it is one."""
-COLLECTIVE = -1
+"""The slices after which the sender waits for receipts. With `COLLECTIVE_TAG`, it is one."""
+COLLECTIVE_TAG = -1
 """The tag of transfers between training threads, which all ranks make in the same order."""
-CHECKPOINT = -2
+CHECKPOINT_TAG = -2
 """The tag of transfers for checkpoints, which a background thread may send at any time."""
 
 
@@ -41,7 +41,7 @@ class Receipt:
     tag: int
 
 
-def shareable(channel: Channel, values: Tensor) -> Tensor:
+def copy_to_shared_buffer(channel: Channel, values: Tensor) -> Tensor:
     """Copy a vector to a CPU buffer that all receivers can read without a copy of their own."""
     return channel.host.buffer(values[:0].cpu(), len(values)).copy_(values)
 
@@ -52,7 +52,7 @@ def send_values(
     what: str,
     *,
     to: Collection[int] | None = None,
-    tag: int = COLLECTIVE,
+    tag: int = COLLECTIVE_TAG,
     replace: Callable[[Any], Any] = lambda value: value,
 ) -> None:
     """Send values to ranks that call `receive_values`. Ranks that disconnect are skipped.
@@ -83,20 +83,20 @@ def send_values(
         def find() -> bool | None:
             if channel.take(Receipt, rank, lambda r: r.tag == tag) or rank not in receivers():
                 return True
-            if tag == COLLECTIVE:
+            if tag == COLLECTIVE_TAG:
                 channel.require_in_loop(rank, what)
             return None
 
         channel.wait(find, f"rank {rank} to receive {what}")
 
-    window_bytes = SLICE_BYTES * (1 if tag == COLLECTIVE else SLICES_PER_RECEIPT)
+    window_bytes = SLICE_BYTES * (1 if tag == COLLECTIVE_TAG else SLICES_PER_RECEIPT)
     for value in values if receivers() else ():  # Without receivers, do not even produce them.
         header, tensors = encode_apart(value, 0, replace)
         header_slice = [torch.frombuffer(bytearray(header), dtype=torch.uint8)]
-        for data in map(read_slice, [header_slice, *slices(tensors, SLICE_BYTES)]):
+        for data in map(read_slice, [header_slice, *cut_into_slices(tensors, SLICE_BYTES)]):
             unconfirmed_bytes += len(data)
             is_window_full = unconfirmed_bytes >= window_bytes
-            send(Part(tag, shareable(channel, data), is_window_full))
+            send(Part(tag, copy_to_shared_buffer(channel, data), is_window_full))
             if is_window_full:
                 unconfirmed_bytes = 0
                 for rank in receivers():
@@ -109,16 +109,16 @@ def receive_values(
     source: int,
     what: str,
     *,
-    tag: int = COLLECTIVE,
+    tag: int = COLLECTIVE_TAG,
     device: torch.device | str = "cpu",
 ) -> Iterator[Any]:
     """Yield the values that `source` sends. Tensors from an accelerator arrive on `device`.
 
-    Except with the `COLLECTIVE` tag, `source` may have exited its training loop.
+    Except with the `COLLECTIVE_TAG` tag, `source` may have exited its training loop.
     """
 
     def receive() -> Tensor:
-        needs_loop = tag == COLLECTIVE
+        needs_loop = tag == COLLECTIVE_TAG
         part = channel.receive(Part, source, what, lambda p: p.tag == tag, needs_loop=needs_loop)
         if part.needs_receipt:
             channel.host.router.send_control(source, Receipt(tag))
@@ -126,7 +126,7 @@ def receive_values(
 
     while header := receive().numpy().tobytes():
         value, tensors = decode_apart(header, device)
-        for pieces in slices(tensors, SLICE_BYTES):
+        for pieces in cut_into_slices(tensors, SLICE_BYTES):
             write_slice(pieces, receive())
         yield value
 

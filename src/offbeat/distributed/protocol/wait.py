@@ -6,14 +6,14 @@ import time
 from collections.abc import Callable
 
 from ...util.errors import RunError
-from ...util.notices import NOTICE, say
+from ...util.notices import NOTICE_SECONDS, say
 
 
 class Wait:
     """Times one wait, from `began` or else from now. The waiting loop calls `check`."""
 
     def __init__(self, who: str, timeout: float, began: float | None = None) -> None:
-        self._who, self._timeout, self._notice = who, timeout, NOTICE
+        self._who, self._timeout, self._notice = who, timeout, NOTICE_SECONDS
         self._began = time.monotonic() if began is None else began
 
     def check(
@@ -21,7 +21,8 @@ class Wait:
     ) -> float:
         """Return the seconds until the next notice or the timeout, whichever is earlier.
 
-        A notice is printed after `NOTICE` seconds, and again each time the wait has doubled.
+        A notice is printed after `NOTICE_SECONDS` seconds, and again each time the wait has
+        doubled.
 
         Args:
             since: Count only the time after this reading of `time.monotonic`.

@@ -22,15 +22,21 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from ...util.callers import user_line
+from ...util.callers import user_call_site
 from ...util.errors import user_code_location
 from ...util.notices import say
 from ...util.patches import wrap
-from .claims import Reserve, Search, Shard
+from .claims import Reserve, Shard, ShardSearch
 from .job import SharingJob
 from .loading import Prefetcher, Shards
-from .loop import OBSERVED_STEPS, Failure, SharedLoop
-from .schedule import CannotShare, LoopSchedule, applying, assign, current_settings
+from .loop import OBSERVED_STEPS, LoadFailure, SharedLoop
+from .schedule import (
+    CannotShare,
+    LoopSchedule,
+    assign_settings,
+    current_settings,
+    temporary_settings,
+)
 
 _FINISH_LOOP = "ranks take different numbers of batches, so iterate until the loader ends"
 
@@ -179,7 +185,7 @@ class BatchLoop(SharedLoop[Any]):
             return self._prefetcher.take()
         except Exception as error:
             self._failed_loads += 1
-            return Failure(error)
+            return LoadFailure(error)
 
     def _overrun_advice(self) -> str:
         return (
@@ -250,7 +256,7 @@ class BatchLoop(SharedLoop[Any]):
 
     def _take_over(self, shareable: range) -> Iterator[Any]:
         """Claim and yield other workers' batches at the indices `shareable`, until none is left."""
-        search = Search(self.store, self.number, self._shards, self._window, shareable)
+        search = ShardSearch(self.store, self.number, self._shards, self._window, shareable)
 
         def load(batches: list[Any]) -> None:
             self._prefetcher.request(batches)
@@ -283,7 +289,7 @@ class BatchLoop(SharedLoop[Any]):
         if self._is_surplus:
             return nullcontext(True)
         if self._is_in_tail:
-            return applying(optimizer, overall.settings_after(loops), script_settings)
+            return temporary_settings(optimizer, overall.settings_after(loops), script_settings)
         if optimizer not in self._schedules:
             index = len(self._schedules)
             self._schedules[optimizer] = LoopSchedule(self.store, overall, self.number, index)
@@ -291,7 +297,7 @@ class BatchLoop(SharedLoop[Any]):
         if is_own:
             schedule.add(script_settings, is_checked=not self._failed_loads)
         try:
-            overall.check_change(
+            overall.check_rate_change(
                 script_settings, self._earlier_batches + self._drawn, self._window, is_own=is_own
             )
             self.position = schedule.next_position()
@@ -299,8 +305,10 @@ class BatchLoop(SharedLoop[Any]):
             self.was_refused = True
             raise
         self.count_steps(len(self._drawn_at_step[optimizer]), self.position + 1)
-        override = overall.overriding(self.number, self.position, loops)
-        return applying(optimizer, override or schedule.at(self.position), script_settings)
+        override = overall.override_settings(self.number, self.position, loops)
+        return temporary_settings(
+            optimizer, override or schedule.at(self.position), script_settings
+        )
 
     def _rarest_steps(self) -> list[int]:
         """Return the entry of `_drawn_at_step` for the optimizer that steps least often."""
@@ -313,7 +321,7 @@ class BatchLoop(SharedLoop[Any]):
         is_rarest = len(steps) == len(self._rarest_steps())
         if is_mid_window and is_rarest and self._drawn == len(self) and not self._is_in_tail:
             raise self.refusal(
-                f"{user_line()} steps after batch {len(self)}, in the middle of a window of "
+                f"{user_call_site()} steps after batch {len(self)}, in the middle of a window of "
                 f"{self._window} batches; with shared batches, len(loader) is not a rank's last "
                 "batch, so take the step for an incomplete window after the loop"
             )
@@ -328,9 +336,9 @@ class BatchLoop(SharedLoop[Any]):
         """Let schedulers advance on this rank's own batches, but not on those taken over."""
         is_allowed = self._is_in_tail or self._drawn <= self._tail
         if scheduler not in self._scheduler_steps:
-            self._scheduler_lines.append(user_line())
+            self._scheduler_lines.append(user_call_site())
             if not is_allowed:
-                raise self._irregular_scheduler_error(user_line())
+                raise self._irregular_scheduler_error(user_call_site())
         # Count only calls without arguments, since `_step_schedulers` can repeat no others.
         self._scheduler_steps[scheduler] += 1 if is_allowed and not has_arguments else 0
         return is_allowed
@@ -380,7 +388,7 @@ class BatchLoop(SharedLoop[Any]):
             raise self._irregular_scheduler_error(unseen_schedulers[0])
         self._step_schedulers(end["counts"])
         for optimizer, values in zip(self._drawn_at_step, end["settings"], strict=False):
-            assign(optimizer, values)
+            assign_settings(optimizer, values)
 
 
 def _explain_index(cause: str, original: Any, kind: type, error: BaseException, trace: Any) -> None:

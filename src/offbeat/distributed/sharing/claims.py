@@ -94,7 +94,7 @@ class Shard:
         return before, after
 
 
-class Search:
+class ShardSearch:
     """Claims batches from other workers' shards, skipping those that were reported as empty.
 
     Args:

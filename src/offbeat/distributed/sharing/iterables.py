@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from .batches import BatchLoop
 from .job import SharingJob, require_shareable
-from .loading import SHAREABLE, Prefetcher, is_stream, shards_of
+from .loading import SHAREABLE_LOADER, Prefetcher, is_stream, shards_of
 from .steps import StepLoop
 
 _BALANCING = "use optimizer.balance(loader) with AllReduceSGD"
@@ -31,7 +31,7 @@ class Shared:
         if isinstance(items, DataLoader) and job.workers > 1 and shards_of(items) is None:
             raise ValueError(
                 f"share() cannot load another rank's batches with this {type(items).__name__}; "
-                f"pass {SHAREABLE}, or "
+                f"pass {SHAREABLE_LOADER}, or "
                 + ("use share(range(steps))" if is_stream(items) else _BALANCING)
             )
         self._items, self._job = items, job

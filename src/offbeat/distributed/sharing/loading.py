@@ -24,7 +24,7 @@ from ...util.private_names import require
 from ...util.random_state import keeping_random_state
 from ...util.torch_private import KEPT_ITERATOR, PREFETCH
 
-SHAREABLE = "a plain DataLoader with a DistributedSampler"
+SHAREABLE_LOADER = "a plain DataLoader with a DistributedSampler"
 _PERSISTENT_COPIES = WeakKeyDictionary[DataLoader[Any], DataLoader[Any]]()
 """The copy of each loader whose worker processes outlive an epoch."""
 

@@ -2,8 +2,8 @@
 
 In a shared loop, faster workers take more of the items: batches in a `BatchLoop`, or step numbers
 in a `StepLoop`. Ranks thus take different numbers of steps, so a collective inside would hang, and
-each rank's scheduler would advance differently. `DistributedOptimizer` calls `stepping` around each
-step, which finds the loop that supplied the step's data and lets it set the hyperparameters.
+each rank's scheduler would advance differently. `DistributedOptimizer` calls `step_context` around
+each step, which finds the loop that supplied the step's data and lets it set the hyperparameters.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from ...util.callers import is_called_from, user_line
-from ...util.patches import definers, wrap
+from ...util.callers import is_called_from, user_call_site
+from ...util.patches import classes_defining, wrap
 from ..collective_calls import CollectiveCall, observe_collectives
 from .job import SharingJob, require_shareable
-from .schedule import CannotShare, JobSchedule, applying, current_settings
+from .schedule import CannotShare, JobSchedule, current_settings, temporary_settings
 from .store import JobStore
 
 T = TypeVar("T")
 OBSERVED_STEPS = 8
 """The number of steps from which a loop's pattern of accumulation is inferred."""
-LOOPS: list[SharedLoop[Any]] = []
+OPEN_LOOPS: list[SharedLoop[Any]] = []
 """The unfinished loops of this process, in the order of their latest items."""
 DRIFT_WARNING_STEPS = 10
 """The difference from DDP's number of steps that is reported before a loop has ended."""
@@ -39,7 +39,7 @@ _BALANCEABLE = ("barrier", "monitored_barrier", "all_reduce", "reduce", "broadca
 
 
 @dataclass
-class Failure:
+class LoadFailure:
     """The error of loading an item. Raising it inside a generator would end the loop."""
 
     error: Exception
@@ -60,7 +60,7 @@ class SharedLoop(ABC, Generic[T]):
     """The number of this loop in the job, from 1. All ranks must run the same loops in order."""
 
     def __init__(self, balancing: str = "") -> None:
-        self.location = user_line()
+        self.location = user_call_site()
         self.alternative = f", or {balancing}" if balancing else ""
         self.has_joined = self.is_declined = False
         """A loop is declined if its sampler cannot be shared. It then runs as a plain loop."""
@@ -74,17 +74,19 @@ class SharedLoop(ABC, Generic[T]):
     def __iter__(self) -> LoopIterator[T]:
         return LoopIterator(self._run(), len(self))
 
-    def _run(self) -> Generator[T | Failure]:
-        LOOPS.append(self)
+    def _run(self) -> Generator[T | LoadFailure]:
+        OPEN_LOOPS.append(self)
         try:
             with self._cleanup:
                 for item in self._items():
                     if torch.is_grad_enabled():  # Otherwise the item is for evaluation.
                         self.has_new_item = True
-                        LOOPS.append(LOOPS.pop(LOOPS.index(self)))  # Move to the end.
+                        OPEN_LOOPS.append(
+                            OPEN_LOOPS.pop(OPEN_LOOPS.index(self))
+                        )  # Move to the end.
                     yield item
         finally:
-            LOOPS.remove(self)
+            OPEN_LOOPS.remove(self)
 
     def join(self, job: SharingJob) -> None:
         """Take the job's next loop number, and intercept collectives and scheduler steps."""
@@ -94,11 +96,11 @@ class SharedLoop(ABC, Generic[T]):
         self._cleanup.callback(self._leave)
         self._cleanup.enter_context(observe_collectives(self._on_collective))
         reason = "Advance schedules by the job's progress instead of this rank's steps"
-        for kind in definers(LRScheduler, "step"):
+        for kind in classes_defining(LRScheduler, "step"):
             self._cleanup.enter_context(wrap(kind, "step", _step_scheduler, reason))
 
     def _leave(self) -> None:
-        self.store.tidy(functools.partial(self.store.leave, self.number, self._names()))
+        self.store.submit_cleanup(functools.partial(self.store.leave, self.number, self._names()))
 
     def job_schedule(self, optimizer: Optimizer) -> JobSchedule:
         """Return the job's n-th schedule for the n-th optimizer to step in this loop."""
@@ -154,7 +156,7 @@ class SharedLoop(ABC, Generic[T]):
     def __len__(self) -> int: ...
 
     @abstractmethod
-    def _items(self) -> Iterator[T | Failure]: ...
+    def _items(self) -> Iterator[T | LoadFailure]: ...
 
     @abstractmethod
     def _names(self) -> list[str]:
@@ -172,14 +174,14 @@ class SharedLoop(ABC, Generic[T]):
 class LoopIterator(Iterator[T]):
     """A shared loop's iterator. Like a loader's, it has a length and continues after an error."""
 
-    def __init__(self, items: Generator[T | Failure], length: int) -> None:
+    def __init__(self, items: Generator[T | LoadFailure], length: int) -> None:
         self._items, self._length, self.close = items, length, items.close
 
     def __len__(self) -> int:
         return self._length
 
     def __next__(self) -> T:
-        if not isinstance(item := next(self._items), Failure):
+        if not isinstance(item := next(self._items), LoadFailure):
             return item
         try:
             raise item.error
@@ -188,16 +190,16 @@ class LoopIterator(Iterator[T]):
 
 
 def current_loop() -> SharedLoop[Any] | None:
-    return next((loop for loop in reversed(LOOPS) if loop.has_joined), None)
+    return next((loop for loop in reversed(OPEN_LOOPS) if loop.has_joined), None)
 
 
-def stepping(optimizer: Optimizer, job: SharingJob) -> AbstractContextManager[bool | None]:
+def step_context(optimizer: Optimizer, job: SharingJob) -> AbstractContextManager[bool | None]:
     """Return the context that sets a step's hyperparameters. Its value is True to skip the step.
 
     The loops that have yielded an item since the last step *feed* this one. If none of them is
     shared yet, the latest joins the job.
     """
-    feeding = [loop for loop in LOOPS if loop.has_new_item]
+    feeding = [loop for loop in OPEN_LOOPS if loop.has_new_item]
     for loop in feeding:
         loop.has_new_item = False
     if feeding or current_loop() is not None:
@@ -210,12 +212,12 @@ def stepping(optimizer: Optimizer, job: SharingJob) -> AbstractContextManager[bo
         return loop.stepping(optimizer)
     if after_loop_settings is None:
         return nullcontext()
-    return applying(optimizer, after_loop_settings(), current_settings(optimizer))
+    return temporary_settings(optimizer, after_loop_settings(), current_settings(optimizer))
 
 
 def require_outside_loop(collective: str) -> None:
     if (loop := current_loop()) is not None and loop.store.workers > 1:
-        raise loop.collective_refusal(collective, user_line())
+        raise loop.collective_refusal(collective, user_call_site())
 
 
 def _step_scheduler(original: Any, scheduler: LRScheduler, /, *args: Any, **kwargs: Any) -> None:

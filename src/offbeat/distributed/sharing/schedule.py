@@ -20,9 +20,9 @@ from typing import NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ...util.callers import user_line
+from ...util.callers import user_call_site
 from ...util.errors import RunError
-from ..model.trained_parameters import from_json, settings_of, to_json
+from ..model.trained_parameters import settings_from_json, settings_of, settings_to_json
 from .store import JobStore
 
 MAX_LAG_STEPS = 16
@@ -36,7 +36,7 @@ class CannotShare(RunError):
     """The script must change before it can share batches. The message names the line."""
 
 
-class Latest(NamedTuple):
+class LatestStep(NamedTuple):
     """The most advanced step of any worker."""
 
     loop: int = 0
@@ -55,13 +55,13 @@ class JobSchedule:
 
     def __init__(self, store: JobStore, index: int, alternative: str) -> None:
         self._store, self._key, self._alternative = store, f"latest/{index}", alternative
-        self._value, self._latest, self._read_at = "", Latest(), -math.inf
+        self._value, self._latest, self._read_at = "", LatestStep(), -math.inf
         self._pending: Future[None] | None = None
-        self._line = user_line()
+        self._line = user_call_site()
         self._own_rates, self._was_constant = list[float](), False
         """The learning rates at the last step on own batches, and whether they were unchanged."""
         self._change_at: int | None = None
-        """The batch of a change of learning rate that `check_change` expects to see repeated."""
+        """The batch of a learning rate change that `check_rate_change` expects to see repeated."""
 
     def refresh(self, task: Callable[[], None]) -> None:
         """Submit a task that reads the latest step. Wait for it if the last reply is outdated."""
@@ -74,9 +74,9 @@ class JobSchedule:
     def advance(self, loop: int, position: int, settings: str) -> None:
         """Publish a step, unless the job has passed it, and read the job's latest step."""
 
-        def publish_if_further(now: Latest) -> Latest:
+        def publish_if_further(now: LatestStep) -> LatestStep:
             is_further = (loop, position) > (now.loop, now.position)
-            return Latest(loop, position, settings, now.last_loop) if is_further else now
+            return LatestStep(loop, position, settings, now.last_loop) if is_further else now
 
         self._change(publish_if_further)
         if 0 < self._latest.last_loop < loop:
@@ -88,7 +88,7 @@ class JobSchedule:
         if self._latest.loop > loops or self._latest.last_loop != loops:
             raise self._uneven_loops_error(min(loops, self._latest.last_loop))
 
-    def _change(self, change: Callable[[Latest], Latest]) -> None:
+    def _change(self, change: Callable[[LatestStep], LatestStep]) -> None:
         """Apply `change` to the latest step in the store, retrying after a race, and read it."""
         while True:
             after, start = change(self._latest), time.monotonic()
@@ -96,14 +96,14 @@ class JobSchedule:
                 self._value = self._store.get(self._key)
             else:
                 self._value = self._store.compare_set(self._key, self._value, json.dumps(after))
-            self._latest, self._read_at = Latest(*json.loads(self._value or "[]")), start
+            self._latest, self._read_at = LatestStep(*json.loads(self._value or "[]")), start
             after = change(self._latest)
             # If requests are slow, a race within one loop is not worth another round trip.
             is_minor = (after.loop, after.last_loop) == (self._latest.loop, self._latest.last_loop)
             if after == self._latest or (is_minor and self._store.ahead):
                 return
 
-    def overriding(self, loop: int, position: float, loops: int) -> str | None:
+    def override_settings(self, loop: int, position: float, loops: int) -> str | None:
         """Return the latest settings if the job is far beyond this step, as of the last reply.
 
         Args:
@@ -116,9 +116,9 @@ class JobSchedule:
     def settings_after(self, loops: int) -> str | None:
         """Return the settings for a step at or after a loop's end, if the job is in a later one."""
         self.refresh(lambda: self._change(lambda now: now))  # An empty change only reads.
-        return self.overriding(loops, math.inf, loops)
+        return self.override_settings(loops, math.inf, loops)
 
-    def check_change(self, settings: str, batch: int, window: int, *, is_own: bool) -> None:
+    def check_rate_change(self, settings: str, batch: int, window: int, *, is_own: bool) -> None:
         """Raise CannotShare if the learning rate follows the script's own step counter.
 
         A change that the script makes during other workers' batches is undone. If the script
@@ -141,9 +141,9 @@ class JobSchedule:
             if has_changed:
                 self._change_at = None
             elif batch >= self._change_at + window:
-                raise self.disagreement(f"only worker {self._store.worker} has changed it")
+                raise self.disagreement_error(f"only worker {self._store.worker} has changed it")
 
-    def disagreement(self, values: str) -> CannotShare:
+    def disagreement_error(self, values: str) -> CannotShare:
         return CannotShare(
             f"ranks disagree on the learning rate for the same step at {self._line}: {values}. "
             "Each rank counts different steps, so step a torch LRScheduler unconditionally, or "
@@ -233,20 +233,20 @@ class LoopSchedule:
                 continue
             for their_rate, our_rate in zip(_rates_of(theirs), _rates_of(ours), strict=True):
                 if not math.isclose(their_rate, our_rate, rel_tol=1e-6):
-                    raise self._job_schedule.disagreement(f"{their_rate:g} and {our_rate:g}")
+                    raise self._job_schedule.disagreement_error(f"{their_rate:g} and {our_rate:g}")
         self._published = start + len(own)
 
 
 def _rates_of(settings: str) -> list[float]:
-    return [group.get("lr", 0) for group in from_json(settings)]
+    return [group.get("lr", 0) for group in settings_from_json(settings)]
 
 
 def current_settings(optimizer: Optimizer) -> str:
-    return to_json(settings_of(optimizer))
+    return settings_to_json(settings_of(optimizer))
 
 
-def assign(optimizer: Optimizer, settings: str) -> None:
-    for group, values in zip(optimizer.param_groups, from_json(settings), strict=False):
+def assign_settings(optimizer: Optimizer, settings: str) -> None:
+    for group, values in zip(optimizer.param_groups, settings_from_json(settings), strict=False):
         for key, value in values.items():
             if isinstance(group[key], Tensor):
                 group[key].fill_(value)
@@ -255,13 +255,13 @@ def assign(optimizer: Optimizer, settings: str) -> None:
 
 
 @contextmanager
-def applying(optimizer: Optimizer, settings: str | None, own: str) -> Generator[None]:
+def temporary_settings(optimizer: Optimizer, settings: str | None, own: str) -> Generator[None]:
     """Use `settings`, if there are any, for one step. Then restore the script's `own` ones."""
     if not settings or settings == own:
         yield
         return
-    assign(optimizer, settings)
+    assign_settings(optimizer, settings)
     try:
         yield
     finally:
-        assign(optimizer, own)
+        assign_settings(optimizer, own)

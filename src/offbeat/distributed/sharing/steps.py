@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from .claims import Reserve
 from .job import SharingJob
 from .loop import OBSERVED_STEPS, SharedLoop
-from .schedule import applying, current_settings
+from .schedule import current_settings, temporary_settings
 
 
 class StepLoop(SharedLoop[int]):
@@ -67,7 +67,7 @@ class StepLoop(SharedLoop[int]):
             # If this iteration repeated a number, it must have used the same learning rates.
             for before, now in zip(rates_to_repeat, self._learning_rates, strict=False):
                 if before != now:
-                    raise self.job.schedules[0].disagreement(f"{before:g} and {now:g}")
+                    raise self.job.schedules[0].disagreement_error(f"{before:g} and {now:g}")
             # Check only the first iterations, since a later one may skip a step that overflowed.
             if len(steps_per_iteration) < OBSERVED_STEPS:
                 steps_per_iteration.append(len(self._learning_rates))
@@ -98,7 +98,9 @@ class StepLoop(SharedLoop[int]):
         schedule, settings = self.job_schedule(optimizer), current_settings(optimizer)
         loop, position = self.number, self._position
         schedule.refresh(lambda: schedule.advance(loop, position, settings))
-        return applying(optimizer, schedule.overriding(loop, position, self.job.loops), settings)
+        return temporary_settings(
+            optimizer, schedule.override_settings(loop, position, self.job.loops), settings
+        )
 
     def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
         """Postpone a plain `scheduler.step()`. One with arguments, such as a metric, runs now."""

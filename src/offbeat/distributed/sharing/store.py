@@ -107,7 +107,7 @@ class JobStore:
         while self._pending:
             self._pending.popleft().result()
 
-    def tidy(self, task: Callable[[], object]) -> None:
+    def submit_cleanup(self, task: Callable[[], object]) -> None:
         """Run a task that nothing waits for. It may fail, since the store may end with the job."""
         with contextlib.suppress(RuntimeError, RunError):
             if self._round_trip >= NEAR:
@@ -157,7 +157,7 @@ class JobStore:
         """Delete one key per task, so that the next loop's requests do not wait for all of them."""
         self._store.delete_key(keys.pop())
         if keys:
-            self.tidy(lambda: self._delete_one_by_one(keys))
+            self.submit_cleanup(lambda: self._delete_one_by_one(keys))
 
     def _perform(self, operation: Callable[[], str]) -> str:
         """Run an operation on the worker's first rank, and return the result on all its ranks."""

@@ -105,7 +105,7 @@ class DiscardedSteps:
         self._backward_passes, self._taken_by_zero_grad = 0, False
         return is_taken
 
-    def is_due(self) -> bool:
+    def discards_whole_step(self) -> bool:
         """Return whether `zero_grad()` now discards a whole, non-finite step, and must take it."""
         if self._backward_passes < self._passes_per_step:
             return False

@@ -55,7 +55,7 @@ class GradientLog:
         self._file.write(content)
         self._file.flush()  # The process may be killed.
 
-    def retuned(self, changed: list[dict[str, Any]], attached: bytes) -> None:
+    def write_settings_change(self, changed: list[dict[str, Any]], attached: bytes) -> None:
         """Record a change of hyperparameters, and the JSON that the worker sends to servers."""
         line = {"changed": changed, "attached": attached.decode()} if attached else changed
         self._settings.write(json.dumps(line) + "\n")

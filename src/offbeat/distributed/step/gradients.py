@@ -1,6 +1,7 @@
 """Collect, unscale and clip the gradients of the user's module.
 
-`Stepper` calls `take` once per step. With a `GradScaler`, `are_skipped` first decides on the step.
+`Stepper` calls `take` once per step. With a `GradScaler`, `should_skip_step` first decides on the
+step.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ...tensors.missing import missing_tensors
 from ...tensors.parameters import COPIED, PiecewiseVector
 from ...util.errors import RunError
 from ...util.torch_private import FOUND_INF
-from ..model.dtensors import is_dtensor, like
+from ..model.dtensors import is_dtensor, like_parameter
 from ..model.inner_optimizer import InnerOptimizer
 from ..model.trained_parameters import TrainedParameters
 from ..options import Options
@@ -53,7 +54,7 @@ class UserGradients:
         self.scaled_steps = 0
         """The number of steps so far at which a synchronous method's ranks voted on skipping."""
 
-    def are_skipped(self, *, overflow: bool) -> bool:
+    def should_skip_step(self, *, overflow: bool) -> bool:
         """Return whether to skip this step because gradients have overflowed.
 
         The ranks of a synchronous method skip together, since all must take the same number of
@@ -109,7 +110,7 @@ class UserGradients:
                     parameter.grad.detach().mul_(factor)
         gradient = ModuleGradients(trained, lambda: self._host.buffer(node.parameters))
         if not has_data:
-            gradient.tensors = trained.no_gradients()
+            gradient.tensors = trained.missing_gradients()
         # The optimizer must skip parameters that no rank used. Their marker, -0.0, survives in the
         # mean, except after compression or on a torch.distributed backend. There, ask all ranks.
         if self._unused is not None:
@@ -137,6 +138,6 @@ class UserGradients:
         trained = self._trained
         if trained.mesh is None:
             return torch.linalg.vector_norm(vector)
-        gradients = map(like, trained.parameters, trained.layout.views(vector))
+        gradients = map(like_parameter, trained.parameters, trained.layout.views(vector))
         squares = [gradient.float().square().sum() for gradient in gradients]
         return torch.stack([s.full_tensor() if is_dtensor(s) else s for s in squares]).sum().sqrt()

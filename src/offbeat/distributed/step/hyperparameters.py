@@ -14,11 +14,11 @@ from torch.optim import Optimizer
 
 from ...encoding import decode, encode
 from ..model.trained_parameters import (
-    SCHEDULED,
+    SCHEDULED_SETTINGS,
     ChangeDetector,
     changed_settings,
     settings_of,
-    to_json,
+    settings_to_json,
 )
 from ..protocol.rank_host import RankHost
 from ..state_dict import as_bytes, as_tensor
@@ -38,7 +38,7 @@ class Hyperparameters:
         self._detector = ChangeDetector(optimizer)
         self._change_count = 0
         self._has_servers = bool(self._host.scheduler.method.server_count)
-        self._sent_keys = set(SCHEDULED)
+        self._sent_keys = set(SCHEDULED_SETTINGS)
         """The keys sent to servers. Another key is added only once the script changes it, because
         it may be a counter that the server's optimizer maintains itself."""
 
@@ -71,7 +71,7 @@ class Hyperparameters:
         with self._host.lock:
             self._retune(changed)
             if self._log is not None:
-                self._log.retuned(changed, self._worker.settings)
+                self._log.write_settings_change(changed, self._worker.settings)
         self._change_count += 1
 
     def _retune(self, changed: Sequence[Mapping[str, Any]]) -> None:
@@ -79,7 +79,7 @@ class Hyperparameters:
         worker = self._worker
         if self._has_servers:
             self._sent_keys.update(*changed)
-            worker.settings = to_json(self.current, self._sent_keys).encode()
+            worker.settings = settings_to_json(self.current, self._sent_keys).encode()
         if self._log is not None:
             self._host.retune(changed, self._change_count)  # This also journals the change.
         elif worker._optimizer is not None:  # An optimizer created later gets the current values.

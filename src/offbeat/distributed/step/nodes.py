@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ...collectives.bucketed import LARGE, reduce_in_buckets
+from ...collectives.bucketed import LARGE_MODEL_BYTES, reduce_in_buckets
 from ...core.messages import ATTACHMENT
 from ...core.method import Method
 from ...core.node import M, Node, Runtime, Shard
@@ -28,15 +28,15 @@ from ...system.allocator import release_freed_memory
 from ...tensors.flat_optimizer import OuterOptimizer, ParameterOptimizer
 from ...tensors.parameters import Dense
 from ...topology import Neighbors, Topology
-from ..model.inner_optimizer import InnerOptimizer, rebind, require_copyable
-from ..model.trained_parameters import TrainedParameters, from_json, settings_of
+from ..model.inner_optimizer import InnerOptimizer, copy_for_parameters, require_copyable
+from ..model.trained_parameters import TrainedParameters, settings_from_json, settings_of
 from ..model.write_guard import WriteGuard
 from ..protocol.torch_collectives import TorchCollectives
 from .own_optimizer import OwnOptimizer
 
 
 def is_large(trained: TrainedParameters) -> bool:
-    return trained.nbytes >= LARGE
+    return trained.nbytes >= LARGE_MODEL_BYTES
 
 
 def applies_mean_gradient(method: Method) -> bool:
@@ -100,7 +100,7 @@ class LoopNode(Node):
         if self.settings and to in self.servers and hasattr(message, "__codec__"):
             message = copy.copy(message)
             vars(message)[ATTACHMENT] = self.settings
-        if self.backends is None or not self.backends.takes(to, message):
+        if self.backends is None or not self.backends.try_send(to, message):
             self.runtime.send(self, to, message)
 
     async def apply_mean(self, gradient: Gradient) -> None:
@@ -127,7 +127,7 @@ class LoopNode(Node):
             await self._average_in_buckets(vector, group, tag)
             return vector
 
-        if values.nbytes >= LARGE:
+        if values.nbytes >= LARGE_MODEL_BYTES:
             release_freed_memory()
         if isinstance(values, Tensor):
             return average(values.detach().clone(memory_format=torch.contiguous_format))
@@ -157,7 +157,7 @@ class LoopServer(LoopNode):
     def make_optimizer(self) -> ParameterOptimizer:
         optimizer = super().make_optimizer()
         if self.settings:
-            optimizer.retune(from_json(self.settings))
+            optimizer.retune(settings_from_json(self.settings))
         return optimizer
 
     def recv(
@@ -183,7 +183,7 @@ class LoopServer(LoopNode):
         if settings != self.settings:
             self.settings = settings
             if self._optimizer is not None:  # A server that only averages has no optimizer.
-                self._optimizer.retune(from_json(settings))
+                self._optimizer.retune(settings_from_json(settings))
         return received
 
 
@@ -259,4 +259,4 @@ class NodeFactory:
         """Return a copy of the user's optimizer that updates these parameters of the same names."""
         counterparts: dict[Tensor, nn.Parameter] = {self._by_name[name]: p for name, p in named}
         require_copyable(self._optimizer, "a server or torch.distributed.checkpoint")
-        return rebind(self._optimizer, counterparts, settings_of(self._optimizer))
+        return copy_for_parameters(self._optimizer, counterparts, settings_of(self._optimizer))

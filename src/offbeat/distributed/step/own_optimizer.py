@@ -21,17 +21,22 @@ from ...tensors.fast_paths import functional_step, has_original_step, is_simple_
 from ...tensors.flat_optimizer import _preserves_gradients
 from ...tensors.missing import missing_parameters
 from ...tensors.optimizer_state import ExternalOptimizer, OptimizerState
-from ...tensors.parameters import COPIED, Dense, PiecewiseVector, joined
+from ...tensors.parameters import COPIED, Dense, PiecewiseVector, as_flat_tensor
 from ...tensors.vectors import LARGE
 from ...util.errors import CaptureError
 from ...util.torch_private import has_step_hooks
 from ..model.dtensors import state_like
-from ..model.inner_optimizer import has_replaced_step, local_state, members, nested
+from ..model.inner_optimizer import (
+    has_replaced_step,
+    local_state,
+    nested_optimizers,
+    unpack_combined,
+)
 from ..model.trained_parameters import (
     IMPLEMENTATION_FLAGS,
     TrainedParameters,
     hyperparameters,
-    plain,
+    plain_settings,
 )
 from ..model.write_guard import WriteGuard
 
@@ -60,11 +65,11 @@ def has_standard_state(optimizer: Optimizer) -> bool:
     return all(
         type(member).state_dict is Optimizer.state_dict
         and all(isinstance(key, Tensor) for key in list[object](member.state))
-        for member in members(optimizer)
+        for member in unpack_combined(optimizer)
     )
 
 
-def modes(optimizer: Optimizer) -> list[dict[str, bool]]:
+def mode_flags(optimizer: Optimizer) -> list[dict[str, bool]]:
     """Return each group's boolean flags, such as a schedule-free optimizer's train or eval mode."""
     return [
         {
@@ -93,7 +98,7 @@ class OwnOptimizer(ExternalOptimizer):
         self.skipped: Collection[int] | None = None
         """The parameters without a gradient, if the next gradient does not mark them."""
         self.hidden_modes: list[dict[str, bool]] | None = None
-        """The worker's own `modes`, saved while the module holds the consensus model."""
+        """The worker's own `mode_flags`, saved while the module holds the consensus model."""
         self._counter_keys = set[str]()
         """The counters that steps have changed so far; see `_COUNTERS`."""
         self._overrides: dict[tuple[int, str], Any] = {}
@@ -135,7 +140,7 @@ class OwnOptimizer(ExternalOptimizer):
         """Return one tensor per parameter, copied if the optimizer may write to it."""
         if gradient.nbytes <= COPIED:
             buffer, views = self._small_gradient_scratch  # Copying costs less than creating views.
-            buffer.copy_(joined(gradient))
+            buffer.copy_(as_flat_tensor(gradient))
             return views
         tensors = self._layout.views(gradient) if isinstance(gradient, Tensor) else gradient.tensors
         return tensors if self.only_reads else [tensor.clone() for tensor in tensors]
@@ -153,7 +158,11 @@ class OwnOptimizer(ExternalOptimizer):
             binding.alias(self._vector)
             if (self._is_simple_sgd and self._step_in_c()) or functional_step(inner):
                 return
-        with binding.updating(self._vector), self._overriding_settings(scale), self._guard:
+        with (
+            binding.applying_updates_to(self._vector),
+            self._overriding_settings(scale),
+            self._guard,
+        ):
             inner.step()
 
     def _step_in_c(self) -> bool:
@@ -196,7 +205,7 @@ class OwnOptimizer(ExternalOptimizer):
         """Whether a step leaves the gradient that it is given unchanged."""
         if self._vector.nbytes <= COPIED:
             return True  # The optimizer gets a copy of the gradient.
-        stepped = (self.inner, *members(self.inner))
+        stepped = (self.inner, *unpack_combined(self.inner))
         return _preserves_gradients(self.inner) and not any(map(_is_intercepted, stepped))
 
     def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
@@ -204,7 +213,7 @@ class OwnOptimizer(ExternalOptimizer):
         for index, (changed, group) in enumerate(
             zip(settings, self.inner.param_groups, strict=False)
         ):
-            current = plain(group) if changed else {}
+            current = plain_settings(group) if changed else {}
             for key, value in changed.items():
                 if current.get(key) == value:
                     self._overrides.pop((index, key), None)
@@ -231,19 +240,19 @@ class OwnOptimizer(ExternalOptimizer):
         return rates
 
     def reset(self) -> None:
-        for member in nested(self.inner):
+        for member in nested_optimizers(self.inner):
             for parameter in self._trained.parameters:
                 getattr(member, "state", {}).pop(parameter, None)
 
     def repeat_mode_switch(self) -> None:
         """If `eval()` or `train()` was called on the consensus model, repeat it on the worker."""
-        before, self.hidden_modes, wanted = self.hidden_modes, None, modes(self.inner)
+        before, self.hidden_modes, wanted = self.hidden_modes, None, mode_flags(self.inner)
         if before is None or before == wanted or not hasattr(self.inner, "eval"):
             return
         for group, flags in zip(self.inner.param_groups, before, strict=False):
             group.update(flags)
         for switch in ("eval", "train"):  # Try each until the flags match.
-            if modes(self.inner) != wanted:
+            if mode_flags(self.inner) != wanted:
                 getattr(self.inner, switch)()
 
     # Saving and loading
@@ -274,7 +283,7 @@ class OwnOptimizer(ExternalOptimizer):
         return {g[_GROUP_INDEX]: {k: g[k] for k in g.get(_COUNTERS, ()) if k in g} for g in groups}
 
     def _groups_to_save(self) -> list[dict[str, Any]]:
-        flags, groups = self.hidden_modes or modes(self.inner), self.inner.param_groups
+        flags, groups = self.hidden_modes or mode_flags(self.inner), self.inner.param_groups
         return [
             hyperparameters(groups[index])
             | flags[index]

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from ...collectives.bucketed import IN_FLIGHT, gradient_bucket_size, reduce_in_buckets
+from ...collectives.bucketed import BUCKETS_IN_FLIGHT, gradient_bucket_size, reduce_in_buckets
 from ...core.node import Node
 from ...runtime.engine.tasks import Task
 from ...runtime.host.devices import without_autocast
@@ -112,7 +112,7 @@ class Reducer:
         self._trained, self._channel, self._backends = trained, channel, backends
         uses_backend = channel is not None and channel.host.reductions.uses_backend
         # If the channel's all-reduce calls torch.distributed, only one can run at a time.
-        self._in_flight = 1 if uses_backend else IN_FLIGHT
+        self._in_flight = 1 if uses_backend else BUCKETS_IN_FLIGHT
         self._sizes = [span.stop - span.start for span in trained.layout.spans]
         self._buckets = assign_buckets(
             [size * trained.dtype.itemsize for size in self._sizes],

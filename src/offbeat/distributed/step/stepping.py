@@ -17,15 +17,15 @@ import torch
 
 from ... import methods
 from ...core.suspensions import GradientRequest
-from ...methods.capabilities import PLAIN_LOCAL_STEPS, is_built_in, is_one_of
+from ...methods.capabilities import PLAIN_LOCAL_STEP_METHODS, is_built_in, is_one_of
 from ...runtime.engine.tasks import Task
 from ...runtime.host.devices import without_autocast
 from ...system.signals import DeferredSignals
 from ...tensors.parameters import COPIED, PiecewiseVector
-from ...util.notices import NOTICE, say
+from ...util.notices import NOTICE_SECONDS, say
 from ..model.trained_parameters import TrainedParameters
 from ..model.write_guard import WriteGuard
-from ..protocol.absences import SILENCE, skip_silent_neighbor
+from ..protocol.absences import SILENCE_SECONDS, skip_silent_neighbor
 from ..protocol.operation_counts import OperationCounts
 from ..protocol.rank_host import RankHost
 from ..protocol.wait import Wait
@@ -51,13 +51,15 @@ class Stepper:
         self._trained, self._gradients = trained, gradients
         self._guard, self._counts = guard, counts
         method = self._host.scheduler.method
-        # An AD-PSGD worker gives up on a neighbor that stays silent for `SILENCE` seconds.
+        # An AD-PSGD worker gives up on a neighbor that stays silent for `SILENCE_SECONDS` seconds.
         self._skips_silent = bool(method.background) and isinstance(method, methods.ADPSGD)
-        self.notice = min(SILENCE if self._skips_silent else NOTICE, self._channel.timeout)
+        self.notice = min(
+            SILENCE_SECONDS if self._skips_silent else NOTICE_SECONDS, self._channel.timeout
+        )
         """Seconds that a step waits before it checks whether to report the wait or time out."""
         self._is_synchronous = method.synchronous
         self._depends_on_timing = not method.synchronous or bool(method.absorbs)
-        self._takes_local_steps = is_one_of(method, PLAIN_LOCAL_STEPS)
+        self._takes_local_steps = is_one_of(method, PLAIN_LOCAL_STEP_METHODS)
         self._reads_loss = trained.device.type == "cpu" or not is_built_in(method)
         self._exclusive: contextlib.AbstractContextManager[None] = _NO_CONTEXT
         """While this is entered, no other thread runs the method; see `use_this_thread`."""
@@ -82,7 +84,7 @@ class Stepper:
         """Start the nodes, with `elapsed` nanoseconds on their clock."""
         self.node = cast(LoopNode, self._host.scheduler.nodes[self._channel.rank])
         self._has_own_optimizer = self.node.own is not None
-        self._trained.binding.reclaim()
+        self._trained.binding.discard_writes()
         with without_autocast(self._trained.device):
             with self._exclusive:
                 self._rank_host.begin(time.monotonic_ns() - elapsed)
@@ -176,7 +178,7 @@ class Stepper:
                 binding.absorb(node.parameters)
         elif binding.is_in_use:
             self._guard.require_unwritten()
-            binding.reclaim()
+            binding.discard_writes()
 
     def _report_late_load(self) -> None:
         """Warn if weights were loaded after the method had already used the initial model."""
@@ -213,7 +215,9 @@ class Stepper:
                 with DeferredSignals(host.transport.wake) as deferred_signals:
                     host.fulfil(task, request, gradient, loss_value)
                     del gradient
-                    next_request = self._rank_host.request_unless(deferred_signals, self.notice)
+                    next_request = self._rank_host.await_request_or_signal(
+                        deferred_signals, self.notice
+                    )
                 self.pending = next_request or self._next_request(began)
                 self._advance_backend(waits=False)
         except BaseException:
@@ -237,7 +241,7 @@ class Stepper:
                 return next_pending
             channel.require_alive()
             seconds = wait.check(self._awaited_ranks, channel.last_transfer_at, self._details)
-            if self._skips_silent and time.monotonic() - began >= SILENCE:
+            if self._skips_silent and time.monotonic() - began >= SILENCE_SECONDS:
                 skip_silent_neighbor(channel)
                 seconds = min(seconds, 0.1)
 

@@ -89,7 +89,7 @@ class UnevenInputs:
         assert progress is not None
         self.settings.adopt(progress.settings)
         if progress.reductions > self.counts.reductions:
-            self.averager.reduce(self.trained.no_gradients())
+            self.averager.reduce(self.trained.missing_gradients())
         else:
             self.stepper.step_without_data()
 

@@ -1,10 +1,11 @@
 """Divide the ranks of a job into workers, and check that this division is usable.
 
 A worker is usually one rank. With `ranks_per_worker`, its ranks hold replicas of the model and only
-the first runs the method (`split`). If the model is sharded over a mesh, each rank runs the method
-with the ranks that hold the same shard in the other workers (`shard_group`). With `min_workers`,
-workers start separately, so the ranks of each one meet on their own (`worker_rendezvous`). A
-`Rendezvous` is a group of ranks with a key-value store, through which they find each other.
+the first runs the method (`split_into_workers`). If the model is sharded over a mesh, each rank
+runs the method with the ranks that hold the same shard in the other workers (`shard_group`). With
+`min_workers`, workers start separately, so the ranks of each one meet on their own
+(`worker_rendezvous`). A `Rendezvous` is a group of ranks with a key-value store, through which they
+find each other.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from torch.optim import Optimizer
 
 from ...core.method import Method
 from ...runtime.rendezvous.rendezvous import Rendezvous
-from ...runtime.rendezvous.torchrun import awaited, launched_rank_and_size, store_for_attempt
-from ...tensors.flat_optimizer import ELEMENTWISE
+from ...runtime.rendezvous.torchrun import launched_rank_and_size, store_for_attempt, waiting_for
+from ...tensors.flat_optimizer import ELEMENTWISE_OPTIMIZERS
 from ...util.notices import say
-from ..model.inner_optimizer import members
+from ..model.inner_optimizer import unpack_combined
 from ..options import Options
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def report_single_worker(method: Method, *, is_sharded: bool) -> None:
         )
 
 
-def split(job: Rendezvous, worker_size: int) -> tuple[Rendezvous, Rendezvous]:
+def split_into_workers(job: Rendezvous, worker_size: int) -> tuple[Rendezvous, Rendezvous]:
     """Return the rendezvous of this worker's ranks, and that of all workers' first ranks."""
     values = set(job.exchange("ranks_per_worker", str(worker_size)).values())
     if len(values) > 1:
@@ -92,13 +93,13 @@ def worker_rendezvous(
     """Return this worker's index and the rendezvous of its ranks, in a store that outlives them."""
     job_rank, _ = launched_rank_and_size()
     worker, rank = divmod(job_rank, worker_size)
-    with awaited(rank, f"the other ranks of worker {worker}"):
+    with waiting_for(rank, f"the other ranks of worker {worker}"):
         connection = connect(f"offbeat/worker/{worker}")
         store = store_for_attempt(connection, rank, worker_size, timeout)
     return worker, _KeepsStore(rank=rank, size=worker_size, store=store, connection=connection)
 
 
-def consecutive_ranks(mesh: DeviceMesh) -> int:
+def checked_mesh_size(mesh: DeviceMesh) -> int:
     """Return the mesh's size. Raise ValueError unless it is one of equal, consecutive groups."""
     ranks, (rank, size) = _mesh_ranks(mesh), launched_rank_and_size()
     first = mesh.get_rank() - rank % len(ranks)
@@ -117,8 +118,8 @@ def require_shardable(method: Method, optimizer: Optimizer) -> None:
             f"{type(method).__name__} needs the whole parameter vector, but the model is sharded; "
             "use a method without compression, such as AllReduceSGD or DiLoCo"
         )
-    for member in members(optimizer):
-        if not getattr(member, "elementwise", isinstance(member, ELEMENTWISE)):
+    for member in unpack_combined(optimizer):
+        if not getattr(member, "elementwise", isinstance(member, ELEMENTWISE_OPTIMIZERS)):
             raise ValueError(
                 f"optimizer {type(member).__name__} may need whole tensors, but the model is "
                 "sharded; use one such as AdamW, or set optimizer.elementwise = True if it updates "

@@ -18,7 +18,7 @@ from ...encoding import decode, encode
 from ...encoding.slices import byte_view
 from ...runtime.rendezvous.rendezvous import Rendezvous, machine
 from ...util.errors import RunError
-from ..model.buffers import signature
+from ..model.buffers import buffer_signature
 from ..protocol.backends import Backends
 from ..protocol.torch_collectives import default_backend
 from ..protocol.transfer import overwrite
@@ -112,12 +112,14 @@ class Siblings(Backends):
                 overwrite(part, values.view(part.dtype).view(part.shape))
 
     def share_buffers(self, buffers: Sequence[Tensor]) -> None:
-        """Like `share_tensors`, but skip buffers whose `signature` or device differs."""
+        """Like `share_tensors`, but skip buffers whose `buffer_signature` or device differs."""
         eligible = {index: b for index, b in enumerate(buffers) if b.device == self._device}
-        descriptions = [(i, signature(b), b.numel(), str(b.dtype)) for i, b in eligible.items()]
+        descriptions = [
+            (i, buffer_signature(b), b.numel(), str(b.dtype)) for i, b in eligible.items()
+        ]
         values: list[Tensor] = []
         for index, leader_signature, size, dtype in self.share(descriptions):
-            if index in eligible and signature(eligible[index]) == leader_signature:
+            if index in eligible and buffer_signature(eligible[index]) == leader_signature:
                 values.append(eligible[index])
             else:  # Receive the leader's buffer into a temporary tensor, and drop it.
                 torch_dtype = getattr(torch, dtype.removeprefix("torch."))

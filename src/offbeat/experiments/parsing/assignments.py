@@ -12,19 +12,19 @@ import numpy as np
 from jsonargparse import ArgumentError, ArgumentParser, Namespace
 
 from ...methods.names import with_class_names
-from ...util.call_syntax import config_of, is_call
-from ...util.userfile import import_path, imported_in, is_reference
+from ...util.call_syntax import call_to_config, is_call
+from ...util.userfile import import_path, import_references, is_reference
 from .classes import SettingError
-from .validation import nested, require_complete, validated
+from .validation import nest_dotted_name, require_complete, validate_setting
 
 Assignment = tuple[str, Any]
 """The dotted name of a setting, and its value as data or as text from the command line."""
 
-CLASSES = ("method", "problem", "optimizer", "schedule", "partition")
+CLASS_SETTINGS = ("method", "problem", "optimizer", "schedule", "partition")
 """The parts of an experiment that name a class."""
 
 
-def expanded(name: str, value: Any) -> Any:
+def expand_value(name: str, value: Any) -> Any:
     """Resolve method aliases and `my_file.py:Name` in a value, and turn a call into a mapping.
 
     A call is text such as `TopK(k=3)`. It becomes `{class_path: TopK, init_args: {k: 3}}`.
@@ -38,13 +38,13 @@ def expanded(name: str, value: Any) -> Any:
     if isinstance(value, np.generic | PurePath):
         return value.item() if isinstance(value, np.generic) else str(value)
     if not isinstance(value, str):
-        return imported_in(value)
+        return import_references(value)
     if value.lstrip().startswith("{") and ".py:" in value:
-        return imported_in(validated(value, dict, name))
+        return import_references(validate_setting(value, dict, name))
     if is_reference(value):
         return import_path(value)
-    takes_calls = name.partition(".")[0] in (*CLASSES, "cluster")
-    return config_of(value) if takes_calls and is_call(value) else value
+    takes_calls = name.partition(".")[0] in (*CLASS_SETTINGS, "cluster")
+    return call_to_config(value) if takes_calls and is_call(value) else value
 
 
 def with_overrides(given: Sequence[Assignment], overrides: Mapping[str, Any]) -> list[Assignment]:
@@ -60,7 +60,9 @@ def with_overrides(given: Sequence[Assignment], overrides: Mapping[str, Any]) ->
     return result
 
 
-def applied(given: Sequence[Assignment], hint: Any, name: str = "", old: Any = None) -> Any:
+def apply_assignments(
+    given: Sequence[Assignment], hint: Any, name: str = "", old: Any = None
+) -> Any:
     """Validate expanded assignments against the type `hint`, and merge them over `old` in order.
 
     If `name` is given, it is the first component of every assignment's name. Settings may precede
@@ -79,14 +81,14 @@ def applied(given: Sequence[Assignment], hint: Any, name: str = "", old: Any = N
             if isinstance(chosen, str) and not chosen.lstrip().startswith("{"):
                 class_choices.append((owner, chosen))
         for path, item in (*class_choices, (key, value)):
-            tree = nested(path, item)
-            old = validated(tree[name] if name else tree, hint, name, old)
+            tree = nest_dotted_name(path, item)
+            old = validate_setting(tree[name] if name else tree, hint, name, old)
     return old
 
 
-def create(hint: Any, name: str, settings: Any) -> Any:
+def create_from_settings(hint: Any, name: str, settings: Any) -> Any:
     """Build the object of type `hint` that settings describe. Errors call it `name`."""
-    settings = validated(settings, hint, name)
+    settings = validate_setting(settings, hint, name)
     require_complete(settings)
     parser = ArgumentParser(exit_on_error=False)
     key = name or "settings"
@@ -94,7 +96,7 @@ def create(hint: Any, name: str, settings: Any) -> Any:
     try:
         return instantiate(parser, parser.parse_object({key: settings}))[key]
     except ArgumentError as error:
-        raise SettingError.rewording(error) from error
+        raise SettingError.from_argument_error(error) from error
 
 
 def instantiate(parser: ArgumentParser, parsed: Namespace) -> Namespace:

@@ -26,8 +26,8 @@ from ...core.method import Method
 from ...methods import METHODS
 from ...problems import PROBLEMS, Problem
 from ...topology import TOPOLOGIES, Topology
-from ...util.call_syntax import nearest
-from ...util.userfile import is_named
+from ...util.call_syntax import did_you_mean
+from ...util.userfile import is_importable_by_name
 from .argparse_private import actions_of, type_hint
 
 REQUIRED = inspect.Parameter.empty
@@ -44,7 +44,7 @@ class SettingError(ValueError):
     """Raised for an invalid setting. The message is one line that names it."""
 
     @classmethod
-    def rewording(cls, error: ArgumentError) -> SettingError:
+    def from_argument_error(cls, error: ArgumentError) -> SettingError:
         """Shorten jsonargparse's nested message about a type that only it converts."""
         name = ".".join(re.findall(r'Parser key "([^"]+)"', str(error)))
         reason = str(error).strip().rpartition("\n")[2].strip()
@@ -154,12 +154,16 @@ def _shortest_path(kind: type) -> str:
 
 def _subclasses(base: type) -> Iterator[type]:
     for kind in base.__subclasses__():
-        if is_named(kind) and not inspect.isabstract(kind) and not kind.__name__.startswith("_"):
+        if (
+            is_importable_by_name(kind)
+            and not inspect.isabstract(kind)
+            and not kind.__name__.startswith("_")
+        ):
             yield kind
         yield from _subclasses(kind)
 
 
-def optimizers_as_methods(given: Sequence[str]) -> str | None:
+def optimizer_as_method_error(given: Sequence[str]) -> str | None:
     """If some methods given to `compare` are optimizers, return an error with the fix."""
     # Sort ours last, so that our spelling wins over another library's, such as timm's `Lars`.
     kinds = sorted(_subclasses(Optimizer), key=lambda kind: kind.__module__.startswith("offbeat."))
@@ -190,7 +194,7 @@ def _unknown_class_message(name: str, base: type, setting: str) -> str:
         return f"to train on the table {name}, use --problem CSV --problem.path {name}"
     if base is Method and name.lower() == "muloco":
         return "for MuLoCo, use --method DiLoCo --optimizer offbeat.optim.muon_adamw"
-    if base is Method and (hint := optimizers_as_methods([name])):
+    if base is Method and (hint := optimizer_as_method_error([name])):
         # Keep "NAME is an optimizer, not a method", and replace the advice after the semicolon.
         optimizer = hint.partition(" ")[0]
         return f"{hint.partition(';')[0]}; use --method AllReduceSGD --optimizer {optimizer}"
@@ -198,7 +202,7 @@ def _unknown_class_message(name: str, base: type, setting: str) -> str:
     built_in = (k for k in _subclasses(base) if k.__module__.startswith(("offbeat.", "torch.")))
     known = list(_REGISTRIES.get(base) or dict.fromkeys(k.__name__ for k in built_in))
     advice = _WHERE_LISTED.get(base, f"choose from {', '.join(known)}")
-    hint = nearest(name.rpartition(".")[2], known, f"; {advice}")
+    hint = did_you_mean(name.rpartition(".")[2], known, f"; {advice}")
     if base is Topology and name.lower() in ("clique", "fullyconnected"):
         hint = "; did you mean Complete?"
     kind = re.sub("(?<=.)(?=[A-Z])", " ", base.__name__).lower()

@@ -23,7 +23,7 @@ from .classes import SettingError
 from .config_file import Config, read_config_option
 from .options import read_options, similar_options
 
-FIELDS = tuple(field.name for field in dataclasses.fields(Experiment))
+EXPERIMENT_FIELDS = tuple(field.name for field in dataclasses.fields(Experiment))
 
 COMMAND_DEFAULTS: Config = {
     **dict.fromkeys(("out", "log", "join", "slots", "secret", "tls", "nodes")),
@@ -108,7 +108,7 @@ def take_options(
         if action.option_strings and action.dest not in ("help", "config", "print_config")
     }
     taken: dict[argparse.Action, Any] = {}
-    for key in [key for key in settings if key not in (*FIELDS, "workers", *ignored)]:
+    for key in [key for key in settings if key not in (*EXPERIMENT_FIELDS, "workers", *ignored)]:
         value = settings.pop(key)
         if key in actions:
             taken[actions[key]] = value

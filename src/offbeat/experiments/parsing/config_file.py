@@ -16,7 +16,7 @@ import yaml
 from ...textio import yaml12
 from ...textio.text import read_text
 from ...util.call_syntax import setting_name
-from ...util.formats import take_format
+from ...util.formats import pop_format_version
 from ...util.notices import say
 from ..config_diff import settings as flattened
 
@@ -65,7 +65,7 @@ def read_config_option(text: str) -> tuple[str, Config]:
     return f"config file {text}", read_user_settings(Path(text))
 
 
-def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
+def merge_settings(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
     """Merge `above` over `below`, key by key. Another class or preset resets the settings.
 
     Settings without a class apply to the class that `below` names.
@@ -81,7 +81,7 @@ def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
             if class_name(old) is not None and class_name(value) is None:
                 value = _gather_init_args({"class_path": old["class_path"], **value}, key)
             is_same_class = class_name(old) == class_name(value)
-            result[key] = merged(old, value) if is_same_class else value
+            result[key] = merge_settings(old, value) if is_same_class else value
         else:
             result[key] = value
     return result
@@ -113,13 +113,13 @@ def _parse(text: str, name: str) -> Config:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}" if mark is not None else ""
         problem = getattr(error, "problem", None) or str(error).partition("\n")[0]
-        invalid = "" if isinstance(error, yaml12.Rejected) else " is not valid YAML"
+        invalid = "" if isinstance(error, yaml12.RejectedDocument) else " is not valid YAML"
         raise ValueError(f"{name}{where}{invalid}: {problem}") from error
     if content is None:
         return {}
     if not isinstance(content, dict):
         raise ValueError(f"{name} must be a mapping, with lines such as `seed: 1`")
-    take_format("config", content, name)
+    pop_format_version("config", content, name)
     try:
         return _nest_keys({str(key): value for key, value in content.items()})
     except ValueError as error:
@@ -145,7 +145,7 @@ def _nest_keys(content: Config) -> Config:
             if name in seen:
                 raise ValueError(f"{name} is set twice; remove one of them")
             seen.add(name)
-        result = merged(result, entry)
+        result = merge_settings(result, entry)
     return result
 
 

@@ -16,12 +16,12 @@ from jsonargparse import ArgumentError, ArgumentParser, Namespace
 from torch.optim import SGD
 
 from ...methods import METHODS
-from ...util.call_syntax import nearest
+from ...util.call_syntax import did_you_mean
 from .argparse_private import actions_of, options_of, type_hint
-from .assignments import Assignment, expanded
+from .assignments import Assignment, expand_value
 from .classes import SettingError, parameters_of, selectable_base
 from .config_file import Config
-from .validation import validated
+from .validation import validate_setting
 
 _OPTION_WORD = re.compile(r"--?[^\W\d][^\s=]*(=|$)")
 """Matches `--name` and `--name=value`, but not a negative number."""
@@ -104,12 +104,14 @@ def _is_nested_option(parser: ArgumentParser, option: str) -> bool:
 def _print_class_help(parser: ArgumentParser, name: str, text: str, given: Config) -> None:
     """Handle an option such as `--method.help LocalSGD`, and exit. `given` has all options."""
     setting = name.removesuffix(".help")
-    chosen = expanded(setting, text)
+    chosen = expand_value(setting, text)
     hint = _hint_of(options_of(parser).get(f"--{setting}"))
     if chosen and selectable_base(hint):
-        chosen = validated(chosen, hint, setting)["class_path"]
+        chosen = validate_setting(chosen, hint, setting)["class_path"]
     # For `--method.inner.help`, jsonargparse also needs the value of `--method`.
-    parents = [f"--{k}={expanded(k, v)}" for k, v in given.items() if setting.startswith(f"{k}.")]
+    parents = [
+        f"--{k}={expand_value(k, v)}" for k, v in given.items() if setting.startswith(f"{k}.")
+    ]
     parser.parse_args([*parents, f"--{name}={chosen}" if chosen else f"--{name}"])
 
 
@@ -135,7 +137,7 @@ def parse_values(
             raise SettingError(_unknown_option_message(parser, f"--{name}"))
         elif name != "print_config":
             action = actions[name]
-            values[name] = validated(text, _hint_of(action), name, default=action.default)
+            values[name] = validate_setting(text, _hint_of(action), name, default=action.default)
     try:
         parsed = parser.parse_object(values, defaults=complete)
         vars(parsed).update(repeatable)
@@ -144,7 +146,7 @@ def parse_values(
             methods = parsed.get("methods", [])
             parser.parse_args([f"--print_config={flags}", *methods], namespace=parsed)
     except ArgumentError as error:
-        raise SettingError.rewording(error) from error
+        raise SettingError.from_argument_error(error) from error
     return parsed
 
 
@@ -168,7 +170,7 @@ def similar_options(parser: ArgumentParser, given: str, prefix: str = "--") -> s
     known = [prefix + name for name in names if name]
     if nested := [text for text in known if text.endswith(f".{given.lstrip('-')}")]:
         return f"; did you mean {' or '.join(nested)}?"
-    return nearest(given, known, f"; `{parser.prog} --help` lists all options")
+    return did_you_mean(given, known, f"; `{parser.prog} --help` lists all options")
 
 
 def _unknown_option_message(parser: ArgumentParser, option: str) -> str:

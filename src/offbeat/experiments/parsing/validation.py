@@ -21,9 +21,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ...textio import yaml12
-from ...util.call_syntax import nearest
+from ...util.call_syntax import did_you_mean
 from .classes import REQUIRED, Parameter, SettingError, find_class, parameters_of, selectable_base
-from .config_file import Config, class_name, merged
+from .config_file import Config, class_name, merge_settings
 
 _NULL = (None, "null", "Null", "NULL", "~")
 _SCALARS = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
@@ -53,13 +53,15 @@ class Missing:
     name: str
 
 
-def nested(name: str, value: Any) -> Config:
+def nest_dotted_name(name: str, value: Any) -> Config:
     """Return the mapping that sets a dotted name such as `optimizer.lr`."""
     head, dot, rest = name.partition(".")
-    return _Dotted({head: nested(rest, value) if dot else value})
+    return _Dotted({head: nest_dotted_name(rest, value) if dot else value})
 
 
-def validated(value: Any, hint: Any, name: str, old: Any = None, default: Any = REQUIRED) -> Any:
+def validate_setting(
+    value: Any, hint: Any, name: str, old: Any = None, default: Any = REQUIRED
+) -> Any:
     """Return `value` as a setting of type `hint`, merged over `old`, which is an earlier result.
 
     `name` is the setting's dotted name, or "" for the whole experiment. `default` is its default.
@@ -88,13 +90,15 @@ def validated(value: Any, hint: Any, name: str, old: Any = None, default: Any = 
         if "class_path" not in value and "class_path" not in (old or {}):
             return _as_arguments(value, hint, name, old or {}, default)
     # Other types are left to jsonargparse. A dotted name still changes only its part of `old`.
-    if isinstance(value, _Dotted):  # Wrap both under a dummy key, since `merged` takes mappings.
-        return merged({"": _parse_text(old, name)}, {"": value})[""]
+    if isinstance(
+        value, _Dotted
+    ):  # Wrap both under a dummy key, since `merge_settings` takes mappings.
+        return merge_settings({"": _parse_text(old, name)}, {"": value})[""]
     return copy.deepcopy(value)
 
 
 def require_complete(value: Any) -> None:
-    """Raise SettingError if a result of `validated` lacks a required setting."""
+    """Raise SettingError if a result of `validate_setting` lacks a required setting."""
     if value == Missing("", "method"):
         raise SettingError("no method was given: add --method NAME; `offbeat methods` lists them")
     if isinstance(value, Missing):
@@ -132,11 +136,11 @@ def _as_union(value: Any, hint: Any, name: str, old: Any) -> Any:
         return value
     members = [member for member in members if member is not NoneType]
     if len(members) == 1 and members[0] not in _SCALARS:
-        return validated(value, members[0], name, old)
+        return validate_setting(value, members[0], name, old)
     # Try lists and strings last, because any number could also be read as either.
     for member in sorted(members, key=lambda m: (m is str, get_origin(m) in _LISTS)):
         with suppress(SettingError):
-            return validated(value, member, name, old)
+            return validate_setting(value, member, name, old)
     raise _type_error(value, hint, name)
 
 
@@ -144,7 +148,7 @@ def _as_list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
     """Read `[a, b]`, `a,b` or a single number. A dotted name refers to the last item."""
     hints = get_args(hint) or (Any,)
     if isinstance(value, _Dotted) and old:
-        return [*old[:-1], validated(value, hints[0], name, old[-1])]
+        return [*old[:-1], validate_setting(value, hints[0], name, old[-1])]
     items = [value] if type(value) in (int, float) else value
     if isinstance(value, str) and value not in _NULL:
         items = _parse_text(value if value.lstrip().startswith(("[", "{")) else f"[{value}]", name)
@@ -154,7 +158,10 @@ def _as_list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
         hints = hints[:1] * len(items)
     if len(items) != len(hints):
         raise SettingError(f"{name} must have {len(hints)} values, not {value!r}")
-    return [validated(item, item_hint, name) for item, item_hint in zip(items, hints, strict=True)]
+    return [
+        validate_setting(item, item_hint, name)
+        for item, item_hint in zip(items, hints, strict=True)
+    ]
 
 
 def _as_mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
@@ -164,7 +171,7 @@ def _as_mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
     result: dict[Any, Any] = dict(old) if isinstance(value, _Dotted) else {}
     for key, item in value.items():
         key = _as_scalar(key, int, f"each key of {name}") if key_hint is int else key
-        result[key] = validated(item, item_hint, f"{name}.{key}", old.get(key))
+        result[key] = validate_setting(item, item_hint, f"{name}.{key}", old.get(key))
     return result
 
 
@@ -245,7 +252,7 @@ def _as_arguments(
         elif value in _NULL and name not in ("", "cluster", "budget") and not selectable_base(hint):
             result[key] = None  # A class may accept it, whatever its annotations say.
         else:
-            result[key] = validated(value, hint, path, result.get(key), parameter_default)
+            result[key] = validate_setting(value, hint, path, result.get(key), parameter_default)
     for key, parameter in parameters.items():
         if parameter.default is REQUIRED and not hasattr(default, key):
             result.setdefault(key, Missing(name, key))
@@ -255,7 +262,7 @@ def _as_arguments(
 def _entries(mapping: Config) -> Iterator[tuple[str, Any]]:
     """Yield a mapping's items, with a key such as `a.b` split into `a` and a nested mapping."""
     for key, value in mapping.items():
-        yield from nested(str(key), value).items()
+        yield from nest_dotted_name(str(key), value).items()
 
 
 def _parse_text(value: Any, name: str, *, scalars: bool = False) -> Any:
@@ -263,7 +270,7 @@ def _parse_text(value: Any, name: str, *, scalars: bool = False) -> Any:
     if isinstance(value, str) and (scalars or value.lstrip().startswith(("{", "["))):
         try:
             return yaml12.load(value)
-        except yaml12.Rejected as error:
+        except yaml12.RejectedDocument as error:
             raise SettingError(f"--{name}: {error.problem}") from error
         except (yaml.YAMLError, ValueError):
             pass  # The caller rejects it, unless it may be a string.
@@ -292,7 +299,7 @@ def _type_error(value: Any, hint: Any, name: str) -> SettingError:
 def _unknown_setting(factory: Any, known: list[str], path: str) -> UnknownSettingError:
     owner, _, key = path.rpartition(".")
     listed = f"; its settings are {', '.join(known)}" if known else "; it takes no settings"
-    hint = nearest(key, known, listed)
+    hint = did_you_mean(key, known, listed)
     if factory.__name__ == "Digits" and key in ("path", "target"):
         hint = "; for your own data, add --problem CSV or --problem ImageFolder"
     where = f"{owner}: " if owner else ""

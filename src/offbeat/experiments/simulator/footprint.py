@@ -80,7 +80,7 @@ def _measure_states_per_parameter(setup: ExperimentSetup) -> float:
 
 
 @contextmanager
-def explaining_exhaustion() -> Generator[None]:
+def explain_out_of_memory() -> Generator[None]:
     """Replace an allocator's error with advice, for a run that needs more than its estimate."""
     try:
         yield

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ..experiment import Experiment
 from ..inputs import Inputs, changed_inputs, inputs_of, say_unverified
-from ..locks import claimed
+from ..locks import lock_run_directory
 from ..parsing.config_file import read_settings
 from ..runs import Metrics, MetricsFile, Run, load_run
 from ..training.checkpoint import checkpoints, require_same
@@ -26,7 +26,7 @@ INPUTS_FILE = "inputs.json"
 
 
 @contextmanager
-def checkpointed(
+def open_checkpointing(
     directory: Path | None, every: float | None, *, resume: object
 ) -> Generator[Checkpointing | None]:
     """Lock the directory, and yield the `Checkpointing` that `simulate`'s arguments ask for.
@@ -42,7 +42,7 @@ def checkpointed(
         raise ValueError("checkpoint and resume need a run directory; pass directory=...")
     from_scratch = None if every is None else Checkpointing(directory, every)
     directory.mkdir(parents=True, exist_ok=True)
-    with claimed(directory):
+    with lock_run_directory(directory):
         if not checkpoints(directory):
             yield from_scratch
         elif resume:

@@ -29,18 +29,18 @@ from ...runtime.engine.in_flight import with_in_flight
 from ...runtime.engine.scheduler import Scheduler
 from ...runtime.engine.tasks import Task
 from ...system.garbage import collecting_every
-from ...tensors.parameters import Dense, joined
+from ...tensors.parameters import Dense, as_flat_tensor
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
 from ..experiment import Experiment
 from ..runs import Metrics, Run
-from ..training.determinism import reproducible
-from ..training.divergence import divergence, require_finite, risen_loss
+from ..training.determinism import deterministic_kernels
+from ..training.divergence import divergence_error, require_finite, rising_loss_notes
 from ..training.experiment_setup import ExperimentSetup, Progress
 from ..training.shared_parameters import CommonParameters
 from .delivery import Post
 from .fault_schedule import FaultSchedule
-from .footprint import explaining_exhaustion, require_memory
+from .footprint import explain_out_of_memory, require_memory
 from .gradients import Gradients
 from .modelled_collectives import ModelledCollectives
 from .timing.collectives import TimedCollectives
@@ -247,16 +247,19 @@ class Simulation(Executor):
         Args:
             drive: called instead of `begin`, and may also `step`; see `Checkpointing.drive`.
         """
-        with self._configured(), explaining_exhaustion():
+        with self._apply_run_settings(), explain_out_of_memory():
             return self._result(self._process_events(drive))
 
     @contextmanager
-    def _configured(self) -> Generator[None]:
+    def _apply_run_settings(self) -> Generator[None]:
         """Set the thread count, determinism and garbage collection interval for the run."""
         threads, generator = torch.get_num_threads(), torch.get_rng_state()
         torch.set_num_threads(self.experiment.threads)
         try:
-            with reproducible(self.experiment.device), collecting_every(self._collection_interval):
+            with (
+                deterministic_kernels(self.experiment.device),
+                collecting_every(self._collection_interval),
+            ):
                 yield
         finally:
             torch.set_num_threads(threads)
@@ -270,7 +273,7 @@ class Simulation(Executor):
     def _process_events(self, drive: Callable[[Simulation], None] | None) -> str | None:
         """Process all events. Return the error message if the run fails, and otherwise None."""
         try:
-            with explaining_exhaustion():
+            with explain_out_of_memory():
                 if drive is None:
                     self.begin()
                 else:
@@ -376,7 +379,7 @@ class Simulation(Executor):
 
     def _result(self, error: str | None) -> Run:
         self._evaluate(self._last_change, final=True)
-        if error is None and (error := divergence(self.metrics)) is not None:
+        if error is None and (error := divergence_error(self.metrics)) is not None:
             self.stop = "error"
         self.scheduler.close()
         return self._recorded(error)
@@ -396,7 +399,7 @@ class Simulation(Executor):
             seconds=self.last_gradient / SECOND,
             stop=self.stop or "finished",
             error=error,
-            notes=[*self._notes(), *risen_loss(self.metrics)],
+            notes=[*self._notes(), *rising_loss_notes(self.metrics)],
             resolved={"evaluator": self.gradients.evaluator},
             fused_conv=self.setup.fused_conv,
         )
@@ -452,7 +455,7 @@ class Simulation(Executor):
         cluster = self.experiment.cluster
         if self._is_large and not (final or cluster.faults or cluster.outages):
             self._last_model = None  # Free it: without faults, the final evaluation replaces it.
-        if self.metrics and _judged(self.metrics[-1]) == _judged(row):
+        if self.metrics and _evaluation_key(self.metrics[-1]) == _evaluation_key(row):
             return
         self.metrics.append(row)
         self._next_evaluation = samples + self._interval
@@ -474,12 +477,12 @@ class Simulation(Executor):
     # Operations that nodes call
 
     def now(self, node: Node) -> float:
-        self.scheduler.acted()
+        self.scheduler.mark_side_effect()
         return self.clock.now / SECOND
 
     def read(self, source: Callable[..., T], *arguments: Any) -> T:
         """Pass a role a value from outside its node. A resumed run replays the value."""
-        self.scheduler.acted()
+        self.scheduler.mark_side_effect()
         return source(*arguments) if self.inputs is None else self.inputs.read(source, *arguments)
 
     def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, Any]) -> Task:
@@ -503,7 +506,7 @@ class Simulation(Executor):
     def all_reduce(
         self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
     ) -> Awaitable[Tensor]:
-        flat = joined(values).detach()
+        flat = as_flat_tensor(values).detach()
         if not self._is_stable(node):
             flat = flat.clone()
         if isinstance(self.meetings, TimedCollectives):
@@ -612,7 +615,7 @@ class Simulation(Executor):
         self.scheduler.drain()
 
 
-def _judged(row: Metrics) -> tuple[float, ...]:
+def _evaluation_key(row: Metrics) -> tuple[float, ...]:
     """Return the values that decide whether an evaluation repeats the previous one."""
     return row.samples, row.steps, row.bytes, row.loss, row.consensus
 

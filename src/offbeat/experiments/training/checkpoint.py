@@ -27,14 +27,14 @@ import yaml
 from ...core.method import Method
 from ...runtime.engine.status import Status
 from ...textio import yaml12
-from ...util.files import Content, crc32, put_back, write_directory
+from ...util.files import Content, crc32, restore_interrupted, write_directory
 from ...util.labels import optimizer_class
 from ..config_diff import (
-    differing,
     differing_beyond_addresses,
+    differing_settings,
+    format_setting,
+    is_within,
     settings,
-    shown,
-    within,
 )
 from ..experiment import Experiment
 from ..runs import Metrics, versions
@@ -43,7 +43,7 @@ from ..serialization import to_config
 FORMAT = 2
 SIMULATOR_FORMAT = 2
 """The version of the files that only simulations have. Earlier versions can be read."""
-HISTORY = "history"
+HISTORY_FILE = "history"
 KEPT_CHECKPOINTS = 2
 """The number of checkpoints kept, so that there is a fallback if the latest is corrupt."""
 _FIXED_SETTINGS = (
@@ -161,12 +161,13 @@ def require_same(
     defaults = {f"optimizer.{name}": to_config(p.default) for name, p in parameters.items()}
     previous = defaults | settings(saved)
     current = defaults | settings(to_config(experiment))
-    find_differences = differing if fixed else differing_beyond_addresses
+    find_differences = differing_settings if fixed else differing_beyond_addresses
     for name in find_differences(previous, current):
-        if fixed is None or any(within(name, field) for field in fixed):
+        if fixed is None or any(is_within(name, field) for field in fixed):
             raise CheckpointError(
                 f"the {kind} {path} is from a different experiment: {name} is "
-                f"{shown(previous, name)} in the {kind} and {shown(current, name)} in this run"
+                f"{format_setting(previous, name)} in the {kind} and "
+                f"{format_setting(current, name)} in this run"
             )
 
 
@@ -261,7 +262,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
     if loaded.history is not None:
         if loaded.simulator_format not in range(1, SIMULATOR_FORMAT):  # Older ones are readable.
             _require_format(path, loaded.simulator_format, SIMULATOR_FORMAT)
-        _require_history(path.with_name(HISTORY), loaded.history)
+        _require_history(path.with_name(HISTORY_FILE), loaded.history)
     return loaded
 
 
@@ -310,7 +311,7 @@ def _saved_sample_counts(folder: Path) -> list[int]:
     """Return the sample counts of the committed checkpoints, in ascending order."""
     if not folder.is_dir():
         return []
-    put_back(folder)  # Recover any checkpoint whose replacement was interrupted.
+    restore_interrupted(folder)  # Recover any checkpoint whose replacement was interrupted.
     return sorted(int(path.name) for path in folder.iterdir() if path.name.isdecimal())
 
 

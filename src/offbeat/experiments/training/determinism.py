@@ -25,7 +25,7 @@ def configure_cublas(device: str) -> None:
 
 
 @contextmanager
-def reproducible(device: str) -> Generator[None]:
+def deterministic_kernels(device: str) -> Generator[None]:
     """Use an accelerator's deterministic kernels, and restore its generator afterwards.
 
     PyTorch warns about operators that have no such kernel, unless the caller has asked for errors.

@@ -17,9 +17,9 @@ DIVERGED_LOSS_RATIO = 1e4
 """A run has diverged if its final loss exceeds this multiple of max(1, initial loss)."""
 NOTED_LOSS_RATIO = 5.0
 """A final loss above this multiple of the initial loss gets a note."""
-LOOKED_AT = 1 << 16
+MIN_SLICE_ELEMENTS = 1 << 16
 """Gradients with up to this many elements are checked in full at every step."""
-TURNS = 64
+MAX_SLICES = 64
 """The maximum number of steps over which the check of a larger gradient is spread."""
 
 
@@ -51,7 +51,7 @@ def _slice_to_check(vector: Values | None, step: int) -> Sequence[Tensor]:
     if isinstance(vector, SparseVector):
         return [vector.values]
     size = vector.shape[0]
-    slice_size = max(LOOKED_AT, -(-size // TURNS))  # Both divisions round up.
+    slice_size = max(MIN_SLICE_ELEMENTS, -(-size // MAX_SLICES))  # Both divisions round up.
     slice_count = max(1, -(-size // slice_size))
     start = (step % slice_count) * slice_size
     if isinstance(vector, Tensor):
@@ -59,7 +59,7 @@ def _slice_to_check(vector: Values | None, step: int) -> Sequence[Tensor]:
     return vector.parts(start, start + slice_size)
 
 
-def divergence(metrics: Sequence[Metrics]) -> str | None:
+def divergence_error(metrics: Sequence[Metrics]) -> str | None:
     """Return an error message if the last evaluation shows divergence, and otherwise None.
 
     A huge loss counts as well as a non-finite one: if the learning rate has killed all of a
@@ -76,9 +76,9 @@ def divergence(metrics: Sequence[Metrics]) -> str | None:
     )
 
 
-def risen_loss(metrics: Sequence[Metrics]) -> list[str]:
+def rising_loss_notes(metrics: Sequence[Metrics]) -> list[str]:
     """Return a note if the loss ends far above its start, other than by overfitting."""
-    if not metrics or divergence(metrics) is not None:
+    if not metrics or divergence_error(metrics) is not None:
         return []
     first, last = metrics[0], metrics[-1]
     is_overfitting = last.train_loss <= first.train_loss  # False if either is NaN.

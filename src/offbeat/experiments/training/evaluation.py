@@ -15,7 +15,12 @@ from ...problems import Data, Samples, Split, call_model
 from ...problems.batch import Batch
 from ...problems.evaluation import evaluate_model, evaluation_batch_size, mean_metrics
 from ...problems.seeding import GlobalRandomState
-from ...tensors.batch_norm import SAMPLES, averaging, estimation_batches, updated_layers
+from ...tensors.batch_norm import (
+    MAX_ESTIMATION_SAMPLES,
+    average_statistics,
+    estimation_batches,
+    updated_layers,
+)
 from ..experiment import Experiment
 from ..metrics import COLUMNS
 from .determinism import fork_generators
@@ -134,7 +139,7 @@ class Evaluation:
         self._buffer.load(vector)
         with self._seeded_without_grad():
             if layers := updated_layers(module):
-                with averaging(layers):
+                with average_statistics(layers):
                     for inputs, _ in self._statistics_batches():
                         call_model(module, inputs)
             yield module
@@ -145,7 +150,7 @@ class Evaluation:
         train, size = self._train, self._problem.batch_size
         if isinstance(train, Split):
             return map(train.batch, estimation_batches(torch.arange(len(train))))
-        count = max(1, min(SAMPLES, len(train)) // size)
+        count = max(1, min(MAX_ESTIMATION_SAMPLES, len(train)) // size)
         if train.sequential:
             return islice(train.batches(size), count)
         return map(train.batch, torch.randperm(len(train))[: count * size].split(size))

@@ -19,17 +19,17 @@ from ...core.method import Holder
 from ...core.node import LocalData, Node, Runtime, Shard, SharedParameters, mean_recorded
 from ...core.suspensions import GradientRequest
 from ...problems import IID, Batches, ByGroup, Partition, Split, StreamSplit, shard, top_up
-from ...problems.partition import StreamBatches, even_parts, identifiers_of
+from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import is_batch_norm
-from ...tensors.clipping import clipped
+from ...tensors.clipping import clip_gradient
 from ...tensors.conv_pool import MAX_THREADS, is_fused
 from ...tensors.parameters import Layout, Values, trained_parameters
-from ...tensors.vectors import is_reduced_in_parts, stacked_mean
+from ...tensors.vectors import should_reduce_in_blocks, stacked_mean
 from ...util.lazy_list import LazyList
 from ..experiment import Experiment
 from ..metrics import Metrics
-from .determinism import configure_cublas, reproducible
+from .determinism import configure_cublas, deterministic_kernels
 from .evaluation import Evaluation
 from .full_batch import FullBatchEvaluator, chunk_size
 from .gradient_backends import (
@@ -45,7 +45,7 @@ from .loading import BatchLoader
 from .models import Models
 from .optimizers import make_optimizer, takes_names
 from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
-from .validation import require_device, require_effective, require_fitting, require_own_parameters
+from .validation import probe_model, require_device, require_no_self_updates, require_own_parameters
 
 UNEQUAL_RATIO = 4
 """The ratio of shard sizes from which a run notes that shards are not weighted by size."""
@@ -85,10 +85,10 @@ class ExperimentSetup:
         self.model_dtype = initial.dtype
         self.initial = initial.to(experiment.method.vector_dtype(initial.dtype))
         """The initial parameters (d,), in the method's dtype, which may be wider."""
-        with reproducible(experiment.device):
-            self.behavior = require_fitting(self.problem, self.module, self.data)
+        with deterministic_kernels(experiment.device):
+            self.behavior = probe_model(self.problem, self.module, self.data)
         if not legacy:
-            require_effective(self.problem, self.module, self.behavior)
+            require_no_self_updates(self.problem, self.module, self.behavior)
         self._legacy = legacy
         self.marks = not legacy and (self.behavior.branches or bool(self.behavior.unused))
         """Whether to mark missing gradients, so that steps skip them; see `tensors.missing`."""
@@ -233,12 +233,12 @@ class ExperimentSetup:
             sizes = [part.numel() for part in parts]
         notes = [_top_up_note(topped_up, min_size)] if topped_up else []
         is_custom = not type(partition).__module__.startswith("offbeat.")
-        if is_custom and self.data.indices is not None and not identifiers_of(partition):
+        if is_custom and self.data.indices is not None and not accepted_identifiers(partition):
             notes.append(
                 f"partition: {type(partition).__name__} sees the samples that remain after the "
                 "validation split; to look up their IDs, add a parameter `indices` to shards()"
             )
-        if self.data.groups is not None and "groups" not in identifiers_of(partition):
+        if self.data.groups is not None and "groups" not in accepted_identifiers(partition):
             notes.append(
                 f"partition: {type(partition).__name__} ignores the problem's groups; to keep each "
                 "group on one worker, use --partition ByGroup"
@@ -370,7 +370,7 @@ class ExperimentSetup:
         """Return a finished job's gradient as the method receives it."""
         assert job.vector is not None
         experiment = self.experiment
-        return clipped(job.vector, None if experiment.clips_mean else experiment.clip_norm)
+        return clip_gradient(job.vector, None if experiment.clips_mean else experiment.clip_norm)
 
     def _seed(self, rank: int, step: int) -> int:
         seed = (self.experiment.seed * 1_000_003 + rank) * 1_000_003 + step
@@ -455,7 +455,7 @@ def consensus_distance(parameters: Sequence[Tensor]) -> float:
     """Return the root mean square distance of vectors (d,) from their mean, or NaN if empty."""
     if not parameters:
         return float("nan")
-    if is_reduced_in_parts(parameters[0]) and parameters[0].itemsize >= 4:
+    if should_reduce_in_blocks(parameters[0]) and parameters[0].itemsize >= 4:
         mean = stacked_mean(parameters)
         squares = [(vector - mean).square_().sum() for vector in parameters]
         return torch.stack(squares).mean().sqrt().item()

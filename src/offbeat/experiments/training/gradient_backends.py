@@ -35,7 +35,7 @@ from ...tensors.parameters import (
 )
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
-from ...util.random_state import global_random_state
+from ...util.random_state import comparable_random_state
 from ...util.torch_private import Convolution
 from .thread_checks import global_generator_forbidden, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
@@ -284,10 +284,10 @@ class PoolEvaluator(Evaluator):
         self._started = True
         self._uses_kernels = self._uses_kernels and kernels_available()
         with GlobalRandomState(0).active():
-            before = global_random_state()
+            before = comparable_random_state()
             evaluate = self._evaluate_isolated if self._uses_kernels else self._evaluate
             future = self._pending[job] = self._pool.submit(evaluate, job)
-            is_isolated = future.exception() is None and global_random_state() == before
+            is_isolated = future.exception() is None and comparable_random_state() == before
         if not is_isolated:
             self._fall_back()
             return

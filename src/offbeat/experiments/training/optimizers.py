@@ -11,9 +11,9 @@ from torch.optim import Optimizer
 
 from ...optim.combined import Combined
 from ...optim.delayed import Delayed, NormalDelay
-from ...tensors.flat_optimizer import UNUSABLE
+from ...tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from ...tensors.parameters import Layout
-from ...util.callers import OWN_OPTIMIZERS, marked
+from ...util.callers import OWN_OPTIMIZERS, set_context_var
 from ..experiment import Experiment
 
 
@@ -22,7 +22,9 @@ def takes_names(factory: Callable[..., Any]) -> bool:
     return next(iter(inspect.signature(factory).parameters), None) == "named_parameters"
 
 
-@marked(OWN_OPTIMIZERS)  # Keeps `launch` from treating the result as the script's optimizer.
+@set_context_var(
+    OWN_OPTIMIZERS
+)  # Keeps `launch` from treating the result as the script's optimizer.
 def make_optimizer(
     experiment: Experiment,
     layout: Layout,
@@ -64,8 +66,8 @@ def _as_one_optimizer(result: Any) -> Optimizer:
             f"got {type(result).__name__}"
         )
     for part in optimizer.optimizers if isinstance(optimizer, Combined) else [optimizer]:
-        if (name := type(part).__name__) in UNUSABLE:
-            raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE[name]}")
+        if (name := type(part).__name__) in UNUSABLE_OPTIMIZERS:
+            raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE_OPTIMIZERS[name]}")
     return optimizer
 
 

@@ -22,7 +22,7 @@ from ...runtime.recording.journal import FUSED_CONV, JournalError, are_legacy
 from ...tensors.parameters import Values
 from ..experiment import Experiment
 from ..runs import Run, load_parameters
-from .determinism import reproducible
+from .determinism import deterministic_kernels
 from .experiment_setup import ExperimentSetup
 
 
@@ -59,7 +59,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
     torch.set_num_threads(experiment.threads)
     began = time.perf_counter()
     try:
-        with reproducible(experiment.device):
+        with deterministic_kernels(experiment.device):
             ranks = [*setup.workers, *setup.servers]
             replay.add_all(ranks, lambda rank: setup.node(rank, replay, setup.initial))
             replay.run()

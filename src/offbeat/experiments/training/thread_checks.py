@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from ...problems import call_model
 from ...problems.batch import Batch
 from ...problems.seeding import GlobalRandomState
-from ...util.torch_private import COMPILED_CALL, uncompiled
+from ...util.torch_private import COMPILED_CALL, unwrap_compiled
 
 MIN_MEAN_ELEMENTS = 10_000
 """With smaller tensors on average, threads mostly wait for the GIL."""
@@ -50,7 +50,7 @@ def saved_sizes(module: nn.Module, batch: Batch) -> list[tuple[int, int]]:
 
 def is_compiled(module: nn.Module) -> bool:
     return any(
-        uncompiled(layer) is not layer or COMPILED_CALL.of(layer) for layer in module.modules()
+        unwrap_compiled(layer) is not layer or COMPILED_CALL.of(layer) for layer in module.modules()
     )
 
 

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from ...problems import Data, Problem, Samples, call_model
-from ...problems.classification import class_beyond
+from ...problems.classification import first_invalid_class
 from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import is_batch_norm, require_reestimable
-from ...tensors.checks import require_separate, require_shapes
+from ...tensors.checks import require_initialized, require_separate_memory
 from ...tensors.parameters import trained_parameters
 from ...util.errors import user_code_location
-from ...util.random_state import global_random_state
+from ...util.random_state import comparable_random_state
 from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
 from .determinism import fork_generators
 from .loading import BatchLoader
@@ -36,11 +36,11 @@ def require_device(device: str) -> None:
 
 def require_trainable(module: nn.Module) -> None:
     """Raise ValueError unless a model has trainable parameters that each node can copy."""
-    require_shapes(module, "model() returns it")
+    require_initialized(module, "model() returns it")
     named = trained_parameters(module)
     if not named:
         raise ValueError("the model has no parameter that requires gradients")
-    require_separate(named)
+    require_separate_memory(named)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class Behavior:
     foreign: list[tuple[int, ...]]
 
 
-def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior:
+def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     """Run two minibatches through the model to check it, and return its behavior.
 
     Raises:
@@ -88,7 +88,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
     )
     with _preserving_generators(module), GlobalRandomState(0).active():
         states_before, constants_before = _generator_states(module), _copy_constants(module)
-        numpy_and_python_states = global_random_state()[1:]
+        numpy_and_python_states = comparable_random_state()[1:]
         with written_parameters(module) as written:
             _checked_forward(problem, module, inputs)
         draws = not all(map(torch.equal, states_before, _generator_states(module)))
@@ -101,7 +101,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
         changed = sorted(python_numbers(module).items() - numbers.items())
         # Collect the side effects that a program traced with `vmap` would omit.
         untraceable = [f"the forward pass changes {attribute}" for attribute, _ in changed]
-        if global_random_state()[1:] != numpy_and_python_states:
+        if comparable_random_state()[1:] != numpy_and_python_states:
             untraceable.append("the forward pass draws from Python's or NumPy's generator")
         with torch.no_grad():
             for part in (data.train, data.validation, data.test):
@@ -130,7 +130,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
     )
 
 
-def require_effective(problem: Problem, module: nn.Module, behavior: Behavior) -> None:
+def require_no_self_updates(problem: Problem, module: nn.Module, behavior: Behavior) -> None:
     """Raise ValueError if a model writes to its parameters or has a hook that would never run."""
     for name, parameter in trained_parameters(module):
         if name in behavior.written:
@@ -240,7 +240,7 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
     labels = part.known_labels()
     if labels is None or not isinstance(outputs, Tensor):
         return
-    beyond = class_beyond(outputs, labels)
+    beyond = first_invalid_class(outputs, labels)
     if beyond is None:
         return
     sample, wrong_class = beyond

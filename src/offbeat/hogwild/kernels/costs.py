@@ -78,7 +78,7 @@ def update(costs: Any, x: Any, first: int, change: Any, at: int, step: Any) -> N
     raise NotImplementedError
 
 
-def projected(costs: Any) -> bool:
+def is_projected(costs: Any) -> bool:
     """Return whether `update` also projects the vertex onto a constraint set."""
     raise NotImplementedError
 
@@ -154,7 +154,7 @@ def _update(costs: Any, x: Any, first: Any, change: Any, at: Any, step: Any) -> 
     }[_kind_of(costs)]
 
 
-@overload(projected, strict=False)
+@overload(is_projected, strict=False)
 def _projected(costs: Any) -> Any:
     if _kind_of(costs) is CutCosts:
         return lambda costs: True
@@ -184,7 +184,7 @@ def _update_block(costs: Any, x: Any, first: Any, change: Any, at: Any, step: An
 
 
 @part
-def look(costs: Any, edge: int, x: Any, seen: Any) -> None:
+def read_edge(costs: Any, edge: int, x: Any, seen: Any) -> None:
     """Read the coordinates of the edge's vertices into `seen`."""
     per_vertex, vertices = width(costs), costs.vertices[begin(costs, edge) : end(costs, edge)]
     if per_vertex == 1:
@@ -212,6 +212,6 @@ def objective(costs: Any, edges: int, x: Any) -> float:
     seen = np.empty(_largest_edge_size(costs, edges), x.dtype)
     total = 0.0
     for edge in range(edges):
-        look(costs, edge, x, seen)
+        read_edge(costs, edge, x, seen)
         total += value(costs, edge, seen)
     return total / edges

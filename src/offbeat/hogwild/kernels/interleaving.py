@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from .compiling import compiled, inlined, part
 from .costs import begin, end, gradient, update, width
-from .loops import EDGE, NOTHING, TURNS
+from .loops import LOCK_EDGE, LOCK_NOTHING, LOCK_ROUND_ROBIN
 from .ring import exchange
 
 READ, ENTER, LOAD, STORE, LEAVE, EXCHANGE = 0, 1, 2, 3, 4, 5
@@ -33,7 +33,7 @@ NO_LOCK, GLOBAL_LOCK, TURN = -1, -2, -3
 """Values of `waits_for` other than a vertex: nothing, the global lock and the round-robin turn."""
 NEVER = np.inf
 """The next event time of a worker that is blocked or finished."""
-NOBODY = -1
+NO_WORKER = -1
 
 VERTEX = np.dtype(
     [
@@ -191,7 +191,7 @@ def schedule(workers: Any, w: int, time: float) -> None:
 @inlined
 def is_in_other_cache(vertex: Any, me: Any) -> bool:
     """Return whether another worker wrote the vertex last, so that it is in another cache."""
-    return vertex.writer != NOBODY and vertex.writer != me.number
+    return vertex.writer != NO_WORKER and vertex.writer != me.number
 
 
 @inlined
@@ -213,7 +213,7 @@ def read(costs: Any, x: Any, locked: int, times: Any, memory: Any, workers: Any,
         next_time += times.compute * me.touched * workers.slower[me.place] + times.delay
         me.vertex = 0
         # In round-robin order, a worker must take its turn even with a zero gradient.
-        if locked == TURNS or (me.moves and locked != NOTHING):
+        if locked == LOCK_ROUND_ROBIN or (me.moves and locked != LOCK_NOTHING):
             me.doing = ENTER
         else:
             me.doing = LOAD if me.moves else LEAVE
@@ -229,22 +229,22 @@ def enter(
 ) -> float:
     """Acquire a lock or the round-robin turn. Return the next event's time, or NEVER if blocked."""
     vertex = vertices[me.first + me.vertex]
-    if locked == EDGE:
-        lock, is_free = vertex, memory[vertex].holder == NOBODY
+    if locked == LOCK_EDGE:
+        lock, is_free = vertex, memory[vertex].holder == NO_WORKER
         next_time = now + times.lock + times.transfer * is_in_other_cache(memory[vertex], me)
     else:
-        if locked == TURNS:
+        if locked == LOCK_ROUND_ROBIN:
             lock, is_free = TURN, counts.left == me.turn
         else:
-            lock, is_free = GLOBAL_LOCK, counts.has == NOBODY
-        changes_hands = counts.had != NOBODY and counts.had != me.number
+            lock, is_free = GLOBAL_LOCK, counts.has == NO_WORKER
+        changes_hands = counts.had != NO_WORKER and counts.had != me.number
         next_time = now + times.lock + times.handoff * changes_hands
     if not is_free:
         counts.waits += 1
         me.since = counts.waits
         me.waits_for = lock
         return NEVER
-    if locked == EDGE:
+    if locked == LOCK_EDGE:
         memory[vertex].holder = me.number
         me.vertex += 1
         if me.vertex < me.touched:
@@ -307,14 +307,14 @@ def leave(
     counts.left += 1
     counts.collided += me.collided
     me.collided = 0
-    if locked == TURNS:
+    if locked == LOCK_ROUND_ROBIN:
         wake(workers, counts.left % worker_count, now)  # The worker whose turn is next.
-    elif me.moves and locked == EDGE:
+    elif me.moves and locked == LOCK_EDGE:
         for k in range(me.first, me.first + me.touched):
-            memory[vertices[k]].holder = NOBODY
+            memory[vertices[k]].holder = NO_WORKER
             wake_longest_waiting(workers, vertices[k], now)
-    elif me.moves and locked != NOTHING:
-        counts.has = NOBODY
+    elif me.moves and locked != LOCK_NOTHING:
+        counts.has = NO_WORKER
         wake_longest_waiting(workers, GLOBAL_LOCK, now)
     me.place += 1
     me.turn += worker_count

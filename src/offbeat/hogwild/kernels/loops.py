@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from .atomics import atomic_add, atomic_load, atomic_store, atomic_swap, nanoseconds, yield_core
 from .compiling import compiled, part
-from .costs import begin, end, fetch, gradient, look, projected, update, width
+from .costs import begin, end, fetch, gradient, is_projected, read_edge, update, width
 from .ring import exchange
 
-NOTHING, EDGE, VECTOR, TURNS = 0, 1, 2, 3
+LOCK_NOTHING, LOCK_EDGE, LOCK_VECTOR, LOCK_ROUND_ROBIN = 0, 1, 2, 3
 """The locking modes: no lock, the edge's vertices, all of x, and all of x in round-robin order."""
 PREFETCH_EDGES = 3
 """How many edges ahead a thread prefetches."""
@@ -40,7 +40,7 @@ class Rules(NamedTuple):
     """The settings of a run that the compiled loop needs."""
 
     locked: int
-    """The locking mode: `NOTHING`, `EDGE`, `VECTOR` or `TURNS`."""
+    """The locking mode: `LOCK_NOTHING`, `LOCK_EDGE`, `LOCK_VECTOR` or `LOCK_ROUND_ROBIN`."""
     atomic: bool
     """Whether coordinates are updated with atomic additions, instead of a read and a write."""
     delay_ns: int
@@ -99,7 +99,7 @@ def work(
     seen, change = np.empty(rules.most, x.dtype), np.empty(rules.most, x.dtype)
     # When watching, `stamps` holds the number of each vertex's last update at the time of the read.
     stamps = np.empty(rules.most if watch.on else 0, np.int64)
-    round_robin, threads = rules.locked == TURNS, len(watch.finished)
+    round_robin, threads = rules.locked == LOCK_ROUND_ROBIN, len(watch.finished)
     # j indexes `order`. In round-robin order, a thread takes every n-th edge instead of chunks.
     j, chunk_end = (thread, len(order)) if round_robin else (0, 0)
     stride = threads if round_robin else 1
@@ -123,12 +123,12 @@ def work(
             updates_before = total_updates(watch.finished)
             for k in range(begin(costs, edge), end(costs, edge)):
                 stamps[k - begin(costs, edge)] = watch.last[costs.vertices[k]]
-        look(costs, edge, x, seen)
+        read_edge(costs, edge, x, seen)
         is_nonzero = gradient(costs, edge, seen, change)
         if rules.delay_ns > 0:
             busy_wait(rules.delay_ns, shared)
         # Passing arrays to a call updates their reference counts, so avoid needless calls.
-        needs_lock = rules.locked != NOTHING and (is_nonzero or round_robin)
+        needs_lock = rules.locked != LOCK_NOTHING and (is_nonzero or round_robin)
         if needs_lock:
             acquire_locks(costs, edge, rules, shared, j)
         if not is_nonzero:
@@ -163,7 +163,7 @@ def write(costs: Any, edge: int, x: Any, change: Any, step: Any) -> None:
     """x_v <- x_v - step * change_v for all v in e."""
     per_vertex, first = width(costs), np.uint64(begin(costs, edge))
     size = np.uint64(end(costs, edge)) - first
-    if projected(costs):
+    if is_projected(costs):
         for j in range(size):
             update(costs, x, costs.vertices[first + j] * per_vertex, change, j * per_vertex, step)
     else:
@@ -219,13 +219,13 @@ def watched_write(
 @part
 def acquire_locks(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
     """Acquire the scheme's locks. `number` is this update's position in the round-robin order."""
-    if rules.locked == EDGE:
+    if rules.locked == LOCK_EDGE:
         # Lock in increasing order, which prevents deadlock.
         for k in range(begin(costs, edge), end(costs, edge)):
             acquire_spin_lock(shared.locks, costs.vertices[k])
-    elif rules.locked == VECTOR:
+    elif rules.locked == LOCK_VECTOR:
         acquire_spin_lock(shared.locks, 0)
-    elif rules.locked == TURNS:
+    elif rules.locked == LOCK_ROUND_ROBIN:
         spins = 0
         while atomic_load(shared.turn, 0) != number and atomic_load(shared.stop, 0) == 0:
             spins += 1
@@ -236,12 +236,12 @@ def acquire_locks(costs: Any, edge: int, rules: Any, shared: Any, number: int) -
 @part
 def release_locks(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
     """Release the locks that `acquire_locks` acquired."""
-    if rules.locked == EDGE:
+    if rules.locked == LOCK_EDGE:
         for k in range(begin(costs, edge), end(costs, edge)):
             atomic_store(shared.locks, costs.vertices[k], 0)
-    elif rules.locked == VECTOR:
+    elif rules.locked == LOCK_VECTOR:
         atomic_store(shared.locks, 0, 0)
-    elif rules.locked == TURNS:
+    elif rules.locked == LOCK_ROUND_ROBIN:
         atomic_store(shared.turn, 0, number + 1)
 
 

@@ -4,7 +4,7 @@ A core that writes to a cache line invalidates it in all other cores, so workers
 each other down even if they never touch the same coordinate. Here, workers share x only within
 their cluster. The cluster that holds the token exchanges its changes with the next one on the ring,
 trains for a while, and passes the token on. With the holder i, the next cluster j, and beta and
-lambda from `shares`:
+lambda from `exchange_weights`:
 
     change <- x_i - snapshot_i
     x_i, x_j <- lambda x_j + (1 - lambda) snapshot_i + beta change, x_j + beta change
@@ -48,7 +48,7 @@ class Ring(NamedTuple):
     """tau_0: the number of edges a cluster processes between an exchange and passing the token."""
 
 
-def shares(clusters: int) -> tuple[float, float]:
+def exchange_weights(clusters: int) -> tuple[float, float]:
     """Return beta and lambda for n clusters: beta + beta^n = 1 and lambda = 1 - beta^(n - 1)."""
     if clusters < 2:
         return 1.0, 0.0
@@ -58,7 +58,7 @@ def shares(clusters: int) -> tuple[float, float]:
 
 def ring_of(x: NDArray[Any], hold: int) -> Ring:
     """Create a ring from identical replicas `x` (clusters, d)."""
-    beta, mixing = map(x.dtype.type, shares(len(x)))
+    beta, mixing = map(x.dtype.type, exchange_weights(len(x)))
     return Ring(
         x=x,
         snapshots=x.copy(),
@@ -81,7 +81,7 @@ def default_hold(coordinates: int, touched: float, clusters: int) -> int:
 
 
 @compiled
-def go_round(costs: Any, ring: Any) -> None:
+def exchange_around_ring(costs: Any, ring: Any) -> None:
     """Make one exchange per cluster, once all workers have finished the epoch."""
     for cluster in range(len(ring.x)):
         exchange(costs, ring, cluster)

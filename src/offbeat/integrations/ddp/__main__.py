@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Any
 
 from ...util.notices import say
-from .environment import HAS_LAUNCHER, INTERRUPTED, KEEPS_DDP, MARKER
+from .environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, KEEPS_DDP, MARKER_VARIABLE
 
 
 def _run(arguments: list[str]) -> None:
@@ -61,7 +61,7 @@ def _finish(*, succeeded: bool) -> None:
 def main(arguments: list[str]) -> int:
     """Run the script, and return the exit code."""
     with tempfile.NamedTemporaryFile(prefix="offbeat-launch-") as marker:
-        os.environ[MARKER] = marker.name
+        os.environ[MARKER_VARIABLE] = marker.name
         try:
             _run(arguments)
         except BaseException as error:
@@ -86,7 +86,7 @@ def _report_interrupt() -> int:
     """Print one message per machine, unless the launcher does, and return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # A second Ctrl-C would print a traceback.
     if not (os.environ.get(HAS_LAUNCHER) or os.environ.get("LOCAL_RANK", "0") != "0"):
-        say(INTERRUPTED)
+        say(INTERRUPTED_MESSAGE)
     return 128 + signal.SIGINT
 
 

@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from ...distributed.balancing.settings import Balance
     from ...distributed.output import Output
 
-SETTINGS = "OFFBEAT_LAUNCH"
+SETTINGS_VARIABLE = "OFFBEAT_LAUNCH"
 """The pickled `Settings`, in Base64."""
-MARKER = "OFFBEAT_LAUNCH_MARKER"
+MARKER_VARIABLE = "OFFBEAT_LAUNCH_MARKER"
 """Names a file that any process of the script writes to when it creates a DDP wrapper."""
-RANKS = "OFFBEAT_LAUNCH_RANKS"
+WORKER_SIZE_VARIABLE = "OFFBEAT_LAUNCH_RANKS"
 """The value of `--ranks-per-worker`, or empty."""
 KEEPS_DDP = "OFFBEAT_LAUNCH_KEEPS_DDP"
 """Non-empty if `Settings.keeps_ddp` is true."""
@@ -35,12 +35,14 @@ BALANCES_BATCHES = "OFFBEAT_LAUNCH_BALANCES_BATCHES"
 HAS_LAUNCHER = "OFFBEAT_LAUNCH_HAS_LAUNCHER"
 """Set if `offbeat launch` supervises this rank, and thus reports interrupts itself."""
 
-INTERRUPTED = "interrupted; run the same command again to resume from the script's last checkpoint"
+INTERRUPTED_MESSAGE = (
+    "interrupted; run the same command again to resume from the script's last checkpoint"
+)
 
 
 def mark_wrapper() -> None:
-    """Record in the `MARKER` file that the script has created a DDP wrapper."""
-    if (marker := os.environ.get(MARKER)) and os.path.exists(marker):
+    """Record in the `MARKER_VARIABLE` file that the script has created a DDP wrapper."""
+    if (marker := os.environ.get(MARKER_VARIABLE)) and os.path.exists(marker):
         Path(marker).write_bytes(b"DDP")
 
 
@@ -69,8 +71,8 @@ class Settings:
         """Pass the settings to processes started from now on. `import_paths` locate the method."""
         # Pickle twice, so that the paths can be read before the method is imported.
         encoded = pickle.dumps((list(import_paths), pickle.dumps(self)))
-        os.environ[SETTINGS] = base64.b64encode(encoded).decode()
-        os.environ[RANKS] = str(self.options.get("ranks_per_worker", ""))
+        os.environ[SETTINGS_VARIABLE] = base64.b64encode(encoded).decode()
+        os.environ[WORKER_SIZE_VARIABLE] = str(self.options.get("ranks_per_worker", ""))
         os.environ[KEEPS_DDP] = "1" if self.keeps_ddp else ""
         os.environ[SHARES_BATCHES] = "1" if self.shares_batches else ""
         os.environ[BALANCES_BATCHES] = "1" if self.balance else ""
@@ -79,8 +81,8 @@ class Settings:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
     @staticmethod
-    def inherited() -> Settings:
+    def from_environment() -> Settings:
         """Return the settings that an ancestor of this process exported."""
-        import_paths, encoded = pickle.loads(base64.b64decode(os.environ[SETTINGS]))
+        import_paths, encoded = pickle.loads(base64.b64decode(os.environ[SETTINGS_VARIABLE]))
         sys.path += [path for path in import_paths if path not in sys.path]
         return pickle.loads(encoded)

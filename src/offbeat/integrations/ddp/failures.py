@@ -24,15 +24,20 @@ from torch.distributed import PrefixStore
 from torch.optim import Optimizer
 
 from ...distributed.at_exit import is_preempted
-from ...distributed.model.trained_parameters import EMBEDDED
+from ...distributed.model.trained_parameters import EMBEDDED_STATE_KEY
 from ...distributed.sharing.schedule import CannotShare
-from ...distributed.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
-from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
+from ...distributed.state_dict import (
+    LOAD_LATEST,
+    describe_save_mismatch,
+    saved_steps,
+    steps_by_rank,
+)
+from ...util.callers import OWN_COLLECTIVES, is_called_from, set_context_var
 from ...util.errors import Diverged, RunError, user_code_location
-from ...util.notices import named, say
+from ...util.notices import format_numbered, say
 from ...util.patches import wrap
 from ...util.torch_private import default_store
-from .environment import RANKS
+from .environment import WORKER_SIZE_VARIABLE
 from .restarts import will_restart
 
 _LOST_RANK_MESSAGE = re.compile(
@@ -66,7 +71,7 @@ def was_loaded(optimizer: Optimizer) -> bool:
 
 def _origin(optimizer: Optimizer) -> _Origin:
     # A state dict that offbeat saved carries its own metadata in the first parameter group.
-    header = optimizer.param_groups[0].get(EMBEDDED, {})
+    header = optimizer.param_groups[0].get(EMBEDDED_STATE_KEY, {})
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
     steps = [int(torch.as_tensor(s["step"]).max()) for s in states if s.get("step") is not None]
     saver = f"{header.get('rank')}/{header.get('shard')}" if header else None
@@ -107,13 +112,13 @@ class ResumeCheck:
         loaded = dict(self._read_announcements("loaded"))
         if loaded and (fresh := self._read_announcements("fresh")):
             raise RunError(
-                f"only some ranks loaded a checkpoint: {named('rank', loaded)} loaded optimizer "
-                f"state, but {named('rank', fresh)} did not; {LOAD_LATEST}"
+                f"only some ranks loaded a checkpoint: {format_numbered('rank', loaded)} loaded "
+                f"optimizer state, but {format_numbered('rank', fresh)} did not; {LOAD_LATEST}"
             )
         known = {
             rank: (saver, steps) for rank, (saver, steps) in loaded.items() if steps is not None
         }
-        if text := different_saves(known):
+        if text := describe_save_mismatch(known):
             raise RunError(text)
         if len({steps for _, steps in known.values()}) > 1:
             warn(
@@ -122,7 +127,7 @@ class ResumeCheck:
             )
 
 
-def describe_loss(error: BaseException | None) -> str | None:
+def describe_lost_rank(error: BaseException | None) -> str | None:
     """Return a message for the user if the error means that another rank was lost, else None."""
     if not isinstance(error, RunError | RuntimeError):
         return None
@@ -133,7 +138,7 @@ def describe_loss(error: BaseException | None) -> str | None:
         return "another rank has disconnected"
     # Remove advice that does not apply to `launch`, and say "rank" unless workers have several.
     text = re.sub(r"; set min_workers.*", "", text)
-    unit = "worker " if os.environ.get(RANKS) else "rank "
+    unit = "worker " if os.environ.get(WORKER_SIZE_VARIABLE) else "rank "
     return re.sub(r"\bworker (?=\d)|\bnode (?=\d+ has failed)", unit, text)
 
 
@@ -141,12 +146,12 @@ def has_known_cause() -> bool:
     """Return whether an interrupt, a lost rank or a `RunError` is ending the script."""
     error = sys.exception()
     is_known = isinstance(error, KeyboardInterrupt | RunError) or is_preempted()
-    return is_known or describe_loss(error) is not None
+    return is_known or describe_lost_rank(error) is not None
 
 
 def _explain_lost_rank(error: BaseException) -> bool:
     """If the error means that another rank was lost, say so and return True."""
-    if (text := describe_loss(error)) and will_restart():
+    if (text := describe_lost_rank(error)) and will_restart():
         say(f"{text}; torchrun restarts the script")
     elif text:
         say(text)
@@ -163,7 +168,7 @@ def leave_process_group() -> None:
     """
     if dist.is_initialized() and dist.get_backend() == "gloo":
         for rank in set(range(dist.get_world_size())) - {dist.get_rank()}:
-            with contextlib.suppress(RuntimeError), marked(OWN_COLLECTIVES):
+            with contextlib.suppress(RuntimeError), set_context_var(OWN_COLLECTIVES):
                 work: Any = dist.irecv(torch.zeros(1), rank, tag=_UNUSED_TAG)
                 work.wait(timedelta(milliseconds=1))
 

@@ -29,7 +29,14 @@ from ...util.errors import is_failure
 from ...util.patches import wrap
 from ...util.private_names import require
 from ...util.torch_private import JOIN_ENABLED, SEQUENCE_NUMBER, SYNC_BUFFERS, disable_dynamo
-from .environment import BALANCES_BATCHES, KEEPS_DDP, RANKS, SETTINGS, SHARES_BATCHES, Settings
+from .environment import (
+    BALANCES_BATCHES,
+    KEEPS_DDP,
+    SETTINGS_VARIABLE,
+    SHARES_BATCHES,
+    WORKER_SIZE_VARIABLE,
+    Settings,
+)
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -38,7 +45,7 @@ if TYPE_CHECKING:
 
 _BALANCERS: list[ScriptBalancer] = []
 """Holds the balancer while `--balance-batches` is active, and is empty otherwise."""
-_SHUTDOWN = 5.0
+_SHUTDOWN_WAIT_SECONDS = 5.0
 """Seconds for which a rank that has failed waits in `destroy_process_group`."""
 
 
@@ -48,7 +55,7 @@ def _session() -> Any:
     from .plain import PlainSession
     from .session import Session
 
-    settings = Settings.inherited()
+    settings = Settings.from_environment()
     return PlainSession(settings) if settings.keeps_ddp else Session(settings)
 
 
@@ -58,7 +65,7 @@ def _has_session() -> bool:
 
 def install() -> None:
     """Patch torch for the rest of this process, if it belongs to an `offbeat launch` job."""
-    if SETTINGS not in os.environ:
+    if SETTINGS_VARIABLE not in os.environ:
         return
     reason = "Find the script's optimizers"
     wrap(Optimizer, "__init__", _create_optimizer, reason)
@@ -87,7 +94,7 @@ def install() -> None:
     wrap(Join, "__exit__", _exit_join, "Wait for ranks with more data through the method")
     if os.environ.get(SHARES_BATCHES):
         wrap(DataLoader, "__iter__", _iterate_shared, "Turn each training epoch into a shared loop")
-    if os.environ.get(RANKS):
+    if os.environ.get(WORKER_SIZE_VARIABLE):
         from torch.distributed import fsdp
 
         wrap(fsdp, "fully_shard", _fully_shard, "Shard a model only within each worker")
@@ -113,7 +120,7 @@ def _balancer() -> ScriptBalancer:
         from ...distributed import at_exit
         from .balancing import ScriptBalancer
 
-        _BALANCERS.append(ScriptBalancer(Settings.inherited()))
+        _BALANCERS.append(ScriptBalancer(Settings.from_environment()))
         at_exit.register(_close_balancer)  # Spawned ranks may end without `finish`.
     return _BALANCERS[0]
 
@@ -173,7 +180,9 @@ def _create_wrapper(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -
 
 def _fully_shard(original: Any, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
     """Shard a module among the ranks of its worker only, and report it like a DDP wrapper."""
-    sharded = original(module, mesh=_confine_to_worker(mesh, int(os.environ[RANKS])), **kwargs)
+    sharded = original(
+        module, mesh=_confine_to_worker(mesh, int(os.environ[WORKER_SIZE_VARIABLE])), **kwargs
+    )
     for each in module if isinstance(module, list) else [module]:
         _add_to_balancer(each)
         _session().add_sharded(each)
@@ -263,6 +272,6 @@ def _destroy_process_group(original: Any, group: Any = None) -> None:
             # it. So run it in a thread, and wait only briefly.
             thread = threading.Thread(target=original, args=(group,), daemon=True)
             thread.start()
-            thread.join(_SHUTDOWN)
+            thread.join(_SHUTDOWN_WAIT_SECONDS)
             return
     original(group)

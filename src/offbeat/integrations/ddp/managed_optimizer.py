@@ -23,14 +23,14 @@ from ...distributed import distribute
 from ...distributed.model.buffers import restoring_buffers
 from ...distributed.sharing.loop import current_loop
 from ...distributed.step.nodes import applies_mean_gradient
-from ...util.callers import OWN_OPTIMIZERS, marked
+from ...util.callers import OWN_OPTIMIZERS, set_context_var
 from ...util.errors import RunError
 from ...util.notices import say
 from ...util.torch_private import COMM_HOOKS, SCALER_STATES
-from .._common import overridden, parameters_of
+from .._common import override_attribute, parameters_of
 from .environment import Settings
 from .restarts import will_restart
-from .routing import unrouted
+from .routing import unrouted_twin
 
 
 class ManagedOptimizer:
@@ -45,7 +45,7 @@ class ManagedOptimizer:
     def __init__(
         self, optimizer: Optimizer, wrappers: Sequence[nn.Module], settings: Settings
     ) -> None:
-        self.modules = [*map(unwrapped, wrappers)]
+        self.modules = [*map(unwrap_ddp, wrappers)]
         model = self.modules[0] if len(wrappers) == 1 else nn.ModuleList(self.modules)
         for wrapper in wrappers:
             if isinstance(wrapper, DistributedDataParallel):
@@ -59,7 +59,7 @@ class ManagedOptimizer:
             )
         self.owner = weakref.ref(optimizer)
         """A weak reference to the script's optimizer."""
-        self.inner = unrouted(optimizer)
+        self.inner = unrouted_twin(optimizer)
         """The optimizer that `distribute` steps. It does not keep the script's object alive."""
         self.is_sharded = not all(isinstance(each, DistributedDataParallel) for each in wrappers)
         self._is_like_ddp = applies_mean_gradient(settings.method) and not self.is_sharded
@@ -99,7 +99,7 @@ class ManagedOptimizer:
         if self._will_restart and (lost := self.lost_workers()):
             # A restart gets the lost worker's data back, so do not continue without it.
             raise RunError(f"worker {lost[0]} {self.distributed.host.executor.absence(lost[0])}")
-        with marked(OWN_OPTIMIZERS):  # The optimizer may create others for its own use.
+        with set_context_var(OWN_OPTIMIZERS):  # The optimizer may create others for its own use.
             loss = self.distributed.step(closure)
         self.steps += 1
         self.has_loaded_weights = False
@@ -135,7 +135,7 @@ class ManagedOptimizer:
         # When batches are shared, report a skipped step as taken too. Only this rank has
         # overflowed, and its learning rate schedule must keep pace with the others.
         if current_loop() is not None or not self.distributed.step_was_skipped:
-            with overridden(self, "_has_stepped", True):
+            with override_attribute(self, "_has_stepped", True):
                 step()
         return result
 
@@ -158,7 +158,7 @@ class ManagedOptimizer:
         self.distributed.__exit__(RunError, RunError("the script failed"), None)
 
 
-def unwrapped(wrapper: nn.Module) -> nn.Module:
+def unwrap_ddp(wrapper: nn.Module) -> nn.Module:
     return wrapper.module if isinstance(wrapper, DistributedDataParallel) else wrapper
 
 

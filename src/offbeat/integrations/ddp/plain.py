@@ -23,12 +23,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ...distributed import at_exit
-from ...distributed.model.trained_parameters import EMBEDDED
+from ...distributed.model.trained_parameters import EMBEDDED_STATE_KEY
 from ...distributed.monitoring.counters import WAITING
 from ...distributed.monitoring.monitor import Monitor
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.torch_private import after_backward, default_store, set_timeout
-from .._common import parameters_of, unfrozen
+from .._common import parameters_of, temporarily_unfreeze
 from .environment import Settings, mark_wrapper
 from .failures import ResumeCheck, explain_lost_ranks, finish_at_exit, note_load, was_loaded
 from .reporting import Reporter
@@ -63,7 +63,9 @@ class _Model:
         """Whether a forward pass has run since the last step, and whether any step was taken."""
         ranks = dist.get_world_size(wrapper.process_group)
         self._ring_bytes = 2 * (ranks - 1) / ranks * sum(p.nbytes for p in trained)
-        with unfrozen(trained[-1:]):  # Only a parameter that requires gradients accepts a hook.
+        with temporarily_unfreeze(
+            trained[-1:]
+        ):  # Only a parameter that requires gradients accepts a hook.
             self.hook = trained[-1].register_post_accumulate_grad_hook(self._on_gradient)
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
@@ -108,7 +110,9 @@ class PlainSession:
 
     def after_load(self, optimizer: Optimizer) -> None:
         note_load(optimizer)
-        optimizer.param_groups[0].pop(EMBEDDED, None)  # Drop any state that another method saved.
+        optimizer.param_groups[0].pop(
+            EMBEDDED_STATE_KEY, None
+        )  # Drop any state that another method saved.
 
     def add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         self._has_wrapper = True
@@ -190,7 +194,7 @@ class PlainSession:
             self._reporter.finished()
         elif self._models:
             self._models.clear()
-            self._reporter.aborted()
+            self._reporter.report_unsaved_consensus()
 
     def _finish_at_exit(self, succeeded: bool) -> None:
         finish_at_exit(self.finish, succeeded)

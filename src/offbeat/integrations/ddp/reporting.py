@@ -23,9 +23,9 @@ from ...runtime.rendezvous.torchrun import Rank
 from ...util.files import atomic_write
 from ...util.labels import label
 from ...util.notices import say
-from ...util.torch_private import uncompiled
+from ...util.torch_private import unwrap_compiled
 from .environment import Settings
-from .failures import describe_loss
+from .failures import describe_lost_rank
 from .managed_optimizer import ManagedOptimizer
 
 
@@ -96,7 +96,9 @@ class Reporter:
         """Print the summary, and complete the run directory of `--out`."""
         monitor, self.monitor = self.monitor, None
         if monitor is not None:
-            lost_rank_message = describe_loss(sys.exception() or getattr(sys, "last_value", None))
+            lost_rank_message = describe_lost_rank(
+                sys.exception() or getattr(sys, "last_value", None)
+            )
             monitor.close(None if succeeded else lost_rank_message or "the script failed")
 
     def closed(self, all_managed: Sequence[ManagedOptimizer]) -> None:
@@ -118,7 +120,7 @@ class Reporter:
         for module in dict.fromkeys(modules):
             number = self._model_numbers[module]
             path = self._path.with_stem(f"{self._path.stem}.{number}") if number else self._path
-            state = uncompiled(module).state_dict()
+            state = unwrap_compiled(module).state_dict()
             for name, value in state.items():
                 state[name] = value.full_tensor().cpu() if is_dtensor(value) else value
             if self._is_rank_zero:
@@ -137,7 +139,7 @@ class Reporter:
             unsaved = f" and {self._path} was not written" if self._path else ""
             self.say_once(f"the script trained no DDP model, so {self.name} was not used{unsaved}")
 
-    def aborted(self) -> None:
+    def report_unsaved_consensus(self) -> None:
         """Say that the consensus file was not written, unless the user interrupted the job."""
         if self._path is not None and not isinstance(sys.exception(), KeyboardInterrupt):
             self.say_once("training did not finish, so the consensus was not saved")

@@ -2,7 +2,8 @@
 
 The script, its schedulers and its framework all hold references to the optimizer. So `route`
 changes the object's class to a subclass whose methods call the session. `distribute` still needs
-the real `step`, and gets it from `unrouted`: a twin of the original class with the same `__dict__`.
+the real `step`, and gets it from `unrouted_twin`: a twin of the original class with the same
+`__dict__`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def unrouted_class(optimizer: Optimizer) -> Any:
     return getattr(optimizer, "_unrouted_class", type(optimizer))
 
 
-def unrouted(optimizer: Optimizer) -> Optimizer:
+def unrouted_twin(optimizer: Optimizer) -> Optimizer:
     """Return an instance of the optimizer's original class that shares all of its attributes."""
     twin = object.__new__(unrouted_class(optimizer))
     twin.__dict__ = vars(optimizer)

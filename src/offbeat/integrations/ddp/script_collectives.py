@@ -5,7 +5,7 @@ only under DDP. A collective elsewhere in every step is correct, but it makes fa
 slow ones, which the method is meant to avoid.
 
 Calls of `torch.distributed` are observed directly. Functional and compiled collectives bypass
-Python, and show only in the process group's counter (`world_collectives`).
+Python, and show only in the process group's counter (`count_world_collectives`).
 """
 
 from __future__ import annotations
@@ -19,17 +19,21 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from ...distributed.collective_calls import CollectiveCall, observe_collectives, world_collectives
+from ...distributed.collective_calls import (
+    CollectiveCall,
+    count_world_collectives,
+    observe_collectives,
+)
 from ...methods import AllReduceSGD
-from ...util.callers import marked
+from ...util.callers import set_context_var
 from ...util.errors import RunError
-from ...util.patches import definers, wrap
+from ...util.patches import classes_defining, wrap
 from .environment import Settings
 from .managed_optimizer import ManagedOptimizer
 from .reporting import Reporter
 from .routing import is_routed
 
-SYNCHRONIZED_STEPS = 10
+WARN_AFTER_STEPS = 10
 """The number of consecutive steps with a collective after which the user is warned."""
 _LIGHTNING_STRATEGY = "offbeat.integrations.lightning.OffbeatStrategy"
 _INTEGRATIONS = {
@@ -71,7 +75,7 @@ class ScriptCollectives:
         # Observe all threads, because a parameter server steps its optimizer in its own thread.
         enter(observe_collectives(self._on_collective, any_thread=True))
         reason = "Refuse an optimizer that communicates in its step"
-        for optimizer_class in definers(Optimizer, "step"):
+        for optimizer_class in classes_defining(Optimizer, "step"):
             if not optimizer_class.__module__.startswith(_TRUSTED_MODULES):
                 enter(wrap(optimizer_class, "step", _step_optimizer, reason))
 
@@ -89,16 +93,16 @@ class ScriptCollectives:
         if lockstep_matters and managed is self._all_managed[0]:
             for text in self._lockstep.warnings():
                 self._reporter.say_once(text)
-        observed_before, issued_before = self._observed_calls, world_collectives()
+        observed_before, issued_before = self._observed_calls, count_world_collectives()
         loss = managed.step(closure)
         # A closure or FSDP2 may issue collectives too, which the counter cannot tell apart.
         is_checked = self._is_watching and closure is None and not managed.is_sharded
         if (
             is_checked
-            and world_collectives() > issued_before
+            and count_world_collectives() > issued_before
             and self._observed_calls == observed_before
         ):
-            raise communicates(
+            raise communication_error(
                 managed.inner, "issues a functional or compiled collective in step()"
             )
         return loss
@@ -122,7 +126,9 @@ class ScriptCollectives:
         if not is_routed(optimizer) or any(
             managed.overlaps(optimizer) for managed in self._all_managed
         ):
-            raise communicates(optimizer, f"calls {call.operation} in step(), at {call.location}")
+            raise communication_error(
+                optimizer, f"calls {call.operation} in step(), at {call.location}"
+            )
 
 
 def _step_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
@@ -130,9 +136,9 @@ def _step_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs
     if args or kwargs:  # A closure is the script's code, which may communicate.
         call = inspect.signature(original).bind(optimizer, *args, **kwargs)
         if (closure := call.arguments.get("closure")) is not None:
-            call.arguments["closure"] = marked(_STEPPING, None)(closure)
+            call.arguments["closure"] = set_context_var(_STEPPING, None)(closure)
         args, kwargs = call.args[1:], call.kwargs
-    with marked(_STEPPING, optimizer):
+    with set_context_var(_STEPPING, optimizer):
         return original(optimizer, *args, **kwargs)
 
 
@@ -153,13 +159,13 @@ class Lockstep:
     def warnings(self) -> list[str]:
         """Return the warnings that are due. Call this once per step."""
         calls, self.calls = self.calls, {}
-        issued_before, self._issued = self._issued, world_collectives()
+        issued_before, self._issued = self._issued, count_world_collectives()
         self._streaks = {location: self._streaks.get(location, 0) + 1 for location in calls}
         only_unobserved = self._issued > issued_before and not calls
         self._unobserved_streak = self._unobserved_streak + 1 if only_unobserved else 0
-        due = [calls[key] for key, steps in self._streaks.items() if steps == SYNCHRONIZED_STEPS]
+        due = [calls[key] for key, steps in self._streaks.items() if steps == WARN_AFTER_STEPS]
         texts = [*map(self._warning_for_call, due)]
-        if self._unobserved_streak == SYNCHRONIZED_STEPS:
+        if self._unobserved_streak == WARN_AFTER_STEPS:
             texts.append(self._format_warning("a functional or compiled collective"))
         return texts
 
@@ -178,7 +184,7 @@ class Lockstep:
         )
 
 
-def communicates(optimizer: Optimizer, how: str) -> RunError:
+def communication_error(optimizer: Optimizer, how: str) -> RunError:
     """Return the error for an optimizer that relies on DDP. `how` says what it does."""
     return RunError(
         f"{type(optimizer).__name__} needs the same gradient on all ranks, because it {how}; use "

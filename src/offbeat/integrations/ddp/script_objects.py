@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 
 from ...util.errors import RunError
 from .._common import parameters_of
-from .managed_optimizer import unwrapped
-from .script_collectives import communicates
+from .managed_optimizer import unwrap_ddp
+from .script_collectives import communication_error
 
 
 @dataclass
@@ -47,8 +47,9 @@ class Wrapper:
         before, self.checksum = self.checksum, torch.stack(sums) if sums else None
         if before is not None and self.checksum is not None and not before.equal(self.checksum):
             raise RunError(
-                f"the parameters of {type(unwrapped(wrapper)).__name__} change, but no torch.optim."
-                "Optimizer holds them, so they would train with plain DDP; use an optimizer"
+                f"the parameters of {type(unwrap_ddp(wrapper)).__name__} change, but no "
+                "torch.optim.Optimizer holds them, so they would train with plain DDP; use an "
+                "optimizer"
             )
 
 
@@ -68,7 +69,7 @@ class ScriptObjects:
     def wrappers_of(self, optimizer: Optimizer) -> list[nn.Module]:
         """Return one wrapper for each module that has parameters in the optimizer."""
         optimized = parameters_of(optimizer)
-        by_module = {unwrapped(wrapper): wrapper for wrapper in self.wrappers}
+        by_module = {unwrap_ddp(wrapper): wrapper for wrapper in self.wrappers}
         return [each for each in by_module.values() if not optimized.isdisjoint(each.parameters())]
 
     def initially_trainable(self, wrappers: Iterable[nn.Module]) -> list[Tensor]:
@@ -110,5 +111,7 @@ def inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     inner = [*by_id.values()]
     uncovered = parameters_of(optimizer).difference(*map(parameters_of, inner))
     if inner and any(parameter.requires_grad for parameter in uncovered):  # As with ZeRO.
-        raise communicates(optimizer, "gives only some parameters to the optimizer that it wraps")
+        raise communication_error(
+            optimizer, "gives only some parameters to the optimizer that it wraps"
+        )
     return inner

@@ -20,14 +20,14 @@ from torch.optim import Optimizer
 
 from ...distributed import at_exit
 from ...distributed.model.write_guard import is_distributed
-from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
+from ...util.callers import OWN_COLLECTIVES, is_called_from, set_context_var
 from ...util.errors import RunError
 from ...util.torch_private import DIVIDES_BY_WORLD, JOIN_THROWS, JOINABLES
-from .._common import parameters_of, unfrozen
+from .._common import parameters_of, temporarily_unfreeze
 from .environment import Settings, mark_wrapper
 from .failures import (
     ResumeCheck,
-    describe_loss,
+    describe_lost_rank,
     explain_lost_ranks,
     finish_at_exit,
     leave_process_group,
@@ -35,13 +35,13 @@ from .failures import (
     was_loaded,
 )
 from .frameworks import watch_end_of_training
-from .managed_optimizer import ManagedOptimizer, unwrapped
+from .managed_optimizer import ManagedOptimizer, unwrap_ddp
 from .reporting import Reporter
 from .restarts import will_restart
 from .routing import route, unrouted_class
 from .script_collectives import ScriptCollectives
 from .script_objects import ScriptObjects, Wrapper, inner_optimizers, trainable_parameters
-from .sharing import MAX_UNSHARED_STEPS, is_in_loop, nothing_shared
+from .sharing import MAX_UNSHARED_STEPS, is_in_shared_loop, nothing_shared_warning
 
 
 class _Stopped(RunError):
@@ -168,9 +168,9 @@ class Session:
 
     def _step(self, managed: ManagedOptimizer, closure: Any = None) -> Any:
         loss = self._collectives.step(managed, closure)
-        self._lacks_shared_loop = self._lacks_shared_loop and not is_in_loop()
+        self._lacks_shared_loop = self._lacks_shared_loop and not is_in_shared_loop()
         if self._lacks_shared_loop and managed.steps == MAX_UNSHARED_STEPS:
-            self._reporter.say_once(nothing_shared())
+            self._reporter.say_once(nothing_shared_warning())
         return loss
 
     def join(self, context: Join) -> bool:
@@ -198,7 +198,7 @@ class Session:
         )
 
     def _all_managed_of(self, wrappers: Iterable[nn.Module]) -> list[ManagedOptimizer]:
-        modules = set(map(unwrapped, wrappers))
+        modules = set(map(unwrap_ddp, wrappers))
         return [managed for managed in self._all_managed if not modules.isdisjoint(managed.modules)]
 
     def _find_abandoned(self) -> list[ManagedOptimizer]:
@@ -208,7 +208,7 @@ class Session:
         device = next(self._all_managed[0].modules[0].parameters()).device
         is_alive = [managed.owner() is not None for managed in self._all_managed]
         user_counts = torch.tensor(is_alive, dtype=torch.int32)
-        with marked(OWN_COLLECTIVES):
+        with set_context_var(OWN_COLLECTIVES):
             user_counts = user_counts.to(device)
             dist.all_reduce(user_counts)
         return [
@@ -233,7 +233,7 @@ class Session:
         resume = ResumeCheck(dist.group.WORLD)
         resume.announce([optimizer])
         # Include parameters that are frozen for now, as in a GAN while its other network trains.
-        with unfrozen(self._script.initially_trainable(wrappers)):
+        with temporarily_unfreeze(self._script.initially_trainable(wrappers)):
             managed = ManagedOptimizer(optimizer, wrappers, self._settings)
             self._all_managed.append(managed)
         at_exit.register(self._finish_at_exit)
@@ -307,7 +307,7 @@ class Session:
             # After a success, the monitor has stopped and no optimizer is left to abort.
             self._reporter.stop_monitor(succeeded=False)
             if self._all_managed:
-                self._reporter.aborted()
+                self._reporter.report_unsaved_consensus()
             while self._all_managed:
                 if (owner := self._all_managed[-1].owner()) is not None:
                     self._aborted[owner] = self._all_managed[-1]
@@ -322,7 +322,7 @@ class Session:
         is_wanted = settings.consensus_file and settings.method.survives_loss and not will_restart()
         if not (is_wanted and self._all_managed and isinstance(error, RuntimeError)):
             return
-        if describe_loss(error) or self._all_managed[0].lost_workers():
+        if describe_lost_rank(error) or self._all_managed[0].lost_workers():
             leave_process_group()
             with contextlib.suppress(RunError):
                 self._close(list(self._all_managed))
@@ -330,7 +330,7 @@ class Session:
 
     def _finish_after_success(self) -> None:
         if self._lacks_shared_loop and self._all_managed:
-            self._reporter.say_once(nothing_shared())
+            self._reporter.say_once(nothing_shared_warning())
         if self._reporter.monitor is not None:
             self._reporter.monitor.send_last_report()
         self._close(list(self._all_managed))

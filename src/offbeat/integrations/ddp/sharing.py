@@ -13,8 +13,8 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from ...distributed.sharing.batches import BatchLoop
-from ...distributed.sharing.loading import SHAREABLE, Prefetcher, is_stream, shards_of
-from ...distributed.sharing.loop import LOOPS
+from ...distributed.sharing.loading import SHAREABLE_LOADER, Prefetcher, is_stream, shards_of
+from ...distributed.sharing.loop import OPEN_LOOPS
 from ...util.callers import is_called_from
 from ...util.errors import RunError
 from .._common import LIGHTNING_CANNOT_SHARE
@@ -22,16 +22,18 @@ from .._common import LIGHTNING_CANNOT_SHARE
 MAX_UNSHARED_STEPS = 10
 """The number of steps outside a shared loop after which the user is warned."""
 _FALLBACK = "use --balance-batches with AllReduceSGD instead"
-_obstacle = f"the script does not train on {SHAREABLE}; use optimizer.share(range(steps)) in it"
+_obstacle = (
+    f"the script does not train on {SHAREABLE_LOADER}; use optimizer.share(range(steps)) in it"
+)
 """Why the latest loader that may be used for training is not shared, and what to do."""
 
 
-def is_in_loop() -> bool:
+def is_in_shared_loop() -> bool:
     """Return whether a loop is sharing batches, or has already reported why it cannot."""
-    return any(loop.has_joined or loop.is_declined for loop in LOOPS)
+    return any(loop.has_joined or loop.is_declined for loop in OPEN_LOOPS)
 
 
-def nothing_shared() -> str:
+def nothing_shared_warning() -> str:
     return f"--share-batches shares nothing, because {_obstacle}"
 
 
@@ -46,7 +48,7 @@ def _why_not_shareable(loader: DataLoader[Any]) -> str:
     sampler = loader.sampler if batch_sampler is None else batch_sampler
     sampler = sampler.sampler if type(sampler) is BatchSampler else sampler
     unsupported = type(loader if isinstance(sampler, DistributedSampler) else sampler)
-    return f"it needs {SHAREABLE}, and the script uses {unsupported.__name__}; {_FALLBACK}"
+    return f"it needs {SHAREABLE_LOADER}, and the script uses {unsupported.__name__}; {_FALLBACK}"
 
 
 def _refuse_lightning() -> None:

@@ -27,7 +27,7 @@ from ...grid.search import Score, Values, run_searches
 from ...methods import StochasticGradientPush
 from .. import clusters
 from ..planner import plan
-from ..results import BALANCED
+from ..results import BALANCED_SUFFIX
 from .jobs import Jobs, ScriptFailed, final_value
 
 _TIME_METRICS = ("compute_seconds", "wait_seconds")
@@ -56,13 +56,13 @@ class Result:
         return statistics.fmean(map(value, self.runs)) if self.runs else math.nan
 
 
-def with_balanced(methods: Mapping[str, Method]) -> dict[str, Method]:
+def with_balanced_variants(methods: Mapping[str, Method]) -> dict[str, Method]:
     """Add an entry with balanced batches after each method that supports them."""
     # Asynchronous methods, which can share batches, cannot balance them.
     return {
         label + suffix: method
         for label, method in methods.items()
-        for suffix in ([""] if method.can_share_batches else ["", BALANCED])
+        for suffix in ([""] if method.can_share_batches else ["", BALANCED_SUFFIX])
     }
 
 
@@ -150,7 +150,7 @@ def require_equal_steps(results: Sequence[Result]) -> None:
         )
 
 
-def add_gaps(results: Sequence[Result]) -> None:
+def add_loss_gaps(results: Sequence[Result]) -> None:
     """Record each run's loss minus that of the first method at the same seed and step."""
     note = "the loss is the mean over the last tenth of the steps so far"
     for result in results:
@@ -162,7 +162,7 @@ def add_gaps(results: Sequence[Result]) -> None:
             run.notes.append(f"{note}, and the gap is to {results[0].label} at the same step")
 
 
-def resolved(goal: Target, results: Sequence[Result]) -> Target:
+def resolve_target(goal: Target, results: Sequence[Result]) -> Target:
     """Fill in a missing target with the worst final value of the runs that improved."""
     # `resolve` uses each run's best value, so show it only the first and the last row.
     endpoints: list[Run] = []
@@ -192,10 +192,12 @@ def with_predicted_times(
     """
     runs = [run for result in results for run in result.runs]
     methods = {r.label: r.method for r in results if r.runs and not depends_on_timing(r.method)}
-    unbalanced = {label.removesuffix(BALANCED): method for label, method in methods.items()}
+    unbalanced = {label.removesuffix(BALANCED_SUFFIX): method for label, method in methods.items()}
     planned = _step_times(unbalanced, runs, cluster, step_seconds) if methods else {}
     # A plan has a balanced row only if that saves time.
-    times = {name: planned.get(name, planned[name.removesuffix(BALANCED)]) for name in methods}
+    times = {
+        name: planned.get(name, planned[name.removesuffix(BALANCED_SUFFIX)]) for name in methods
+    }
     return [
         replace(r, runs=[_with_step_time(run, times[r.label]) for run in r.runs], is_predicted=True)
         if r.label in times

@@ -24,12 +24,12 @@ from typing import Any
 import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
-from ...experiments.scripts import RESUMED
+from ...experiments.scripts import RESUMED_NOTE
 from ...util.files import atomic_write
-from ...util.formats import stamp, take_format
+from ...util.formats import format_entry, pop_format_version
 from ...util.labels import file_name
-from ..results import BALANCED
-from .workspace import anchored, working_copy
+from ..results import BALANCED_SUFFIX
+from .workspace import absolute_parent_path, working_copy
 
 MANIFEST = "script.json"
 """The file that records a comparison's settings, so that resuming with other ones is an error."""
@@ -45,7 +45,7 @@ class ScriptFailed(ValueError):
     """The script ended with an error, or did not train from the start."""
 
 
-def smoothed(rows: Sequence[Metrics]) -> list[Metrics]:
+def smooth_losses(rows: Sequence[Metrics]) -> list[Metrics]:
     """Replace each noisy loss with the mean over the last tenth of the steps up to its row.
 
     A window of fixed length would have the largest relative lag for the fastest method.
@@ -122,11 +122,11 @@ class Jobs:
         path = self.directory / MANIFEST
         if not any(self.directory.glob("jobs/*/finished")):
             with atomic_write(path) as part:
-                part.write_text(json.dumps(stamp("script comparison") | settings, indent=2))
+                part.write_text(json.dumps(format_entry("script comparison") | settings, indent=2))
             return
         try:
             saved = json.loads(path.read_bytes())
-            take_format("script comparison", saved, path)
+            pop_format_version("script comparison", saved, path)
             changed = [name for name, value in settings.items() if saved[name] != value]
         except (OSError, TypeError, KeyError, json.JSONDecodeError) as error:
             raise ValueError(f"{path} cannot be read ({error}); choose another --out") from None
@@ -139,7 +139,7 @@ class Jobs:
     def run(self, method: str, rate: float | None, seed: int) -> Run:
         """Run a job unless it has already finished, and return its `Run` with a smoothed loss.
 
-        `method` is the value of `--method`, followed by `BALANCED` to balance the batches.
+        `method` is the value of `--method`, followed by `BALANCED_SUFFIX` to balance the batches.
 
         Raises:
             ScriptFailed: If the job has no usable result.
@@ -159,7 +159,7 @@ class Jobs:
                 "train from scratch, with checkpoints in {out}, such as --checkpoint {out}/model.pt"
             )
         (folder / "finished").touch()
-        run.metrics = smoothed(run.metrics)
+        run.metrics = smooth_losses(run.metrics)
         self.warnings.setdefault(method, {}).update(_warnings(folder / "output.txt"))
         self.finished.append(run)
         return run
@@ -174,14 +174,14 @@ class Jobs:
         # "Near" means that the other run's loss fell by over 20%, and that this run starts at least
         # four fifths of the way down.
         is_warm = any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)
-        return RESUMED in run.notes or is_warm
+        return RESUMED_NOTE in run.notes or is_warm
 
     def _launch(self, method: str, folder: Path, placeholders: dict[str, str], seed: int) -> None:
         """Run the script once, in a copy of the working directory unless it takes {out}."""
         words = self._words
         for placeholder, value in (placeholders | {"{out}": str(folder / "out")}).items():
             words = [word.replace(placeholder, value) for word in words]
-        method_spec = method.removesuffix(BALANCED)
+        method_spec = method.removesuffix(BALANCED_SUFFIX)
         options = [f"--method={method_spec}", f"--seed={seed}", f"--out={folder / 'run'}"]
         options += [f"--metric={metric}" for metric in self.metrics]
         options += ["--balance-batches"] if method_spec != method else []
@@ -192,7 +192,7 @@ class Jobs:
             cwd = None
             if "{out}" not in self.command:
                 cwd = stack.enter_context(working_copy(folder / "out", skipped=MANIFEST))
-                words = [anchored(word) for word in words]
+                words = [absolute_parent_path(word) for word in words]
             command = [sys.executable, "-m", "offbeat", "launch", *options, *words]
             output = stack.enter_context(log.open("w"))
             process = subprocess.Popen(command, cwd=cwd, stdout=output, stderr=output)

@@ -72,6 +72,6 @@ def working_copy(place: Path, skipped: str) -> Generator[Path]:
                     copy.unlink()
 
 
-def anchored(word: str) -> str:
+def absolute_parent_path(word: str) -> str:
     """Make `../path` or `--option=../path` absolute, so that it still works from the copy."""
     return re.sub(r"(^|=)(?=\.\.(/|$))", lambda match: f"{match[1]}{os.getcwd()}/", word, count=1)

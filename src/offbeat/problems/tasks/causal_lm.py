@@ -14,7 +14,7 @@ from offbeat.problems.classification import accuracy
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Problem, Split, Summary
 from offbeat.problems.tasks.common import (
-    VARIES,
+    ANY_CLASSES,
     check_at_least,
     import_extra,
     perplexity,
@@ -51,7 +51,7 @@ class CausalLM(Problem):
     """
 
     summary: ClassVar[Summary | None] = Summary(
-        samples="any text", inputs="128 tokens", classes=VARIES, source="Hugging Face"
+        samples="any text", inputs="128 tokens", classes=ANY_CLASSES, source="Hugging Face"
     )
     imports: ClassVar[tuple[str, ...]] = ("transformers.modeling_utils",)
 

@@ -16,12 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.problems.problem import DataError
-from offbeat.textio.number_text import MISSING, is_number, plain
+from offbeat.textio.number_text import MISSING, is_number, replace_typography
 from offbeat.textio.tables import Cells, Table, is_missing
 
-FEW = 20
+MAX_LABELS = 20
 """Up to this many distinct, repeated values are taken to be labels rather than measurements."""
-IDENTIFIER = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
+IDENTIFIER_NAME = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
 """Matches column names that suggest identifiers, such as id, user_id and HouseId."""
 _PREFIXED_ID = re.compile(r"[A-Z][A-Za-z]{0,3}[-_/]?\d{3,}")  # Such as C536379 or INV-001.
 _MISSING_TEXT = MISSING - {"-", "none"}  # These two may be real categories.
@@ -161,7 +161,7 @@ class Categories:
 Column = Numbers | Categories
 
 
-def by_majority(table: Table, name: str) -> Column:
+def type_by_majority(table: Table, name: str) -> Column:
     """Return numbers if most cells are numeric, else categories, without further checks."""
     return Numbers(name) if table.is_numeric(name) else Categories(name)
 
@@ -170,7 +170,7 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
     """Return the type of a column.
 
     `times` enables times of day, and dates with a dotted time such as 18.00.00. Data version 2
-    has neither, and version 1 uses `by_majority` instead; see `user_data`.
+    has neither, and version 1 uses `type_by_majority` instead; see `user_data`.
 
     Raises:
         DataError: if the type is ambiguous. The message gives an example and the option to set.
@@ -201,11 +201,11 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
     # Most cells are numbers, but some are not. Those are typos unless one of these cases applies.
     distinct = len(cells.values)
     # There are few values, such as 1, 2 and "3+", and each non-number occurs more than once.
-    are_labels = distinct <= FEW and cells.counts()[non_numbers].min() > 1
+    are_labels = distinct <= MAX_LABELS and cells.counts()[non_numbers].min() > 1
     # There are too many non-numbers for typos, and nearly all values look like codes.
     are_codes = len(non_numbers) > max(3, distinct / 50) and _mostly(sample, _is_code, 0.95)
     # Identifiers may have only a few codes, such as the invoice C536379 among 536365 and others.
-    is_id = IDENTIFIER.fullmatch(name) or all(
+    is_id = IDENTIFIER_NAME.fullmatch(name) or all(
         _PREFIXED_ID.fullmatch(cells.values[k]) for k in non_numbers
     )
     if are_labels or are_codes or (is_id and all(map(_is_code, sample))):
@@ -263,7 +263,7 @@ def _cell_error(table: Table, name: str, k: int, reason: str, remedy: str) -> Da
 
 def _split_amount(text: str) -> tuple[str, str] | None:
     """Split an amount such as "5 kg" into ("5", "kg"). Brackets, as in ($5), mean negative."""
-    if (match := _AMOUNT.fullmatch(plain(text))) is None:
+    if (match := _AMOUNT.fullmatch(replace_typography(text))) is None:
         return None
     bracket, sign, before, number, after = match.groups("")
     number = ("-" if bracket else sign) + number
@@ -286,7 +286,7 @@ def _infer_amounts(table: Table, name: str) -> Amounts | None:
             formatted += amount is not None and not is_number(text)
     units = [unit for unit in by_unit if unit]
     is_money = bool(units) and all(re.match(f"%|{_CURRENCY}", unit) for unit in units)
-    has_many_values = len(cells.values) > FEW
+    has_many_values = len(cells.values) > MAX_LABELS
     mostly_formatted = 2 * formatted > len(cells.values) - invalid
     lacks_some_units = "" in by_unit and bool(units) and not is_money
     # The suffixes are not units if there are many kinds, or if few values have one, except money.

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from offbeat.problems.problem import DataError
 from offbeat.problems.tasks.column_types import (
-    FEW,
-    IDENTIFIER,
+    IDENTIFIER_NAME,
+    MAX_LABELS,
     Amounts,
     Categories,
     Column,
@@ -36,7 +36,7 @@ _SERIAL_NUMBER = re.compile(r"(.*[ _.-])?[Nn][or]\.?")  # Names such as "No." an
 
 def is_identifier(table: Table, name: str, version: int) -> bool:
     """Return whether a column is named like an ID and has no repeated value."""
-    match = IDENTIFIER.fullmatch(name) or (version > 1 and _SERIAL_NUMBER.fullmatch(name))
+    match = IDENTIFIER_NAME.fullmatch(name) or (version > 1 and _SERIAL_NUMBER.fullmatch(name))
     return bool(match) and is_unique(table, name)
 
 
@@ -67,7 +67,7 @@ def note_free_text(table: Table, name: str, rows: NDArray[Any]) -> None:
     cells = Categories(name).read(table)
     counts = np.bincount(cells.codes[rows], minlength=len(cells.values))[cells.where(bool)]
     num_unique = (counts == 1).sum()
-    if num_unique > max(FEW, counts.sum() / 2):
+    if num_unique > max(MAX_LABELS, counts.sum() / 2):
         note(
             f"{table.source}: {table.describe(name)} looks like free text or IDs: {num_unique:,} "
             f"of {counts.sum():,} values are unique. Each is a category, so the model cannot learn "
@@ -230,7 +230,7 @@ class Target:
                 "to classification"
             )
         if task == "auto" and not is_text:
-            are_few_integers = repeated and len(values) <= FEW and not (values % 1).any()
+            are_few_integers = repeated and len(values) <= MAX_LABELS and not (values % 1).any()
             task = "classification" if are_few_integers else "regression"
         self.classes: list[Any] = [] if task == "regression" else values.tolist()
         if is_text:
@@ -262,7 +262,7 @@ class Target:
         if task == "regression":
             return column if isinstance(column, Amounts) else Numbers(name)
         if isinstance(column, Amounts):
-            max_classes = min(FEW, len(table) // 2)
+            max_classes = min(MAX_LABELS, len(table) // 2)
             is_label = task == "classification" or len(table.cells(name).values) <= max_classes
             return Categories(name) if is_label else column
         if type(column) is Numbers:  # Dates and times, which are subclasses, become categories.

@@ -11,7 +11,7 @@ import torch
 
 from offbeat.util.notices import say
 
-VARIES = "any"
+ANY_CLASSES = "any"
 """The value of `Summary.classes` for a problem whose classes depend on the user's files."""
 
 _say_once = functools.cache(say)

@@ -18,19 +18,19 @@ from offbeat.problems.datasets import DatasetSplit
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.images import crop_and_flip
 from offbeat.problems.problem import Data, DataError, Summary
-from offbeat.problems.tasks.common import VARIES, check_at_least, note, store_paths_as_text
+from offbeat.problems.tasks.common import ANY_CLASSES, check_at_least, note, store_paths_as_text
 from offbeat.problems.tasks.image_layout import (
     find_splits,
     folders,
-    images,
+    image_files,
     named_splits,
-    unwrapped,
+    skip_wrappers,
 )
 from offbeat.problems.tasks.user_data import TEST_FRACTION, UserData
 from offbeat.system.cores import available_cores
 from offbeat.util.fields import OMIT_DEFAULT, Default
 from offbeat.util.file_cache import file_cache
-from offbeat.util.notices import noticed
+from offbeat.util.notices import remind_while_waiting
 
 _IMAGENET_MEANS, _IMAGENET_DEVIATIONS = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
@@ -62,7 +62,7 @@ class ImageFolder(UserData, Classification):
     """
 
     summary: ClassVar[Summary | None] = Summary(
-        samples="any images", inputs="3x32x32", classes=VARIES, source="--problem.path"
+        samples="any images", inputs="3x32x32", classes=ANY_CLASSES, source="--problem.path"
     )
     imports: ClassVar[tuple[str, ...]] = ("PIL.ImageOps",)
 
@@ -161,7 +161,7 @@ class _LabeledImages:
     def __init__(
         self, root: Path, size: int, inspection: "_Inspection", classes: list[str] | None = None
     ) -> None:
-        listed = {folder.name: sorted(images(folder)) for folder in folders(root)}
+        listed = {folder.name: sorted(image_files(folder)) for folder in folders(root)}
         by_class = {name: files for name, files in listed.items() if files}
         if not by_class or (classes is None and len(by_class) < 2):
             contents = f"only the class {min(by_class)!r}" if by_class else "no labeled images"
@@ -202,7 +202,7 @@ class _Inspection:
         """
         chunks = [self.files[k : k + 256] for k in range(0, len(self.files), 256)]
         with (
-            noticed(f"checking {len(self.files):,} images"),
+            remind_while_waiting(f"checking {len(self.files):,} images"),
             ThreadPoolExecutor(available_cores()) as pool,
         ):
             by_chunk = pool.map(lambda files: [*map(_peak_or_error, files)], chunks)
@@ -243,12 +243,12 @@ def _scan(
         train, *others = find_splits(root) if version > 1 else named_splits(root)
     if version == 1:
         inspection.bits = 16  # Filling the cached property skips the inspection.
-    train_images = _LabeledImages(unwrapped(train) if version > 1 else train, size, inspection)
+    train_images = _LabeledImages(skip_wrappers(train) if version > 1 else train, size, inspection)
     datasets, classes = [train_images], train_images.classes
     for folder in others:
         # If no subdirectory is a class, the classes may be inside a wrapper directory.
         if version > 1 and not {child.name for child in folders(folder)} & set(classes):
-            folder = unwrapped(folder)
+            folder = skip_wrappers(folder)
         if folders(folder):
             datasets.append(_LabeledImages(folder, size, inspection, classes))
         else:

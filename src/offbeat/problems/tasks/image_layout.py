@@ -49,7 +49,7 @@ def find_splits(root: Path) -> list[Path]:
     Raises:
         DataError: if directories look like splits, but their names do not identify them.
     """
-    root = unwrapped(root)
+    root = skip_wrappers(root)
     children = folders(root)
     if (exact := named_splits(root)) != [root]:
         # If only `train` has an exact name, look for others with names such as `test_set`.
@@ -57,7 +57,7 @@ def find_splits(root: Path) -> list[Path]:
     else:
         # No name is exact. Splits such as seg_train and seg_test still contain the same classes.
         classes = {
-            f: {c.name for c in folders(unwrapped(f))} for f in children if not _has_images(f)
+            f: {c.name for c in folders(skip_wrappers(f))} for f in children if not _has_images(f)
         }
         largest = max(classes.values(), key=len, default=set[str]())
         # A directory looks like a split if it has more than half of the largest set of classes.
@@ -96,7 +96,7 @@ def _splits_by_words(children: Sequence[Path], train_candidates: Sequence[Path])
     return chosen if is_clear and train[0] in train_candidates else []
 
 
-def unwrapped(root: Path) -> Path:
+def skip_wrappers(root: Path) -> Path:
     """Descend through wrapper directories with one subdirectory, as left by extracted archives."""
     while len(inner := folders(root)) == 1 and not inner[0].is_symlink():
         if _has_images(inner[0]) or not folders(inner[0]):
@@ -122,7 +122,7 @@ def folders(root: Path) -> list[Path]:
     return [root / name for name in sorted(e.name for e in _entries(root) if e.is_dir())]
 
 
-def images(folder: Path) -> Iterator[str]:
+def image_files(folder: Path) -> Iterator[str]:
     """Yield the image files at any depth below a directory."""
     for entry in _entries(folder):
         if not entry.is_dir():
@@ -130,4 +130,4 @@ def images(folder: Path) -> Iterator[str]:
                 yield entry.path
         # Skip a link to a parent directory, which would recurse forever.
         elif not (entry.is_symlink() and any(p.samefile(entry) for p in Path(entry).parents)):
-            yield from images(Path(entry))
+            yield from image_files(Path(entry))

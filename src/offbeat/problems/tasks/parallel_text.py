@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from offbeat.models.translation import BOS, EOS, PAD
-from offbeat.problems.batch import IGNORED, Batch
+from offbeat.problems.batch import IGNORE_INDEX, Batch
 from offbeat.problems.problem import DataError
 from offbeat.problems.samples import Samples
 from offbeat.problems.tasks.common import import_extra
@@ -68,7 +68,7 @@ class SentencePairs(Samples):
             for side in zip(*self.take(indices).pairs, strict=True)
         )
         prefixes = [[BOS, *tokens[:-1]] for tokens in targets]
-        return (self._pad(sources, PAD), self._pad(prefixes, PAD)), self._pad(targets, IGNORED)
+        return (self._pad(sources, PAD), self._pad(prefixes, PAD)), self._pad(targets, IGNORE_INDEX)
 
     def take(self, indices: Tensor) -> Self:
         return replace(self, pairs=[self.pairs[index] for index in indices.tolist()])
@@ -81,7 +81,7 @@ class SentencePairs(Samples):
         return torch.tensor([row + [value] * (width - len(row)) for row in rows]).to(self.device)
 
 
-def find_side(prefix: str, language: str) -> Path | None:
+def find_language_file(prefix: str, language: str) -> Path | None:
     """Return the file PREFIX.LANGUAGE, which may be compressed, or None."""
     paths = (Path(f"{prefix}.{language}{suffix}").expanduser() for suffix in _FILE_SUFFIXES)
     return next((path for path in paths if path.is_file()), None)

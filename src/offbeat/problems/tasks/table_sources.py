@@ -34,7 +34,7 @@ class FrameName(str):
     frame: Any
 
 
-def named(source: Any) -> Any:
+def wrap_dataframe(source: Any) -> Any:
     """Replace a DataFrame by a `FrameName` that holds a copy of it."""
     pandas: Any = sys.modules.get("pandas")
     if pandas is None or not isinstance(source, pandas.DataFrame):

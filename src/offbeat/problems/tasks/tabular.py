@@ -25,7 +25,7 @@ from offbeat.problems.classification import accuracy
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.partition import group_numbers
 from offbeat.problems.problem import Accumulator, Data, DataError, Problem, Split, Summary
-from offbeat.problems.tasks.column_types import Categories, Column, by_majority, infer
+from offbeat.problems.tasks.column_types import Categories, Column, infer, type_by_majority
 from offbeat.problems.tasks.columns import (
     Features,
     Target,
@@ -34,13 +34,13 @@ from offbeat.problems.tasks.columns import (
     is_unique,
     note_free_text,
 )
-from offbeat.problems.tasks.common import VARIES, check_at_least, note, store_paths_as_text
+from offbeat.problems.tasks.common import ANY_CLASSES, check_at_least, note, store_paths_as_text
 from offbeat.problems.tasks.table_sources import (
     FrameName,
     Source,
     is_header_data,
-    named,
     open_table,
+    wrap_dataframe,
 )
 from offbeat.problems.tasks.user_data import TEST_FRACTION, DataVersion, UserData
 from offbeat.textio.tables import Decimal, Table
@@ -87,7 +87,7 @@ class CSV(UserData, Problem):
     """
 
     summary: ClassVar[Summary | None] = Summary(
-        samples="any table", inputs="columns", classes=VARIES, source="--problem.path"
+        samples="any table", inputs="columns", classes=ANY_CLASSES, source="--problem.path"
     )
     imports: ClassVar[tuple[str, ...]] = ("sklearn.impute", "sklearn.preprocessing")
 
@@ -114,7 +114,7 @@ class CSV(UserData, Problem):
     def __post_init__(self) -> None:
         super().__post_init__()
         store_paths_as_text(self)
-        vars(self).update(path=named(self.path), test=named(self.test))
+        vars(self).update(path=wrap_dataframe(self.path), test=wrap_dataframe(self.test))
         for name, types, expected in (
             ("path", str, "a file name or a pandas DataFrame"),
             ("test", str | None, "a file name or a pandas DataFrame"),
@@ -170,7 +170,7 @@ class CSV(UserData, Problem):
     def predict(self, model: nn.Module, path: Source | Path) -> list[Any]:
         """Return the class label, or the value in the target's units, for each row of a table."""
         fitted = _load.latest(self)
-        source = os.fspath(path) if isinstance(path, Path) else named(path)
+        source = os.fspath(path) if isinstance(path, Path) else wrap_dataframe(path)
         inputs = fitted.features.encode(_read(self, source, fitted.has_header))
         outputs = model(inputs.to(next(model.parameters()).device)).cpu()
         if classes := fitted.target.classes:
@@ -237,7 +237,7 @@ def _column_name(table: Table, column: str | int) -> str:
 
 def _column_type(problem: CSV, table: Table, name: str) -> Column:
     if problem._version == 1:
-        return by_majority(table, name)
+        return type_by_majority(table, name)
     return infer(table, name, problem.dayfirst, times=problem._version > 2)
 
 
@@ -253,7 +253,9 @@ def _make_target(problem: CSV, table: Table) -> Target:
     task = "classification" if is_labels and problem._version > 1 else "auto"
     task = task if problem.task == "auto" else problem.task
     column = (
-        by_majority(table, name) if task == "classification" else _column_type(problem, table, name)
+        type_by_majority(table, name)
+        if task == "classification"
+        else _column_type(problem, table, name)
     )
     return Target(table, column, task)
 
@@ -274,7 +276,9 @@ def _select_inputs(problem: CSV, table: Table, target: str) -> tuple[list[Column
             unused.append(name)
             continue
         column = (
-            by_majority(table, name) if name in categorical else _column_type(problem, table, name)
+            type_by_majority(table, name)
+            if name in categorical
+            else _column_type(problem, table, name)
         )
         if not chosen and isinstance(column, Categories) and is_unique(table, name):
             unused.append(name)

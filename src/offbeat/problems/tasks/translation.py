@@ -10,9 +10,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from offbeat.models.translation import TranslationTransformer
-from offbeat.problems.batch import IGNORED
+from offbeat.problems.batch import IGNORE_INDEX
 from offbeat.problems.classification import accuracy
-from offbeat.problems.fetch import folders_of, obtain, present
+from offbeat.problems.fetch import files_exist, obtain_files, search_folders
 from offbeat.problems.holdout import hold_out
 from offbeat.problems.problem import Data, DataError, Problem, Summary
 from offbeat.problems.samples import Samples, Split
@@ -27,7 +27,7 @@ from offbeat.problems.tasks.parallel_text import (
     MIN_VOCABULARY,
     SentencePairs,
     Subwords,
-    find_side,
+    find_language_file,
     read_pairs,
 )
 from offbeat.util.file_cache import file_cache
@@ -137,15 +137,17 @@ class Translation(Problem):
 
     def available(self) -> bool:
         if self.train is not None:
-            return all(find_side(self.train, side) for side in (self.source, self.target))
-        return present(multi30k.FILES, folders_of("multi30k", self.data_dir, multi30k.SUBFOLDERS))
+            return all(find_language_file(self.train, side) for side in (self.source, self.target))
+        return files_exist(
+            multi30k.FILES, search_folders("multi30k", self.data_dir, multi30k.SUBFOLDERS)
+        )
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        tokens = targets[targets != IGNORED]
+        tokens = targets[targets != IGNORE_INDEX]
         return F.cross_entropy(outputs, tokens, label_smoothing=self.label_smoothing)
 
     def evaluate(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        tokens = targets[targets != IGNORED]
+        tokens = targets[targets != IGNORE_INDEX]
         loss = F.cross_entropy(outputs, tokens).item()
         return {"loss": loss, "accuracy": accuracy(outputs, tokens)}
 
@@ -176,7 +178,9 @@ class Translation(Problem):
 
 
 def _user_files(prefixes: Sequence[str | None], languages: Sequence[str], *_: object) -> list[Path]:
-    sides = (find_side(prefix, side) for prefix in prefixes if prefix for side in languages)
+    sides = (
+        find_language_file(prefix, side) for prefix in prefixes if prefix for side in languages
+    )
     return [path for path in sides if path is not None]
 
 
@@ -193,7 +197,7 @@ def _load(
     """Read the pairs and learn the vocabulary. `prefixes` are for training, validation and test."""
     files = [[] if prefix is None else _language_files(prefix, languages) for prefix in prefixes]
     if not files[0]:
-        paths = obtain(
+        paths = obtain_files(
             "multi30k", multi30k.FILES, data_dir=data_dir, subfolders=multi30k.SUBFOLDERS
         )
         # `paths` has a German and an English file per split. Put the source language first.
@@ -218,7 +222,7 @@ def _load(
 def _language_files(prefix: str, languages: tuple[str, str]) -> list[Path]:
     paths: list[Path] = []
     for language in languages:
-        if (path := find_side(prefix, language)) is None:
+        if (path := find_language_file(prefix, language)) is None:
             raise DataError(
                 f"{prefix}.{language} does not exist; give the path without the language, and "
                 "set source and target to the extensions of the two files"

@@ -15,7 +15,7 @@ import numpy as np
 
 from ...analysis.ball import MAX_SPREAD, MAX_TOP_RATIO
 from ...charts.model import Chart, Exhibits, Mark, Panel, Position, Series, Table
-from ...experiments.outcome import tally
+from ...experiments.outcome import summarize_labels
 from ...sweep import Row, Rows
 from ..runs.curves import grid_rows
 from .results import TITLES, Results
@@ -181,7 +181,7 @@ def _lines(
     series = [
         replace(
             _series(name, [curves[run] for run in runs if run in curves]),
-            note=tally([results.member(run).shortfall for run in runs]),
+            note=summarize_labels([results.member(run).shortfall for run in runs]),
         )
         for name, runs in results.groups.items()
     ]

@@ -23,11 +23,11 @@ from ...analysis import (
     SpectralDensity,
 )
 from ...charts.summary import Summary
-from ...experiments.outcome import tally
+from ...experiments.outcome import summarize_labels
 from ...textio.csv_output import write_rows
 from ...textio.text import read_text
 from ...util.files import atomic_write
-from ...util.formats import FormatError, stamp, take_format
+from ...util.formats import FormatError, format_entry, pop_format_version
 
 TITLES = {
     "loss": "loss",
@@ -124,7 +124,10 @@ class Results:
         for key, values in self.columns(paired=True).items():
             by_run = dict(zip(self.analyses, values, strict=True))
             table[TITLES[key]] = [_cell([by_run[n] for n in runs]) for runs in self.groups.values()]
-        short = [tally([self.member(n).shortfall for n in runs]) for runs in self.groups.values()]
+        short = [
+            summarize_labels([self.member(n).shortfall for n in runs])
+            for runs in self.groups.values()
+        ]
         if any(short):
             table["runs that fell short"] = [text or "-" for text in short]
         return table
@@ -139,7 +142,7 @@ class Results:
         }
         write_rows(directory / "analysis.csv", columns, zip(*columns.values(), strict=True))
         document = {
-            **stamp("analysis"),
+            **format_entry("analysis"),
             "settings": asdict(self.settings),
             "runs": [
                 {"run": name, "directory": self.directories.get(name), "summary": result.summary()}
@@ -160,7 +163,7 @@ class Results:
         path = directory / "analysis.json"
         text = read_text(path)
         try:
-            take_format("analysis", saved := json.loads(text), path)
+            pop_format_version("analysis", saved := json.loads(text), path)
             return Results(
                 Settings(**saved["settings"]),
                 {str(run["run"]): _from_json(Analysis, run) for run in saved["runs"]},

@@ -14,7 +14,7 @@ import numpy as np
 
 from ...charts.model import Chart, Exhibits, Mark, Panel, Series, Table
 from ...hogwild import Outcome
-from .table import Row, about, by_problem, columns, key, rows
+from .table import Row, by_problem, columns, definitions, describe_problem, rows
 
 PERCENTILES = (1, 2, 5, 10, 20, 50, 100)
 """The shares of the most often written parameters for which collisions are plotted."""
@@ -26,7 +26,7 @@ def hogwild_exhibits(outcomes: Sequence[Outcome]) -> Exhibits:
     tables: dict[str, Table] = {}
     for k, (problem, group) in enumerate(by_problem(outcomes).items(), 1):
         titles, cells = columns(group)
-        caption = " ".join([f"{about(group[0].outcome)}.", *key(group)])
+        caption = " ".join([f"{describe_problem(group[0].outcome)}.", *definitions(group)])
         tables[f"results-{k}"] = Table(
             problem, titles, cells, caption, stub=2
         )  # Two label columns.

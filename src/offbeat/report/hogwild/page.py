@@ -13,7 +13,7 @@ from ...hogwild import Outcome
 from ..html.document import embed, write_document
 from . import published
 from .figures import charts, hogwild_exhibits
-from .table import about, by_problem, columns, key, notes, rows
+from .table import by_problem, columns, definitions, describe_problem, notes, rows
 
 
 def write_pages(outcomes: Sequence[Outcome], directory: Path | str, command: str) -> list[Path]:
@@ -42,10 +42,10 @@ def write_page(outcomes: Sequence[Outcome], path: Path | str, command: str | Non
         groups.append(
             {
                 "problem": problem,
-                "about": about(group[0].outcome),
+                "about": describe_problem(group[0].outcome),
                 "titles": titles,
                 "lines": lines,
-                "notes": [" ".join(key(group)), *notes(group)],
+                "notes": [" ".join(definitions(group)), *notes(group)],
             }
         )
     return write_document(

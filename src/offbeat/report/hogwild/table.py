@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.markup import escape
 
 from ...hogwild import Outcome
-from ..columns import Column, fitted
+from ..columns import Column, fit_tables
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,13 +94,13 @@ def columns(group: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
     return titles, [[row.get(title, "") for title in titles] for row in cells]
 
 
-def about(outcome: Outcome) -> str:
+def describe_problem(outcome: Outcome) -> str:
     """Describe the problem's size and sparsity, and its optimum if known."""
     optimum = "" if outcome.optimum is None else f", optimal objective {outcome.optimum:.4g}"
     return f"{outcome.edges:,} samples, {outcome.sparsity}{optimum}"
 
 
-def key(group: Sequence[Row]) -> list[str]:
+def definitions(group: Sequence[Row]) -> list[str]:
     """Return the definitions of a table's symbols and columns."""
     symbols = (
         "Omega is the largest number of parameters that one sample touches. Delta is the largest "
@@ -138,16 +138,18 @@ def print_outcomes(outcomes: Sequence[Outcome], out: Console) -> None:
     """Print one table per problem."""
     for problem, group in by_problem(outcomes).items():
         # Settings may contain brackets, which Rich would read as markup.
-        out.print(f"[bold]{escape(problem)}[/bold]: {about(group[0].outcome)}", highlight=False)
+        out.print(
+            f"[bold]{escape(problem)}[/bold]: {describe_problem(group[0].outcome)}", highlight=False
+        )
         titles, lines = columns(group)
         scheme, workers, *rest = (
             Column(title=title, cells=cells, justify="left" if title == "scheme" else "right")
             for title, cells in zip(titles, zip(*lines, strict=True), strict=True)
         )
-        for table in fitted([scheme, workers], rest, out.width):
+        for table in fit_tables([scheme, workers], rest, out.width):
             out.print(table)
         for note in notes(group):
             out.print(f"({note})", markup=False, highlight=False, soft_wrap=True)
         out.print()
-    for text in key(rows(outcomes)):
+    for text in definitions(rows(outcomes)):
         out.print(text, markup=False, highlight=False)

@@ -13,14 +13,14 @@ Packed = dict[str, str]
 """Plotly's typed array format: the dtype, the bytes in base64, and the shape if not 1-D."""
 
 
-def packed(values: ArrayLike, dtype: str = "f8") -> Packed:
+def pack(values: ArrayLike, dtype: str = "f8") -> Packed:
     """Encode values as a little-endian typed array. Unlike JSON numbers, it can hold NaN."""
     array = np.asarray(values, dtype=np.dtype(dtype).newbyteorder("<"))
     form = {"dtype": dtype, "bdata": base64.b64encode(array.tobytes()).decode()}
     return form if array.ndim == 1 else form | {"shape": ", ".join(map(str, array.shape))}
 
 
-def binned(
+def bin_totals(
     starts: NDArray[Any], ends: NDArray[Any], amounts: ArrayLike, edges: NDArray[np.float64]
 ) -> NDArray[np.float64]:
     """Spread each amount evenly from its start to its end, and return the total in each bin.
@@ -49,7 +49,7 @@ def binned(
     return np.maximum(np.diff(np.interp(edges, times, running_total)), 0.0)
 
 
-def binned_by(
+def bin_totals_by(
     groups: Sequence[int],
     keys: NDArray[Any],
     starts: NDArray[Any],
@@ -57,7 +57,7 @@ def binned_by(
     amounts: ArrayLike,
     edges: NDArray[np.float64],
 ) -> NDArray[np.float64]:
-    """Apply `binned` to the rows whose key equals each group. Returns shape (groups, bins)."""
+    """Apply `bin_totals` to the rows whose key equals each group. Returns shape (groups, bins)."""
     sizes = np.broadcast_to(np.asarray(amounts, dtype=float), keys.shape)
-    rows = [binned(starts[keys == g], ends[keys == g], sizes[keys == g], edges) for g in groups]
+    rows = [bin_totals(starts[keys == g], ends[keys == g], sizes[keys == g], edges) for g in groups]
     return np.stack(rows)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from ...experiments.runs import Run
-from .arrays import binned, binned_by, packed
+from .arrays import bin_totals, bin_totals_by, pack
 from .progress import node_names
 
 BINS = 120
@@ -29,16 +29,17 @@ def network_data(run: Run) -> dict[str, Any] | None:
     nodes = range(len(hosts))
     columns = {"out": messages["source"], "in": messages["to"]}
     rates = {
-        direction: binned_by(nodes, column, starts, ends, messages["bytes"], edges) / bin_seconds
+        direction: bin_totals_by(nodes, column, starts, ends, messages["bytes"], edges)
+        / bin_seconds
         for direction, column in columns.items()
     }
     return {
         "nodes": node_names(run),
-        "seconds": packed((edges[:-1] + edges[1:]) / 2),
+        "seconds": pack((edges[:-1] + edges[1:]) / 2),
         "width": float(bin_seconds),
-        "total": packed(binned(starts, ends, messages["bytes"], edges) / bin_seconds),
-        "out": packed(rates["out"], "f4"),
-        "in": packed(rates["in"], "f4"),
+        "total": pack(bin_totals(starts, ends, messages["bytes"], edges) / bin_seconds),
+        "out": pack(rates["out"], "f4"),
+        "in": pack(rates["in"], "f4"),
     }
 
 

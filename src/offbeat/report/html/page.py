@@ -3,7 +3,7 @@
 There is one section per problem, described by a `Ranking`. The `*_view` functions supply the
 template's variables, and the `*_data` functions the JSON that the page's scripts plot. The template
 and scripts are in assets/, and call the sections "groups". A *series* is a set of runs that differ
-only in their seed, and `Named` is a run with its display name.
+only in their seed, and `NamedRun` is a run with its display name.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ...experiments.setting_text import problem_name
 from ...textio import yaml12
 from ...util.files import atomic_write
 from ..runs.ranking import Ranking, rankings
-from ..runs.sources import Named, Sources
+from ..runs.sources import NamedRun, Sources
 from ..tables import rate_notes
 from .document import json_in_html, render_template
 from .network import network_data
 from .progress import fault_list, progress_data, progress_view
 from .staleness import staleness_data
 from .summary import MODES, grouped_notes, ranking_view, runs_view
-from .timeline import EVENTS, timeline_data
+from .timeline import MAX_EVENTS, timeline_data
 
 SCRIPTS = ("core.js", "ranking.js", "progress.js", "timeline.js", "detail.js", "main.js")
 
@@ -58,7 +58,9 @@ def write_report(
     """
     by_problem = rankings(runs, target, baseline)
     all_runs = [entry for ranking in by_problem for entry in ranking.named]
-    data = {"groups": [_section_data(ranking, EVENTS // len(all_runs)) for ranking in by_problem]}
+    data = {
+        "groups": [_section_data(ranking, MAX_EVENTS // len(all_runs)) for ranking in by_problem]
+    }
     page = render_template(
         "offbeat.report.html",
         "page.html.jinja",
@@ -80,7 +82,7 @@ def breakable(name: str) -> Markup:
     return Markup(re.sub(r"(?<=[a-z])(?=[A-Z])", "<wbr>", str(escape(name))))
 
 
-def _with_series(ranking: Ranking) -> list[tuple[Named, int]]:
+def _with_series(ranking: Ranking) -> list[tuple[NamedRun, int]]:
     """Return each run with the index of its series."""
     indices = [k for k, runs in enumerate(ranking.groups.values()) for _ in runs]
     return list(zip(ranking.named, indices, strict=True))
@@ -139,7 +141,7 @@ def _section_view(ranking: Ranking) -> dict[str, Any]:
     }
 
 
-def settings_text(named: Named) -> str:
+def settings_text(named: NamedRun) -> str:
     """Return the contents of the run's experiment.yaml."""
     if named.directory is not None:
         return (named.directory / "experiment.yaml").read_text(encoding="utf-8")
@@ -147,7 +149,7 @@ def settings_text(named: Named) -> str:
     return yaml12.dump(config)
 
 
-def repeat_command(named: Named) -> str:
+def repeat_command(named: NamedRun) -> str:
     """Return the command that repeats the run when started in the current working directory."""
     command = "simulate" if named.run.mode == "simulated" else "run"
     path = Path("experiment.yaml")
@@ -166,7 +168,7 @@ def _title(by_problem: Sequence[Ranking]) -> str:
     return f"{subject} on {problems}"
 
 
-def _subtitle(named: Sequence[Named]) -> str:
+def _subtitle(named: Sequence[NamedRun]) -> str:
     modes = sorted({MODES.get(entry.run.mode, entry.run.mode) for entry in named})
     seeds = sorted({entry.run.description.seed for entry in named})
     noun = "seed" if len(seeds) == 1 else "seeds"

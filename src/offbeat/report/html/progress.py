@@ -14,7 +14,13 @@ import numpy as np
 from ...charts.interactive import plotly_figure
 from ...charts.model import Mark, Series
 from ...core.trace import FAULT_KINDS
-from ...experiments.curves import AXES, MONITORED, curve_chart, metric_label, recorded
+from ...experiments.curves import (
+    DIAGNOSTIC_METRICS,
+    PROGRESS_COLUMNS,
+    curve_chart,
+    metric_label,
+    recorded_columns,
+)
 from ...experiments.runs import Run
 from ..runs.ranking import Ranking
 
@@ -24,7 +30,7 @@ DIAGNOSTICS = (
     "parameter_norm",
     "distance_from_start",
     "distance_to_optimum",
-    *MONITORED,
+    *DIAGNOSTIC_METRICS,
 )
 """The metrics that are hidden until selected."""
 
@@ -33,18 +39,18 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
     """Return the axes and metrics that these runs can be plotted with, the main metric first."""
     rows = [row for run in ranking.table.runs for row in run.metrics]
     main = ranking.target.metric
-    names = recorded(rows)
+    names = recorded_columns(rows)
     # Hide the consensus distance if it is only rounding error, as with identical parameters.
     if not any(row.consensus > 1e-5 for row in rows):
         names = [name for name in names if name != "consensus"]
     metrics = sorted(
-        (n for n in names if n not in AXES), key=lambda n: (n != main, n in DIAGNOSTICS)
+        (n for n in names if n not in PROGRESS_COLUMNS), key=lambda n: (n != main, n in DIAGNOSTICS)
     )
     titles = {name: metric_label(name, ranking.table.split) for name in metrics}
     return {
         "axes": {
             name: "time" if name == "seconds" else metric_label(name, ranking.table.split)
-            for name in AXES
+            for name in PROGRESS_COLUMNS
             if name in names and name != "steps"
         },
         "curves": [

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from ...core.trace import DELIVERED
 from ...experiments.runs import Run
-from .arrays import packed
+from .arrays import pack
 from .progress import node_names
 
 BINS = 60
@@ -35,9 +35,9 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
     return {
         "width": width,
         "max": largest,
-        "from": packed(np.arange(bins) * width, "i4"),
-        "counts": packed(counts, "i4"),
-        "total": packed(counts.sum(axis=0), "i4"),
+        "from": pack(np.arange(bins) * width, "i4"),
+        "counts": pack(counts, "i4"),
+        "total": pack(counts.sum(axis=0), "i4"),
         "nodes": [names[node] for node in nodes.tolist()],
         "means": [round(float(steps["staleness"][owners == n].mean()), 3) for n in nodes],
         "averaging": run.description.family == "decentralized",  # Adds a note to the plot.

@@ -3,7 +3,7 @@
 A `Ranking` holds the runs of one problem. Its `table` has an entry for each *series*, which is a
 set of runs that differ only in their seed. A cell is a pair of its text and its value for sorting.
 Among the columns, `measure` is the main metric, `own` lists the custom metrics, and
-`varying` the settings that differ between entries. `filled` drops the empty columns.
+`varying` the settings that differ between entries. `nonempty_columns` drops the empty columns.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from ...compare.table import ResultsTable
 from ...compare.target import incomplete
 from ...experiments.outcome import stop_text
-from ..runs.ranking import CHOSEN, Ranking
+from ..runs.ranking import CHOSEN_TARGET_NOTE, Ranking
 
 SHOWN_METHODS = 4
 """The number of top methods whose curves are shown initially, in addition to the baseline."""
@@ -44,9 +44,11 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
     """Return the opening table, with the best method first."""
     table = ranking.table
     timed = ("seconds_to_target", "speedup", "samples_to_target")
-    names = table.filled(*timed, table.measure, *table.own, *table.varying, "lr", "sent")
+    names = table.nonempty_columns(*timed, table.measure, *table.own, *table.varying, "lr", "sent")
     columns = [table.columns[name] for name in names]
-    target_note = [f"{CHOSEN} Use --target to choose another."] if ranking.is_chosen else []
+    target_note = (
+        [f"{CHOSEN_TARGET_NOTE} Use --target to choose another."] if ranking.is_chosen else []
+    )
     return {
         "notes": list(filter(None, [table.seeds_note, *ranking.notes, *target_note])),
         "columns": ["rank", *(column.title for column in columns)],
@@ -74,7 +76,9 @@ def runs_view(ranking: Ranking) -> dict[str, Any]:
         for run in entry.runs
     ]
     table = ResultsTable(entries, measure, split)
-    names = table.filled(*table.varying, "lr", measure, "accuracy", "loss", *table.own, *COSTS)
+    names = table.nonempty_columns(
+        *table.varying, "lr", measure, "accuracy", "loss", *table.own, *COSTS
+    )
     rows: list[list[str]] = []
     for k, run in enumerate(table.runs):
         workers, servers = run.description.workers, run.description.servers

@@ -9,12 +9,12 @@ from numpy.typing import NDArray
 
 from ...core.trace import LOST
 from ...experiments.runs import Run
-from .arrays import binned_by, packed
+from .arrays import bin_totals_by, pack
 from .progress import fault_list, node_names
 
 BINS = 240
 """The number of time bins in the overview of the whole run."""
-EVENTS = 400_000
+MAX_EVENTS = 400_000
 """The maximum number of individual gradients, waits and messages over all runs of a report."""
 VIEW_GRADIENTS = 80
 """The number of gradients that the initial view aims to show, over all workers."""
@@ -24,7 +24,7 @@ MAX_VIEW_BARS = 1200
 SPAN_DTYPE = np.dtype([("node", "i4"), ("start_ns", "i8"), ("end_ns", "i8")])
 
 
-def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
+def timeline_data(run: Run, most: int = MAX_EVENTS) -> dict[str, Any]:
     """Return the fractions of each bin spent computing and waiting, and up to `most` events.
 
     If there are more events, one contiguous window is kept. It starts at the beginning of a
@@ -57,8 +57,8 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
         "nodes": node_names(run),
         "workers": run.description.workers,
         "seconds": total,
-        "computing": packed(_busy_fractions(tables["gradients"], nodes, edges), "f4"),
-        "waiting": packed(_busy_fractions(tables["waits"], nodes, edges), "f4"),
+        "computing": pack(_busy_fractions(tables["gradients"], nodes, edges), "f4"),
+        "waiting": pack(_busy_fractions(tables["waits"], nodes, edges), "f4"),
         "kept": [start, end],
         "view": [begin, begin + view_seconds],
         "events": sum(map(len, tables.values())),
@@ -66,13 +66,13 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
         "gradients": _bars(kept["gradients"]),
         "waits": _bars(kept["waits"]),
         "messages": {
-            "source": packed(messages["source"], "i2"),
-            "to": packed(messages["to"], "i2"),
-            "kind": packed(messages["kind"], "u1"),
-            "bytes": packed(messages["bytes"], "f4"),
-            "start": packed(messages["start_ns"] / 1e9),
-            "length": packed((messages["end_ns"] - messages["start_ns"]) / 1e9, "f4"),
-            "lost": packed(messages["outcome"] == LOST, "u1"),
+            "source": pack(messages["source"], "i2"),
+            "to": pack(messages["to"], "i2"),
+            "kind": pack(messages["kind"], "u1"),
+            "bytes": pack(messages["bytes"], "f4"),
+            "start": pack(messages["start_ns"] / 1e9),
+            "length": pack((messages["end_ns"] - messages["start_ns"]) / 1e9, "f4"),
+            "lost": pack(messages["outcome"] == LOST, "u1"),
         },
         "kinds": trace.kinds,
         "faults": fault_list(run),
@@ -84,15 +84,15 @@ def _busy_fractions(
 ) -> NDArray[np.float64]:
     """Return the fraction of each bin that each node's spans cover, with shape (nodes, bins)."""
     starts, ends = spans["start_ns"] / 1e9, spans["end_ns"] / 1e9
-    seconds = binned_by(nodes, spans["node"], starts, ends, ends - starts, edges)
+    seconds = bin_totals_by(nodes, spans["node"], starts, ends, ends - starts, edges)
     return np.clip(seconds / (edges[1] - edges[0]), 0, 1)
 
 
 def _bars(table: NDArray[Any]) -> dict[str, Any]:
     return {
-        "node": packed(table["node"], "i2"),
-        "start": packed(table["start_ns"] / 1e9),
-        "length": packed((table["end_ns"] - table["start_ns"]) / 1e9, "f4"),
+        "node": pack(table["node"], "i2"),
+        "start": pack(table["start_ns"] / 1e9),
+        "length": pack((table["end_ns"] - table["start_ns"]) / 1e9, "f4"),
     }
 
 

@@ -15,7 +15,7 @@ from ...charts import palette
 from ...charts.model import Chart, Mark, Panel, Series
 from ...planning import MapCell, Plan, Row
 from ...planning.bottlenecks import CAUSES
-from ...planning.results import BALANCED, MARGIN
+from ...planning.results import BALANCED_SUFFIX, MIN_GAIN
 from ..html.document import embed, write_document
 from . import text
 
@@ -43,7 +43,7 @@ def write_page(plan: Plan, path: Path | str, command: str | None = None) -> Path
         Path(path),
         plan=plan,
         text=text,
-        margin=f"{MARGIN:.0%}",
+        margin=f"{MIN_GAIN:.0%}",
         causes=_CAUSE_COLORS,
         grid=grid,
         curves=embed(_utilization_chart(plan)) if grid else None,
@@ -55,7 +55,7 @@ def write_page(plan: Plan, path: Path | str, command: str | None = None) -> Path
 def _cell(cell: MapCell, styles: Mapping[str, Any], titles: Mapping[str, str]) -> dict[str, Any]:
     """Return the template data for one combination of bandwidth and straggler slowdown."""
     ranked = sorted(cell.predictions.items(), key=lambda item: item[1].step_seconds)
-    suffix = BALANCED if cell.predictions[cell.winner].is_balanced else ""
+    suffix = BALANCED_SUFFIX if cell.predictions[cell.winner].is_balanced else ""
     return {
         "bandwidth": text.bandwidth(cell.bandwidth),
         "winner": titles[cell.winner] + suffix,

@@ -19,7 +19,7 @@ from ...methods.elastic import min_workers_of
 from ...planning import Plan, Row, Suggestion
 from ...planning.clusters import parameter_count
 from ...planning.links import network_of
-from ...planning.results import BALANCED, TIE
+from ...planning.results import BALANCED_SUFFIX, TIE_FRACTION
 
 MAX_LOCAL_WORKERS = 16
 """The maximum number of workers that a printed command starts on one machine."""
@@ -151,7 +151,7 @@ def recommendation(plan: Plan) -> str:
         sentences.append(f"Each GPU has {left} left for activations.")
     for suggestion in best.suggestions:
         gain = suggestion.prediction.utilization - best.prediction.utilization
-        if suggestion.setting == "local_steps" and suggestion.reached and gain > TIE:
+        if suggestion.setting == "local_steps" and suggestion.reached and gain > TIE_FRACTION:
             sentences.append(f"Consider local_steps={suggestion.value} for higher utilization.")
     return " ".join(sentences)
 
@@ -166,7 +166,7 @@ def _name(row: Row) -> str:
 def _balancing(plan: Plan) -> Iterator[str]:
     """Recommend balanced batches first, since they cost nothing in loss."""
     if row := plan.balanced_baseline:
-        plain = plan[row.name.removesuffix(BALANCED)].prediction.step_seconds
+        plain = plan[row.name.removesuffix(BALANCED_SUFFIX)].prediction.step_seconds
         yield (
             "A worker is always slow, so try --balance-batches first: it makes DDP "
             f"{number(plain / row.prediction.step_seconds)} times as fast with the same updates."

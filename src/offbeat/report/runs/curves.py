@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ...charts.model import Chart, Exhibits, Table
-from ...experiments.curves import curve_chart, metric_label, own_metrics, recorded
+from ...experiments.curves import curve_chart, extra_metric_names, metric_label, recorded_columns
 from ...experiments.naming import value_label
 from ...experiments.setting_text import setup_text
 from ...sweep import Row, Rows
-from ...sweep.results import columns_of, results_of
+from ...sweep.results import row_fields, swept_values
 from .ranking import Ranking
 
 
@@ -23,11 +23,11 @@ def default_figures(ranking: Ranking) -> list[list[str]]:
     """Return the metrics of each default figure. A figure with an unrecorded one is left out."""
     rows = [row for run in ranking.table.runs for row in run.metrics]
     figures = [
-        [name] for name in dict.fromkeys([ranking.target.metric, "loss", *own_metrics(rows)])
+        [name] for name in dict.fromkeys([ranking.target.metric, "loss", *extra_metric_names(rows)])
     ]
     # After the first two figures, insert those that compare training and test values.
     figures[2:2] = [[f"train_{name}", name] for name in ("loss", "accuracy")]
-    known = set(recorded(rows))
+    known = set(recorded_columns(rows))
     return [names for names in figures if known.issuperset(names)]
 
 
@@ -38,7 +38,7 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
     """
     labels = [name for name, runs in ranking.groups.items() for _ in runs]
     rows = [
-        Row(cell=label, values=named.group.values, **results_of(named.run))
+        Row(cell=label, values=named.group.values, **row_fields(named.run))
         for label, named in zip(labels, ranking.named, strict=True)
         if named.run.metrics
     ]
@@ -70,7 +70,7 @@ def grid_rows(rows: Sequence[Row]) -> Rows | None:
     if axis is None:
         return None
     # In a full grid, every combination of values occurs, and there is one group for each.
-    values = columns_of(rows)
+    values = swept_values(rows)
     combinations = math.prod(map(len, values.values()))
     points = {tuple(row.values.values()) for row in rows}
     groups = {row.cell for row in rows}

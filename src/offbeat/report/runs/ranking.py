@@ -10,23 +10,29 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from ...charts.look import Labels, renaming
-from ...compare.kept import kept_target, saved_entries_of
+from ...charts.look import Labels, resolve_labels
+from ...compare.kept import saved_entries_of, target_from_tables
 from ...compare.results import Comparison, Entry, common_seconds
-from ...compare.saved import FREE, NOTED
-from ...compare.table import ResultsTable, duration
+from ...compare.saved import FREE_SETTINGS, MINOR_SETTINGS
+from ...compare.table import ResultsTable, format_duration
 from ...compare.target import DEFAULT_TARGET, Target, incomplete
-from ...experiments.config_diff import differing, within
-from ...experiments.curves import COMPUTED, failure, main_metric, metric_label, recorded
+from ...experiments.config_diff import differing_settings, is_within
+from ...experiments.curves import (
+    UNMEASURED_MODES,
+    failure_label,
+    main_metric,
+    metric_label,
+    recorded_columns,
+)
 from ...experiments.naming import settings_of
 from ...experiments.runs import Run
-from .sources import Named, Sources, named_runs
+from .sources import NamedRun, Sources, named_runs
 
-CHOSEN = (
+CHOSEN_TARGET_NOTE = (
     "The target is the best value that every run reaches, excluding runs that failed or never "
     "improved."
 )
-MISSED = "No run reached the default target"
+MISSED_TARGET_NOTE = "No run reached the default target"
 """The start of a note that reports show but exported captions omit."""
 
 
@@ -40,7 +46,7 @@ class Ranking:
         is_chosen: whether the target was chosen from the results rather than by the user.
     """
 
-    named: Sequence[Named]
+    named: Sequence[NamedRun]
     table: ResultsTable
     target: Target
     tuned: Sequence[Entry]
@@ -79,7 +85,7 @@ class Ranking:
         if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
             text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
         fell_short = [e for e in (best, *others) if any(run.shortfall for run in e.runs)]
-        text += "".join(f" {entry.label}: {failure(entry.runs)}." for entry in fell_short)
+        text += "".join(f" {entry.label}: {failure_label(entry.runs)}." for entry in fell_short)
         return f"{text} This is a single seed." if others and len(best.runs) == 1 else text
 
     def _headline(self, best: Entry) -> str:
@@ -99,8 +105,8 @@ class Ranking:
             return f"No method reached {goal} in all of its runs."
         if times.mean == 0:
             return f"The initial model already meets {goal}."
-        unit = f"{mode} seconds" if (mode := best.runs[0].mode) in COMPUTED else "seconds"
-        text = f"{best.label} reaches {goal} in {duration(times)} {unit}"
+        unit = f"{mode} seconds" if (mode := best.runs[0].mode) in UNMEASURED_MODES else "seconds"
+        text = f"{best.label} reaches {goal} in {format_duration(times)} {unit}"
         if best is baseline:
             return f"{text}." if len(self.groups) == 1 else f"{text}; no other method is faster."
         if math.isnan(base.mean):
@@ -125,7 +131,7 @@ def rankings(
     named = named_runs(sources)
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
-    problems: dict[str, dict[str, list[Named]]] = {}  # By problem, then by group name.
+    problems: dict[str, dict[str, list[NamedRun]]] = {}  # By problem, then by group name.
     for entry in named:
         problems.setdefault(entry.group.problem, {}).setdefault(entry.group.name, []).append(entry)
     groups = list(dict.fromkeys(entry.group.name for entry in named))
@@ -134,7 +140,7 @@ def rankings(
     aliases = {alias: group for alias, group in aliases.items() if alias not in groups}
     if isinstance(labels, Mapping):
         labels = {aliases.get(old, old): new for old, new in labels.items()}
-    new_names = renaming(groups, labels)
+    new_names = resolve_labels(groups, labels)
     baseline = baseline and aliases.get(baseline, baseline)
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))
@@ -151,7 +157,7 @@ def rankings(
 
 
 def _rank_problem(
-    series: dict[str, list[Named]],
+    series: dict[str, list[NamedRun]],
     given: Target | None,
     baseline: str | None,
     comparison: Comparison | None,
@@ -164,7 +170,7 @@ def _rank_problem(
     runs = [entry.run for entry in named]
     split = runs[0].description.evaluate_on
     directories = [entry.directory for entry in named if entry.directory]
-    preferred = given or (comparison.goal if comparison else kept_target(directories))
+    preferred = given or (comparison.goal if comparison else target_from_tables(directories))
     asked, notes = _usable_target(preferred, runs, is_from_user=given is not None)
     target = asked.resolve(runs)
     # Find how each run was tuned, from the comparison object or from its saved tables.
@@ -197,8 +203,10 @@ def _rank_problem(
     differences = dict.fromkeys(
         name
         for run in runs
-        for name in differing(settings_of(runs[0]), settings_of(run))
-        if not any(within(name, field) for field in (*FREE, *NOTED, *shown_settings))
+        for name in differing_settings(settings_of(runs[0]), settings_of(run))
+        if not any(
+            is_within(name, field) for field in (*FREE_SETTINGS, *MINOR_SETTINGS, *shown_settings)
+        )
     )
     if differences:
         notes.append(f"These runs also differ in {', '.join(differences)}.")
@@ -218,10 +226,10 @@ def _usable_target(
     A target with only a metric lets `Target.resolve` choose a value that every run reaches.
     """
     rows = [row for run in runs for row in run.metrics]
-    if target is None or target.metric not in recorded(rows):
+    if target is None or target.metric not in recorded_columns(rows):
         return Target.parse(main_metric(rows)), []
     is_default = not is_from_user and target == Target.parse(DEFAULT_TARGET)
     if is_default and not any(map(target.first, runs)):
-        note = f"{MISSED}, {target.describe(runs[0].description.evaluate_on)}."
+        note = f"{MISSED_TARGET_NOTE}, {target.describe(runs[0].description.evaluate_on)}."
         return Target.parse(main_metric(rows)), [note]
     return target, []

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...compare import Comparison
-from ...compare.kept import kept_entries, saved_entries_of
-from ...experiments.naming import RATE, Group, group_runs
+from ...compare.kept import entries_from_tables, saved_entries_of
+from ...experiments.naming import LR_SETTING, Group, group_runs
 from ...experiments.runs import Run, load_run, require_finished, run_directories
 from ...textio.csv_output import read_rows
 
@@ -21,7 +21,7 @@ Sources = Comparison | Source | Mapping[str, Source | Iterable[Source]] | Iterab
 
 
 @dataclass(frozen=True, kw_only=True)
-class Named:
+class NamedRun:
     """A run with its display name and its group of seeds."""
 
     name: str
@@ -42,7 +42,7 @@ def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     for folder in map(Path, directories):
         if not folder.is_dir():
             raise ValueError(f"directory not found: {folder}")
-        listed = kept_entries(folder) or _sweep_cell_names(folder)
+        listed = entries_from_tables(folder) or _sweep_cell_names(folder)
         order = {name: k for k, name in enumerate(listed)}
         # Runs that the table does not list come last, in their original order.
         inside = sorted(run_directories(folder), key=lambda p: order.get(p.name, len(order)))
@@ -59,7 +59,7 @@ def _sweep_cell_names(directory: Path) -> list[str]:
     return []
 
 
-def named_runs(runs: Sources) -> list[Named]:
+def named_runs(runs: Sources) -> list[NamedRun]:
     """Load runs, and give each run and each group of seeds a name that is unique in its problem.
 
     Raises:
@@ -69,16 +69,16 @@ def named_runs(runs: Sources) -> list[Named]:
     if not loaded:
         raise ValueError("no runs to report; pass at least one run directory")
     labels, all_runs, paths = zip(*loaded, strict=True)
-    tuned = [RATE] if is_varied else []  # A tuned learning rate does not define a group.
+    tuned = [LR_SETTING] if is_varied else []  # A tuned learning rate does not define a group.
     groups = group_runs(all_runs, labels, tuned=tuned, by_problem=not is_varied)
     problems = [group.problem for group in groups]
-    named: dict[int, Named] = {}
+    named: dict[int, NamedRun] = {}
     group_names = _number_duplicates([group.name for group in groups], problems)
     for group, name in zip(groups, group_names, strict=True):
         seeds = [all_runs[k].description.seed for k in group.members]
         names = [f"{name}, seed {seed}" if len({*seeds}) > 1 else name for seed in seeds]
         for k, unique in zip(group.members, _number_duplicates(names, names), strict=True):
-            named[k] = Named(
+            named[k] = NamedRun(
                 name=unique, group=replace(group, name=name), run=all_runs[k], directory=paths[k]
             )
     return [named[k] for k in sorted(named)]

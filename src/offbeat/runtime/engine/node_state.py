@@ -20,7 +20,7 @@ from ...core.method import NextRound
 from ...core.node import Node
 from ...core.suspensions import GradientRequest, Receive
 from ...encoding import decode, encode, encode_apart, encode_spooled
-from ...tensors.mixed_precision import converted
+from ...tensors.mixed_precision import cast_nested
 from ...tensors.optimizer_state import OptimizerState, OuterState
 from ...util.errors import CaptureError
 from ...util.files import Content, crc32
@@ -271,7 +271,7 @@ def _widen_legacy_state(state: NodeState, node: Node) -> NodeState:
     # Convert only if the state has the model's single dtype, and the node uses a wider one.
     if len(saved_dtypes) != 1 or saved_dtypes != set(node.dtypes) or dtype in saved_dtypes:
         return state
-    widened = converted(replace(state, optimizer=None), saved_dtypes.pop(), dtype)
+    widened = cast_nested(replace(state, optimizer=None), saved_dtypes.pop(), dtype)
     return replace(widened, optimizer=state.optimizer)
 
 

@@ -69,7 +69,7 @@ class Scheduler:
 
     def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, Any]) -> Task:
         """Run a coroutine concurrently with a node's roles."""
-        self.acted()
+        self.mark_side_effect()
         return self._start(node, name, coroutine, is_role=False)
 
     def _start(
@@ -142,7 +142,7 @@ class Scheduler:
         self.resume(task, cause=Cause(Kind.PROCEEDED))
         task.fresh = True
 
-    def acted(self) -> None:
+    def mark_side_effect(self) -> None:
         """Record that the running role has had a side effect, so its round cannot be repeated."""
         if self._current is not None:
             self._current.fresh = False
@@ -251,7 +251,7 @@ class Scheduler:
             kind = type(request)
             if kind is GradientRequest:
                 cancel_on = request.cancel_on
-                if cancel_on is not None and self.holds(task, cancel_on):
+                if cancel_on is not None and self.has_unread_message(task, cancel_on):
                     self.executor.resumed(task, Cause(Kind.CANCELLED_NOW))
                     spins += 1
                     continue
@@ -312,7 +312,7 @@ class Scheduler:
         """Remove and return a mailbox entry that matches the request. Replay overrides this."""
         return self.mailboxes[task.node.rank].take(request)
 
-    def holds(self, task: Task, message_type: type) -> bool:
+    def has_unread_message(self, task: Task, message_type: type) -> bool:
         """Return whether the task's node has an unread message of this type."""
         return bool(self.mailboxes[task.node.rank].by_type.get(message_type))
 

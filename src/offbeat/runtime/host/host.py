@@ -30,7 +30,7 @@ from ...core.method import Method
 from ...core.node import Node
 from ...core.suspensions import Gradient, GradientRequest, Group, Receive
 from ...system.cores import available_cores
-from ...tensors.parameters import COPIED, Dense, Values, joined
+from ...tensors.parameters import COPIED, Dense, Values, as_flat_tensor
 from ...transport.shm.buffers import MIN_SHARED_BYTES
 from ...transport.shm.contiguous import padding
 from ...transport.shm.queues import AVAILABLE
@@ -88,7 +88,7 @@ class ExclusiveDrain:
             self._thread = None
             self.catch_up()
 
-    def defers(self) -> bool:
+    def defer_to_owner(self) -> bool:
         """If only another thread may step the roles, wake it and return True. Requires the lock."""
         if self._thread is None or self._thread == threading.get_ident():
             return False
@@ -311,13 +311,13 @@ class Host:
 
     def drain(self, notify: bool = True) -> None:
         """Step all runnable roles, then call `after_drain` if `notify`. Requires the lock."""
-        if self.exclusive.defers():
+        if self.exclusive.defer_to_owner():
             return
         try:
             self.scheduler.drain()
             # Fail the run if a role has modified a tensor whose memory is still being sent.
             pool = self.transport.pool
-            if pool.originals and (problem := pool.changed_after_send()) is not None:
+            if pool.zero_copy_sends and (problem := pool.changed_after_send()) is not None:
                 raise RunError(f"{type(self.scheduler.method).__name__}: {problem}")
         except RunError as error:
             self.fail(error)
@@ -556,7 +556,7 @@ class Host:
             self.records.note(node.rank, 0, Cause(Kind.POLL))
             return None
         source, message, number = entry
-        self.scheduler.acted()
+        self.scheduler.mark_side_effect()
         self.records.note(node.rank, 0, Cause(Kind.POLL, source, number))
         return source, message
 
@@ -571,7 +571,7 @@ class Host:
     ) -> Awaitable[Tensor]:
         # Copy the input if another task of the node could modify it during the reduction.
         if not self._has_single_task(node):
-            values = joined(values).detach().clone()
+            values = as_flat_tensor(values).detach().clone()
         return self.reductions.all_reduce(node, values, group, tag, read_only=read_only)
 
     def _has_single_task(self, node: Node) -> bool:

@@ -30,7 +30,7 @@ from torch import Tensor, distributed
 from ...collectives import Chunk, chunk_bounds
 from ...collectives.exchange import exchange
 from ...core.messages import message
-from ...core.node import Node, hash_of
+from ...core.node import Node, stable_hash
 from ...core.suspensions import Group, PeerLost
 from ...system.nccl import nccl_backend
 from ...tensors.vectors import mean_of
@@ -214,7 +214,7 @@ class ProcessGroups:
 
         NCCL deadlocks unless all ranks use the same order, which keyed collectives do not ensure.
         """
-        return self._backend == "gloo" or tag[0] == hash_of((group, None))  # The key is None.
+        return self._backend == "gloo" or tag[0] == stable_hash((group, None))  # The key is None.
 
     async def all_reduce(self, node: Node, x: Tensor, group: Group, tag: Tag) -> Tensor:
         """Return the mean of `x` (any shape) over a group. `x` must not change in the meantime.
@@ -294,7 +294,7 @@ class ProcessGroups:
 
     def _group(self, node: Node, group: Group, key: int, epoch: int) -> ProcessGroup:
         """Return the process group for these members and key, creating it on first use."""
-        group_id = hash_of((tuple(group), key, epoch))
+        group_id = stable_hash((tuple(group), key, epoch))
         if group_id not in self._groups:
             other_hosts = [self._placement[rank] for rank in group if rank != node.rank]
 

@@ -17,7 +17,7 @@ from ...collectives import (
 )
 from ...core.node import Node
 from ...core.suspensions import Group
-from ...tensors.parameters import Dense, joined
+from ...tensors.parameters import Dense, as_flat_tensor
 from .records import Records
 
 if TYPE_CHECKING:
@@ -64,10 +64,10 @@ class Reductions:
         if groups and not is_unchunked(len(group), values.nbytes) and groups.can_run(group, tag):
             # The backend bypasses the transport, so count what its two exchanges send.
             self._records.bytes_sent += 2 * values.nbytes * (len(group) - 1) // len(group)
-            return groups.all_reduce(node, joined(values), group, tag)
+            return groups.all_reduce(node, as_flat_tensor(values), group, tag)
         if algorithm is SHARED:  # This algorithm accepts a vector in pieces, without joining them.
             return shared_all_reduce(node, values, group, tag, read_only=read_only)
-        return algorithm.run(node, joined(values), group, tag)
+        return algorithm.run(node, as_flat_tensor(values), group, tag)
 
     @property
     def uses_backend(self) -> bool:

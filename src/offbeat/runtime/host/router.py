@@ -94,7 +94,7 @@ class Router:
 
     def send(self, node: Node, to: int, message: Any) -> None:
         """Deliver a copy of a message locally, or send it to the process of node `to`."""
-        self._scheduler.acted()
+        self._scheduler.mark_side_effect()
         if not 0 <= to < len(self._placement):
             raise ValueError(f"there is no node {to}; nodes are 0 to {len(self._placement) - 1}")
         codec, pair = codec_of(type(message)), (node.rank, to)

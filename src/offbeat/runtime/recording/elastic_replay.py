@@ -21,7 +21,7 @@ from ..engine.elastic import ElasticWorker
 from ..engine.node_state import NodeState
 from .journal import Entry, JournalError, JournalReader, has_survived
 from .replay_executor import ReplayExecutor
-from .verdicts import SUFFIX, Incarnation, incarnations
+from .verdicts import VERDICTS_SUFFIX, Incarnation, read_incarnations
 
 
 def executor_type(method: Method) -> type[ReplayExecutor]:
@@ -33,7 +33,7 @@ class ElasticReplayExecutor(ReplayExecutor):
 
     def add_all(self, ranks: Iterable[int], make_node: Callable[[int], Node]) -> None:
         self._make_node = make_node
-        self._later_recordings = {rank: incarnations(self._journals, rank) for rank in ranks}
+        self._later_recordings = {rank: read_incarnations(self._journals, rank) for rank in ranks}
         self._peers: dict[int, list[int]] = {}
         """For each node, the incarnation of every rank that it currently knows."""
         self._connections = defaultdict[tuple[int, int, int, int], list[Any]](list)
@@ -42,7 +42,7 @@ class ElasticReplayExecutor(ReplayExecutor):
             if remaining:
                 self._start_incarnation(rank, remaining.pop(0))
             else:
-                self._missing[rank] = self._journals / f"node-{rank}{SUFFIX}"
+                self._missing[rank] = self._journals / f"node-{rank}{VERDICTS_SUFFIX}"
                 self._survived[rank] = has_survived(self._missing[rank])
 
     def _start_incarnation(self, rank: int, recording: Incarnation) -> None:
@@ -107,10 +107,10 @@ class ElasticReplayExecutor(ReplayExecutor):
         if to not in self.scheduler.nodes[source].departed:
             self._connection(source, source, to).append(message)
 
-    def message_of(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
+    def take_message(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
         if cause.source != COORDINATOR:
-            return super().message_of(rank, cause)
+            return super().take_message(rank, cause)
         verdicts = self.messages[COORDINATOR, rank]
         if cause.sequence >= len(verdicts):
-            raise JournalError(f"{self.paths[rank].with_suffix(SUFFIX)} is truncated")
+            raise JournalError(f"{self.paths[rank].with_suffix(VERDICTS_SUFFIX)} is truncated")
         return COORDINATOR, verdicts[cause.sequence], cause.sequence

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...util.errors import RunError
-from ...util.formats import newer_format
+from ...util.formats import newer_format_message
 from ..engine.causes import Cause, Kind
 
 FORMAT = 3
@@ -146,7 +146,7 @@ def _read_validated(path: Path) -> bytes:
     except OSError as error:
         raise JournalError(f"journal {path} cannot be read: {error.strerror}") from error
     if (version := re.match(rb"offbeat journal (\d{1,6})\0", data)) and int(version[1]) > FORMAT:
-        raise JournalError(newer_format(path, int(version[1]), FORMAT))
+        raise JournalError(newer_format_message(path, int(version[1]), FORMAT))
     if len(data) < _HEADER_BYTES or not data.startswith((MAGIC, LEGACY_MAGIC)):
         raise JournalError(f"{path} is not a journal file")
     return data

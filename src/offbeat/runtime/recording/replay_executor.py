@@ -19,7 +19,7 @@ from ...core.method import Method
 from ...core.node import Node
 from ...core.suspensions import Gradient, GradientRequest, Group, Meet, PeerLost, Receive
 from ...core.trace import DELIVERED, Trace
-from ...tensors.parameters import Dense, Values, joined
+from ...tensors.parameters import Dense, Values, as_flat_tensor
 from ...util.errors import RoleError
 from ..engine.causes import Cause, Kind
 from ..engine.clock import SECOND
@@ -55,9 +55,9 @@ class ReplayScheduler(Scheduler):
         entry = reader.head
         if entry is None or entry.cause.kind is not Kind.MESSAGE_NOW or entry.task != task.id:
             return None
-        return self.executor.message_of(task.node.rank, entry.cause)
+        return self.executor.take_message(task.node.rank, entry.cause)
 
-    def holds(self, task: Task, message_type: type) -> bool:
+    def has_unread_message(self, task: Task, message_type: type) -> bool:
         entry = self.executor.readers[task.node.rank].head
         return entry is not None and entry.cause.kind is Kind.CANCELLED_NOW
 
@@ -270,7 +270,7 @@ class ReplayExecutor(Executor):
             self.scheduler.resume(task, Gradient(vector, request.versions, loss))
         elif cause.kind is Kind.MESSAGE:
             reader.position += 1
-            source, message, _ = self.message_of(rank, cause)
+            source, message, _ = self.take_message(rank, cause)
             self._remove_receiver(task)
             self.scheduler.answer(task, source, message)
         elif cause.kind is Kind.LOST:
@@ -295,7 +295,7 @@ class ReplayExecutor(Executor):
         """Store a message until the receiver's journal reaches it."""
         self.messages.setdefault((source, to), []).append(message)
 
-    def message_of(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
+    def take_message(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
         """Take the message that `cause` names. Return (source, message, sequence number)."""
         messages = self.messages[cause.source, rank]
         message, messages[cause.sequence] = messages[cause.sequence], None
@@ -319,7 +319,7 @@ class ReplayExecutor(Executor):
 
     def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None:
         cause = self.readers[node.rank].take(None, Kind.POLL).cause
-        return None if cause.sequence < 0 else self.message_of(node.rank, cause)[:2]
+        return None if cause.sequence < 0 else self.take_message(node.rank, cause)[:2]
 
     def stepped(self, node: Node, staleness: int, mixes: int) -> None:
         self.steps += 1
@@ -337,7 +337,7 @@ class ReplayExecutor(Executor):
     ) -> Awaitable[Tensor]:
         on_one_machine = len({self._machines[rank] for rank in group}) == 1
         algorithm = algorithm_for(self._all_reduce, on_one_machine)
-        return algorithm.run(node, joined(values).detach().clone(), group, tag)
+        return algorithm.run(node, as_flat_tensor(values).detach().clone(), group, tag)
 
     # The `TaskExecutor` interface, called by the scheduler
 

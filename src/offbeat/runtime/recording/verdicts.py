@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ...collectives.elastic import Verdict
 from .journal import JournalError
 
-SUFFIX = ".verdicts"
+VERDICTS_SUFFIX = ".verdicts"
 
 
 class Header(NamedTuple):
@@ -45,7 +45,7 @@ class VerdictLog:
     """Writes a verdict file, unbuffered so that it is complete if the process is killed."""
 
     def __init__(self, journal: Path, header: Header) -> None:
-        self._file = journal.with_suffix(SUFFIX).open("wb", buffering=0)
+        self._file = journal.with_suffix(VERDICTS_SUFFIX).open("wb", buffering=0)
         self.append(header)
 
     def append(self, value: Header | Verdict) -> None:
@@ -60,11 +60,11 @@ def files_of(folder: Path, rank: int) -> Iterator[Path]:
     return folder.glob(f"node-{rank}[.-]*")
 
 
-def incarnations(folder: Path, rank: int) -> list[Incarnation]:
+def read_incarnations(folder: Path, rank: int) -> list[Incarnation]:
     """Return the recordings of a rank, oldest first. Raises JournalError if one is corrupt."""
     recordings: list[Incarnation] = []
     for path in files_of(folder, rank):
-        if path.suffix != SUFFIX:
+        if path.suffix != VERDICTS_SUFFIX:
             continue
         try:
             # A killed process may leave an incomplete last line.

@@ -19,9 +19,9 @@ from ...transport.wire.tls import TLS, TLSError
 from ...util.errors import RunError
 from .endpoints import tcp_address
 
-SECRET = "OFFBEAT_SECRET"
+SECRET_VARIABLE = "OFFBEAT_SECRET"
 MIN_SECRET_LENGTH = 16
-UNREACHABLE = (
+UNREACHABLE_ADVICE = (
     "behind NAT or a firewall, each rank needs an open port: set OFFBEAT_PORT to it and "
     "OFFBEAT_ADVERTISE to the public address"
 )
@@ -73,7 +73,7 @@ class Access:
         key, certificates = read_secret(secret, f"{dashes}secret"), read_tls(*setting("tls", tls))
         if certificates is not None and key is None:
             raise ValueError(
-                f"TLS also requires a shared secret: pass {dashes}secret or set {SECRET}"
+                f"TLS also requires a shared secret: pass {dashes}secret or set {SECRET_VARIABLE}"
             )
         ports = _parse_ports(*setting("port", port))
         ip, forwarded = _parse_advertise(*setting("advertise", advertise), ports)
@@ -130,7 +130,9 @@ def read_secret(file: str | Path | None, option: str) -> bytes | None:
     elif file is not None:
         path, origin = Path(file).expanduser(), file
         if re.fullmatch(r"[0-9a-f]{32,}", str(file)) and not os.path.exists(path):
-            raise ValueError(f"{option} must name a file; to pass the value itself, set {SECRET}")
+            raise ValueError(
+                f"{option} must name a file; to pass the value itself, set {SECRET_VARIABLE}"
+            )
         try:
             text = read_text(path, option).strip()
             mode = path.stat().st_mode
@@ -139,7 +141,7 @@ def read_secret(file: str | Path | None, option: str) -> bytes | None:
         if mode & 0o077:
             raise ValueError(f"{option} {file} is accessible to other users: run chmod 600 {file}")
     else:
-        text, origin = os.environ.get(SECRET, "").strip(), SECRET
+        text, origin = os.environ.get(SECRET_VARIABLE, "").strip(), SECRET_VARIABLE
         if not text:
             return None
     if len(text) < MIN_SECRET_LENGTH:

@@ -22,7 +22,7 @@ from .access import Access
 from .endpoints import peer_address
 from .launchers import current_launcher
 from .store import open_private_store
-from .torchrun import Rank, awaited, from_process_group, join_job
+from .torchrun import Rank, from_process_group, join_job, waiting_for
 
 _JOINED: list[Rank] = []
 """The cached result of the first rendezvous. As under torchrun, a process has one store."""
@@ -42,7 +42,7 @@ def rank_and_size() -> tuple[int, int]:
     Raises:
         RunError: If the launcher's variables are incomplete or invalid.
     """
-    (rank, size), (worker, workers) = torchrun.launched_rank_and_size(), separate.place()
+    (rank, size), (worker, workers) = torchrun.launched_rank_and_size(), separate.worker_and_count()
     return worker * size + rank, workers * size
 
 
@@ -83,7 +83,7 @@ class Rendezvous(Rank):
             RunError: if a rank has called `refuse` or does not respond in time.
         """
         ranks = range(self.size)
-        with awaited(self.rank, f"the {key} of all ranks"):
+        with waiting_for(self.rank, f"the {key} of all ranks"):
             self.store.set(f"{key}/{self.rank}", value)
             values = {rank: self.store.get(f"{key}/{rank}").decode() for rank in ranks}
             self.store.set(f"{key}/{self.rank}/read", "")
@@ -96,7 +96,7 @@ class Rendezvous(Rank):
 
     def refuse(self, key: str, reason: str) -> None:
         """Make `exchange` of `key` fail on the other ranks with `reason`."""
-        with awaited(self.rank, f"the {key} of all ranks"):
+        with waiting_for(self.rank, f"the {key} of all ranks"):
             self.store.set(f"{key}/{self.rank}/read", "")
             self.store.set(f"{key}/{self.rank}", f"{_REFUSAL}{reason}")
 

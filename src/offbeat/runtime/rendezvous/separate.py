@@ -17,7 +17,7 @@ from .launchers import temporary_variables
 VARIABLES = ("OFFBEAT_STORE", "OFFBEAT_WORKER", "OFFBEAT_WORKERS")
 
 
-def place() -> tuple[int, int]:
+def worker_and_count() -> tuple[int, int]:
     """Return the index of this launcher's worker and the number of workers, or (0, 1).
 
     Raises:
@@ -28,8 +28,8 @@ def place() -> tuple[int, int]:
         return 0, 1
     if missing:
         raise RunError(f"{missing[0]} is not set; set all of {', '.join(VARIABLES)}, or none")
-    workers = torchrun.number("OFFBEAT_WORKERS", 1)
-    return torchrun.number("OFFBEAT_WORKER", 0, workers), workers
+    workers = torchrun.integer_variable("OFFBEAT_WORKERS", 1)
+    return torchrun.integer_variable("OFFBEAT_WORKER", 0, workers), workers
 
 
 @contextlib.contextmanager
@@ -39,7 +39,7 @@ def as_one_job(*, is_elastic: bool) -> Generator[int | None]:
     Yields:
         The number of ranks in this worker, or None if workers are not launched separately.
     """
-    worker, workers = place()
+    worker, workers = worker_and_count()
     if (address := os.environ.get("OFFBEAT_STORE")) is None:
         yield None
         return

@@ -23,8 +23,8 @@ from torch.distributed import PrefixStore, Store, TCPStore
 from ...transport.wire.framing import Kind, header
 from ...transport.wire.handshake import NONCE_BYTES, HandshakeError
 from ...util.errors import RunError
-from ...util.notices import noticed, say
-from .access import SECRET, Access
+from ...util.notices import remind_while_waiting, say
+from .access import SECRET_VARIABLE, Access
 from .endpoints import tcp_address
 from .private_store import SERVER, PrivateStore, StoreServer
 from .torchrun import master_port
@@ -151,7 +151,7 @@ def _wait_for_store(
     `problem` is printed while waiting, and is the error message after `timeout` seconds.
     """
     deadline, has_hinted = time.monotonic() + timeout, False
-    with noticed(problem):
+    with remind_while_waiting(problem):
         while True:
             try:
                 with socket.create_connection((host, port), min(timeout, PROBE_TIMEOUT)) as probe:
@@ -182,7 +182,9 @@ def _require_same_security(probe: socket.socket, access: Access, store: str) -> 
             raise
         return  # A proxy may not forward the half-close.
     if reply and access.secret is None:
-        raise RunError(f"{store} requires a secret; pass secret= to distribute() or set {SECRET}")
+        raise RunError(
+            f"{store} requires a secret; pass secret= to distribute() or set {SECRET_VARIABLE}"
+        )
     if not reply and access.secret is not None:
         raise _NoReply(
             f"{store} has not started behind a port forwarder, or it has no secret, but this rank "

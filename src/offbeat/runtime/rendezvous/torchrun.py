@@ -2,8 +2,8 @@
 
 `rank_and_size` and the predicates read the launcher's variables. `join_job` also connects to the
 store at MASTER_ADDR and MASTER_PORT, and returns a `Rank`, through which the ranks exchange what
-they need before they are connected. `job` and `is_of_this_job` let a restarted job recognize its
-own run directory.
+they need before they are connected. `job_identity` and `is_of_this_job` let a restarted job
+recognize its own run directory.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
-from ...util.notices import noticed
+from ...util.notices import remind_while_waiting
 from ...util.torch_private import default_store
 from .launchers import TORCHRUN, current_launcher
 
@@ -61,7 +61,7 @@ class Rank:
             own_ip = address_towards(master)
         except OSError as error:
             raise RunError(f"MASTER_ADDR {master} cannot be reached: {error}") from error
-        with awaited(self.rank, "the interface of all ranks"):
+        with waiting_for(self.rank, "the interface of all ranks"):
             self.store.set(f"{_INTERFACE_KEY}/{self.rank}", own_ip)
             if ip_address(own_ip).is_loopback:
                 ranks = range(self.size)
@@ -76,7 +76,7 @@ class Rank:
         Raises:
             RunError: if the value does not arrive in time.
         """
-        with awaited(self.rank, f"rank 0's {key}"):
+        with waiting_for(self.rank, f"rank 0's {key}"):
             if self.rank == 0:
                 self.store.set(key, value)  # pyright: ignore[reportArgumentType]
                 return value
@@ -92,7 +92,7 @@ class Rank:
         Raises:
             RunError: if rank 0 does not publish it in time.
         """
-        with awaited(self.rank, "rank 0's address"):
+        with waiting_for(self.rank, "rank 0's address"):
             return self.store.get(_ADDRESS_KEY).decode()
 
 
@@ -104,10 +104,10 @@ def _host_of(store: Store) -> str:
 
 
 @contextmanager
-def awaited(rank: int, what: str) -> Generator[None]:
+def waiting_for(rank: int, what: str) -> Generator[None]:
     """Print periodic notices while waiting for `what`, and convert store errors to RunError."""
     try:
-        with noticed(f"rank {rank} is waiting for {what}"):
+        with remind_while_waiting(f"rank {rank} is waiting for {what}"):
             yield
     except RunError:
         raise
@@ -120,17 +120,17 @@ def awaited(rank: int, what: str) -> Generator[None]:
         ) from error
 
 
-def present() -> bool:
+def has_launcher() -> bool:
     """Return whether all of the launcher's required variables are set."""
     return all(name in os.environ for name in current_launcher().required)
 
 
-def leads() -> bool:
+def is_rank_zero() -> bool:
     """Return whether this is rank 0, which coordinates the job and owns the run directory."""
-    return present() and os.environ[current_launcher().rank] == "0"
+    return has_launcher() and os.environ[current_launcher().rank] == "0"
 
 
-def job() -> str | None:
+def job_identity() -> str | None:
     """Identify the job as "RUN_ID PARENT_PID-PARENT_START", or return None without torchrun."""
     run_id = os.environ.get("TORCHELASTIC_RUN_ID")
     return None if run_id is None else f"{run_id} {os.getppid()}-{_start_time(os.getppid())}"
@@ -146,13 +146,13 @@ def _start_time(process: int) -> str:
 
 
 def is_of_this_job(other: str) -> bool:
-    """Return whether `other`, an earlier result of `job`, is from a previous attempt of this job.
+    """Return whether `other`, a result of `job_identity`, is from an earlier attempt of this job.
 
     Unnamed jobs share a run ID, so the parent must match too. If torchrun starts a wrapper script,
     the parent changes on restart. A nonzero restart count is then accepted instead, although
     torchrun counts only on the failed rank's machine.
     """
-    current = job()
+    current = job_identity()
     if current is None or current.rpartition(" ")[0] != other.rpartition(" ")[0]:
         return False  # The run IDs differ.
     return current == other or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
@@ -175,7 +175,7 @@ def require_alone() -> None:
     raise RunError(f"the environment has {defined}, but {missing} is not set: {advice}")
 
 
-def number(name: str, least: int, below: float = math.inf) -> int:
+def integer_variable(name: str, least: int, below: float = math.inf) -> int:
     """Return an environment variable as an integer, or raise RunError if it is out of range."""
     text = os.environ[name]
     value = int(text) if text.isascii() and text.isdigit() else -1
@@ -185,7 +185,7 @@ def number(name: str, least: int, below: float = math.inf) -> int:
     raise RunError(f"{name} is {text!r}; it must be an integer >= {least}{up_to}")
 
 
-def _resolved(name: str, timeout: float = 0.0) -> str:
+def _resolve_host(name: str, timeout: float = 0.0) -> str:
     """Return the IP address of MASTER_ADDR `name`, retrying for up to `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while True:
@@ -203,16 +203,16 @@ def _resolved(name: str, timeout: float = 0.0) -> str:
 
 def rank_and_size() -> tuple[int, int]:
     """Return the launcher's rank and world size, or (0, 1). Raises RunError if they are invalid."""
-    if not present():
+    if not has_launcher():
         require_alone()
         return 0, 1
     launcher = current_launcher()
-    size = number(launcher.size, 1)
-    return number(launcher.rank, 0, size), size
+    size = integer_variable(launcher.size, 1)
+    return integer_variable(launcher.rank, 0, size), size
 
 
 def master_port() -> int:
-    return number("MASTER_PORT", 1, 1 << 16)
+    return integer_variable("MASTER_PORT", 1, 1 << 16)
 
 
 def launched_rank_and_size() -> tuple[int, int]:
@@ -229,7 +229,7 @@ def is_single_rank() -> bool:
 
 def uses_group() -> bool:
     """Return whether the ranks are those of the default process group, not of a launcher."""
-    is_in_environment = present() or os.environ.get("WORLD_SIZE") == "1"
+    is_in_environment = has_launcher() or os.environ.get("WORLD_SIZE") == "1"
     return not is_in_environment and distributed_c10d.is_initialized()
 
 
@@ -252,11 +252,11 @@ def join_job(timeout: float, open_store: Callable[[int], Store] | None = None) -
         return Rank(rank=rank, size=size, store=HashStore())
     # Validate first, since PyTorch would wait until the timeout or print a long error.
     master_port()
-    with noticed(
+    with remind_while_waiting(
         f"rank {rank} is waiting for MASTER_ADDR {os.environ['MASTER_ADDR']!r} to resolve"
     ):
-        _resolved(os.environ["MASTER_ADDR"], timeout)
-    with awaited(rank, "the ranks of the job"):
+        _resolve_host(os.environ["MASTER_ADDR"], timeout)
+    with waiting_for(rank, "the ranks of the job"):
         if open_store is not None:
             store = open_store(rank)
         else:
@@ -271,7 +271,7 @@ def from_process_group(timeout: float) -> Rank | None:
     rank, size = distributed_c10d.get_rank(), distributed_c10d.get_world_size()
     if size == 1:
         return None
-    with awaited(rank, "the ranks of the job"):
+    with waiting_for(rank, "the ranks of the job"):
         store = default_store()
         # A clone leaves the process group's timeout unchanged; torch 2.6 has none.
         if clone := getattr(store, "clone", None):

@@ -15,14 +15,14 @@ from ..cells import Planner
 from ..runners import runner_named
 from ..runners.base import Speed
 from ..schema import Settings, Study
-from ..tuning import Search, searches
-from ..validation import example_cells, located
+from ..tuning import Search, plan_searches
+from ..validation import example_cells, locate_errors
 from .own_problem import for_own_problem
 
 Kind = frozenset[tuple[str, str]]
 """Pairs of a setting and its value, so that `len(a ^ b)` measures how much two kinds differ."""
 
-PROBES_PER_PART = 3
+TIMED_KINDS_PER_PART = 3
 _SPEED_SETTINGS = ("problem", "method", "workers", "full_batch", "evaluat", "threads", "device")
 
 
@@ -68,7 +68,7 @@ def estimate_cost(study: Study, *, replicas: bool = True) -> dict[str, Cost]:
     costs: dict[str, Cost] = {}
     for name, part in study.parts.items():
         runner = runner_named(part.runner)
-        with located(study, f"parts.{name}"):
+        with locate_errors(study, f"parts.{name}"):
             planned = _planned_runs(planner, name, replicas)
             run_counts = Counter[Kind]()
             for runs in planned:
@@ -96,7 +96,7 @@ def _planned_runs(planner: Planner, name: str, replicas: bool) -> list[_Runs]:
             search.size * len(search.seeds),
             _count_replicas(search) if replicas else 1,
         )
-        for search in searches(planner, name)
+        for search in plan_searches(planner, name)
         if search.size
     ]
     groups: dict[str, list[Settings]] = {}
@@ -120,7 +120,7 @@ def _count_replicas(search: Search) -> int:
 def _kinds_to_time(counts: Counter[Kind]) -> list[Kind]:
     """Select the most common kind, then those that are common and unlike the ones selected."""
     chosen = [counts.most_common(1)[0][0]]
-    while len(chosen) < min(PROBES_PER_PART, len(counts)):
+    while len(chosen) < min(TIMED_KINDS_PER_PART, len(counts)):
         chosen.append(max(counts, key=lambda k: counts[k] * min(len(k ^ c) for c in chosen)))
     return chosen
 

@@ -11,19 +11,19 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ...problems.holdout import is_classes
+from ...problems.holdout import are_class_indices
 from ..cells import Cell, Planner
 from ..curves import FIT_SCORE
-from ..grid import describe, points
+from ..grid import describe_point, points
 from ..measures import Measurements, Observation
 from ..results import reported_measures
 from ..runners import runner_named
 from ..runners.base import Record
 from ..schema import Part, Point, Settings, Study, StudyError
 from ..validation import example_cells, forget_inputs
-from .parts import prerequisites, reduced
-from .text import described
-from .variables import constants
+from .parts import prerequisites, restrict_to_parts
+from .text import render_study_text
+from .variables import settable_variables
 
 _ACCURACY = re.compile(r"(?<![A-Za-z])[Aa]ccuracy(?![A-Za-z])")
 _NO_ACCURACY = (
@@ -63,7 +63,7 @@ def for_own_problem(study: Study) -> Study:
         study = _without_accuracy(study)
     # Try the measures of the parts that ran.
     parts = {name: _exclude_points(study.parts[name], excluded[name]) for name in runs}
-    data = Measurements(reduced(study, parts, ()) if parts else study)
+    data = Measurements(restrict_to_parts(study, parts, ()) if parts else study)
     for run in (run for part_runs in runs.values() for run in part_runs):
         data.add(run)
     for name, part_runs in runs.items():
@@ -87,12 +87,14 @@ def for_own_problem(study: Study) -> Study:
         raise StudyError(f"no part of {study.name} applies to this problem. {' '.join(reasons)}")
     for name in parts:
         reasons += _skip_notes(study, name, excluded[name])
-    return described(reduced(study, parts, reasons)).model_copy(update={"adapted": True})
+    return render_study_text(restrict_to_parts(study, parts, reasons)).model_copy(
+        update={"adapted": True}
+    )
 
 
 def _with_data_variables(study: Study) -> Study:
     """Set the variables `train_size` and `classes` from the problem, if the study has them."""
-    wanted = {"train_size", "classes"} & (constants(study).keys() - study.variables.keys())
+    wanted = {"train_size", "classes"} & (settable_variables(study).keys() - study.variables.keys())
     if not wanted:
         return study
     settings = {k: v for k, v in study.overrides.items() if k.startswith("problem")}
@@ -100,7 +102,7 @@ def _with_data_variables(study: Study) -> Study:
         experiment = runner_named("simulation").build(settings | {"method": "AsyncSGD"})
         train = experiment.problem.data().train
         from_data = {"train_size": len(train)}
-        if "classes" in wanted and is_classes(targets := train.labels()):
+        if "classes" in wanted and are_class_indices(targets := train.labels()):
             from_data["classes"] = len(targets.unique())
     except ValueError:
         return study  # Each part reports the error if it needs this data.
@@ -184,7 +186,9 @@ def _skip_notes(study: Study, name: str, excluded: list[tuple[Point, ValueError]
     for reason, skipped in by_reason.items():
         # Name each point by the axis values that no remaining point has, or else in full.
         unique = [[a for a in point if all(k[a] != point[a] for k in kept)] for point in skipped]
-        names = [describe(study, p, axes or None) for p, axes in zip(skipped, unique, strict=True)]
+        names = [
+            describe_point(study, p, axes or None) for p, axes in zip(skipped, unique, strict=True)
+        ]
         sentences.append(f"Part {name} skips {'; '.join(dict.fromkeys(names))}: {reason}.")
     return sentences
 

@@ -42,10 +42,10 @@ def with_parts(study: Study, names: Collection[str]) -> Study:
     others = [name for name in study.parts if name not in kept]
     reasons = [f"Parts not selected: {', '.join(others)}."] if others else []
     parts = {name: part for name, part in study.parts.items() if name in kept}
-    return reduced(study, parts, reasons).model_copy(update={"selected": list(names)})
+    return restrict_to_parts(study, parts, reasons).model_copy(update={"selected": list(names)})
 
 
-def reduced(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Study:
+def restrict_to_parts(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Study:
     """Return the study with `parts`, without the claims and figures that need any other runs."""
     smaller, first = study.model_copy(update={"parts": parts}), next(iter(study.parts))
 

@@ -12,7 +12,7 @@ from jinja2 import StrictUndefined, TemplateError
 from jinja2.sandbox import SandboxedEnvironment
 
 from ...util.notices import say
-from ..cells import canonical, mapping_in, unquoted
+from ..cells import canonical_name, mapping_in, parse_if_number
 from ..expressions import substitute
 from ..formatting import problem_text
 from ..schema import Settings, Study
@@ -32,7 +32,7 @@ _JINJA = SandboxedEnvironment(
 )
 
 
-def described(study: Study) -> Study:
+def render_study_text(study: Study) -> Study:
     """Render the templates in the study's text. Notes that become empty are dropped.
 
     Published values apply only to the built-in problem, so they are dropped if it is overridden.
@@ -81,12 +81,16 @@ def _context(study: Study, part: str | None) -> Settings:
     else:
         layers = [study.settings, study.parts[part].settings]
     variables = {k: v for layer in layers for k, v in mapping_in(layer, "let").items()}
-    variables = {name: unquoted(value) for name, value in (variables | study.variables).items()}
-    settings = {canonical(k): v for layer in (*layers, study.overrides) for k, v in layer.items()}
+    variables = {
+        name: parse_if_number(value) for name, value in (variables | study.variables).items()
+    }
+    settings = {
+        canonical_name(k): v for layer in (*layers, study.overrides) for k, v in layer.items()
+    }
     user_problem = study.overrides.get("problem")
 
     def setting(name: str) -> Any:
-        return unquoted(substitute(settings[canonical(name)], variables, set()))
+        return parse_if_number(substitute(settings[canonical_name(name)], variables, set()))
 
     def has(*names: str) -> bool:
         return not study.parts.keys().isdisjoint(names)

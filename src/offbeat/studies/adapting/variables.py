@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from ..cells import canonical, mapping_in
-from ..grid import short
+from ..cells import canonical_name, mapping_in
+from ..grid import short_name
 from ..runners import runner_named
 from ..schema import Settings, Study, StudyError, unknown
 
@@ -26,7 +26,7 @@ def labelled_layers(study: Study, part: str) -> Iterator[Settings]:
         yield from values.values() if isinstance(values, dict) else ()
 
 
-def constants(study: Study) -> Settings:
+def settable_variables(study: Study) -> Settings:
     """Return the variables that can be set, with the first value that the study gives each."""
     defaults: Settings = {}
     for layer in _shared_layers(study):
@@ -44,7 +44,10 @@ def with_variables(study: Study, values: Settings) -> Study:
     Raises:
         StudyError: If the study lacks a variable or varies it, or a value has the wrong type.
     """
-    defaults, overrides = constants(study), {canonical(k): v for k, v in study.overrides.items()}
+    defaults, overrides = (
+        settable_variables(study),
+        {canonical_name(k): v for k, v in study.overrides.items()},
+    )
     for name in overrides.keys() & defaults.keys():
         if not _is_setting(study, name):
             raise StudyError(f"{name} is a variable; use --set {name}={overrides[name]}")
@@ -63,8 +66,8 @@ def with_variables(study: Study, values: Settings) -> Study:
     for layer in _shared_layers(study):
         for key, template in layer.items():
             match = _VARIABLE.fullmatch(template) if isinstance(template, str) else None
-            if match and match[1] in defaults and canonical(key) in overrides:
-                name, override = match[1], overrides[canonical(key)]
+            if match and match[1] in defaults and canonical_name(key) in overrides:
+                name, override = match[1], overrides[canonical_name(key)]
                 if override in (None, "null"):
                     continue
                 value = _parse_value(name, override, defaults[name])
@@ -97,9 +100,9 @@ def _varied_names(study: Study) -> set[str]:
     """Return the names that differ between the runs of some part."""
     names = set[str]()
     for name, part in study.parts.items():
-        names.update(map(short, (*part.axes, *part.tune.over)))
+        names.update(map(short_name, (*part.axes, *part.tune.over)))
         for layer in labelled_layers(study, name):
-            names.update(mapping_in(layer, "let"), map(short, mapping_in(layer, "tune")))
+            names.update(mapping_in(layer, "let"), map(short_name, mapping_in(layer, "tune")))
     return names
 
 

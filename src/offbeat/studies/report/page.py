@@ -13,10 +13,10 @@ from ...charts.model import Exhibits
 from ...experiments.runs import versions
 from ...report.html.document import render_template
 from ...util.files import atomic_write
-from ..formatting import setup_of
+from ..formatting import setup_caption
 from ..results import StudyResult
 from ..schema import CATALOG, Figure, Study
-from ..validation import located
+from ..validation import locate_errors
 from .panels import study_charts
 from .tables import part_table, published_table, tuning_table
 
@@ -31,7 +31,7 @@ def write_report(result: StudyResult) -> None:
         image = base64.b64encode(save_figure(plot, result.directory / f"{name}.png").read_bytes())
         figures.append((name, study.figures[name], image.decode(), plot.get_figwidth()))
     built_in = study.path.parent == CATALOG
-    with located(study, "published"):
+    with locate_errors(study, "published"):
         published = [published_table(result, table) for table in study.published]
     tuning = {"tuning": tuning_table(result)} if result.searches else {}
     tables = {"verdicts": result.verdict_table()} if result.findings else {}
@@ -46,7 +46,9 @@ def write_report(result: StudyResult) -> None:
         "result": result,
         "built_in": built_in,
         "overrides": shlex.join(_override_options(study)),
-        "setup": setup_of(result.data, study.part_of(study.claims[0].of if study.claims else {})),
+        "setup": setup_caption(
+            result.data, study.part_of(study.claims[0].of if study.claims else {})
+        ),
         "has_other_settings": any(not name.startswith("problem") for name in study.overrides),
         "command": _command(study, built_in),
         "statuses": Counter(run.record.status for run in result.data.all_runs()),

@@ -12,21 +12,21 @@ from typing import Any
 import numpy as np
 
 from ...charts.model import Chart, Mark, Panel, Series
-from ...experiments.outcome import tally
+from ...experiments.outcome import summarize_labels
 from ...textio.tables import read_table
 from ..curves import column
-from ..formatting import finite_mean, setup_of
-from ..grid import axis_of, describe, select, varying
+from ..formatting import finite_mean, setup_caption
+from ..grid import axis_of, describe_point, select, varying
 from ..measures import Measurements
 from ..schema import Figure, Point, PublishedData, Study, StudyError, as_list, unknown
-from ..validation import located, optional_at_smoke
+from ..validation import locate_errors, optional_at_smoke
 
 
 def study_charts(data: Measurements) -> dict[str, Chart]:
     """Return the charts of a study's figures, by name."""
     study, charts = data.study, dict[str, Chart]()
     for name, figure in study.figures.items():
-        with located(study, f"figures.{name}"), optional_at_smoke(study):
+        with locate_errors(study, f"figures.{name}"), optional_at_smoke(study):
             if (chart := chart_of(data, figure)).panels:
                 charts[name] = chart
     return charts
@@ -52,7 +52,7 @@ def chart_of(data: Measurements, figure: Figure) -> Chart:
         discrete=x_axis is not None,
         limits=figure.limits,
         title=figure.title,
-        caption=" ".join(filter(None, [figure.caption, setup_of(data, part), source])),
+        caption=" ".join(filter(None, [figure.caption, setup_caption(data, part), source])),
     )
 
 
@@ -122,8 +122,8 @@ def _arrange(
     # Collect the marks by (measure, panel title) and series. Each row of a heat map is a series.
     panels: dict[tuple[str, str], dict[Any, list[Mark]]] = {}
     for measure, point, mark in marks:
-        title = ": ".join(filter(None, [origin, describe(study, point, panel_axes)]))
-        series = point[y] if figure.kind == "heatmap" else describe(study, point, series_axes)
+        title = ": ".join(filter(None, [origin, describe_point(study, point, panel_axes)]))
+        series = point[y] if figure.kind == "heatmap" else describe_point(study, point, series_axes)
         panels.setdefault((measure, title), {}).setdefault(series, []).append(mark)
         # The legend counts the runs that fell short. Count each run once, not once per measure.
         if not published and measure == first_measure and figure.kind != "curve":
@@ -134,7 +134,11 @@ def _arrange(
             title=title,
             y=_axis_title(study, figure, y if figure.kind == "heatmap" else measure),
             series=[
-                Series(name, line, _failure_note(figure, line) or tally(shortfalls.get(name, [])))
+                Series(
+                    name,
+                    line,
+                    _failure_note(figure, line) or summarize_labels(shortfalls.get(name, [])),
+                )
                 for name, line in series.items()
             ],
             log=bool({"y", measure} & set(figure.log)),

@@ -8,7 +8,7 @@ from dataclasses import replace
 from ...charts.model import Table
 from ...util.labels import label
 from ..formatting import number, summarize
-from ..grid import NoMatch, describe, select_one
+from ..grid import NoMatch, describe_point, select_one
 from ..results import StudyResult
 from ..schema import Published
 
@@ -48,7 +48,7 @@ def tuning_table(result: StudyResult) -> Table:
         rows.append(
             [
                 search.part,
-                describe(result.study, search.point),
+                describe_point(result.study, search.point),
                 ", ".join(f"{name}={label(value)}" for name, value in values.items()),
                 f"{measure.label.removeprefix('test ')} {score_text}",
                 str(len(search.trials)),

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 from pydantic import BaseModel, Field
 
-from ...experiments.config_diff import within
+from ...experiments.config_diff import is_within
 from ...experiments.experiment import Experiment
 from ...experiments.inputs import Inputs, inputs_of
 from ...experiments.parsing.assignments import Assignment
@@ -160,7 +160,7 @@ class Runner(ABC):
         except StudyError as error:
             cause = error.__cause__
             unknown_name = cause.name if isinstance(cause, UnknownSettingError) else ""
-            if rejected := {key for key in optional if within(key, unknown_name)}:
+            if rejected := {key for key in optional if is_within(key, unknown_name)}:
                 rest = {key: value for key, value in settings.items() if key not in rejected}
                 return self.without_unsupported(rest, optional - rejected)
         return settings

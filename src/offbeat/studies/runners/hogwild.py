@@ -10,8 +10,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ... import hogwild
-from ...experiments.config_diff import within
-from ...experiments.parsing.assignments import Assignment, applied, create, expanded
+from ...experiments.config_diff import is_within
+from ...experiments.parsing.assignments import (
+    Assignment,
+    apply_assignments,
+    create_from_settings,
+    expand_value,
+)
 from ..schema import Settings, StudyError
 from .base import Record, Runner, Speed
 
@@ -26,11 +31,15 @@ class HogwildRunner(Runner):
     def parse(
         self, settings: Sequence[Assignment]
     ) -> tuple[hogwild.SparseProblem, hogwild.Settings]:
-        options = [(name, expanded(name, v)) for name, v in settings if within(name, "problem")]
+        options = [
+            (name, expand_value(name, v)) for name, v in settings if is_within(name, "problem")
+        ]
         base = hogwild.SparseProblem
-        problem = create(base, "problem", applied(options, base, "problem") or {})
-        training = {name: value for name, value in settings if not within(name, "problem")}
-        return problem, create(hogwild.Settings, "", training)
+        problem = create_from_settings(
+            base, "problem", apply_assignments(options, base, "problem") or {}
+        )
+        training = {name: value for name, value in settings if not is_within(name, "problem")}
+        return problem, create_from_settings(hogwild.Settings, "", training)
 
     def load_data(self, settings: Settings) -> None:
         problem, _ = self.build(settings)

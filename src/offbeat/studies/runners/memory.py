@@ -14,7 +14,7 @@ from ..schema import Settings
 from .base import Record
 from .training import ProcessRunner
 
-SAMPLING_INTERVAL = 0.05
+SAMPLING_SECONDS = 0.05
 
 
 def proportional_memory(pid: int | None) -> int:
@@ -44,7 +44,7 @@ class MemoryRunner(ProcessRunner):
 
         def watch_peak() -> int:
             peak = 0
-            while not finished.wait(SAMPLING_INTERVAL):
+            while not finished.wait(SAMPLING_SECONDS):
                 peak = max(peak, sum(map(proportional_memory, _child_pids() - unrelated)))
             return peak
 

@@ -21,7 +21,7 @@ from ..schema import Settings, StudyError
 from .base import Record
 from .training import SimulationRunner
 
-OPTIONS = ("restart.seconds", "restart.checkpoint_steps")
+RESTART_SETTINGS = ("restart.seconds", "restart.checkpoint_steps")
 
 
 class _Job(Simulation):
@@ -96,13 +96,13 @@ class RestartRunner(SimulationRunner):
     """Uses `train_with_restarts` for cells with `restart` settings, and simulates the others."""
 
     def accepts(self, name: str) -> bool:
-        return name in OPTIONS or super().accepts(name)
+        return name in RESTART_SETTINGS or super().accepts(name)
 
     def build(self, settings: Settings) -> Experiment:
-        rest = {name: value for name, value in settings.items() if name not in OPTIONS}
+        rest = {name: value for name, value in settings.items() if name not in RESTART_SETTINGS}
         if len(rest) == len(settings):  # There are no restart settings.
             return super().build(settings)
-        for name, minimum in zip(OPTIONS, (0, 1), strict=True):
+        for name, minimum in zip(RESTART_SETTINGS, (0, 1), strict=True):
             value = settings.get(name)
             if not isinstance(value, int | float) or not value >= minimum:
                 raise StudyError(f"{name} is {value}; it must be a number of at least {minimum}")
@@ -118,7 +118,9 @@ class RestartRunner(SimulationRunner):
 
     def prepare(self, settings: Settings) -> Any:
         """Return the experiment, and `[downtime, interval]` or else [] if it has no restarts."""
-        return self.build(settings), [settings[name] for name in OPTIONS if name in settings]
+        return self.build(settings), [
+            settings[name] for name in RESTART_SETTINGS if name in settings
+        ]
 
     def run(self, config: Any, seed: int, folder: Path) -> Record:
         experiment, options = config

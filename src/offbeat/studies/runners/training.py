@@ -27,7 +27,7 @@ from ..schema import Settings, StudyError
 from .base import Record, Runner, Speed
 from .probing import measure_speed, planned_samples, short_runs
 
-BATCH_SIZE = "problem.batch_size"
+BATCH_SIZE_SETTING = "problem.batch_size"
 STARTUP_SECONDS = 3
 """Roughly how long the processes of a real run take to start."""
 
@@ -43,7 +43,7 @@ class GivenProblem:
         return self._text
 
 
-def given_objects(overrides: Settings) -> Settings:
+def wrap_problem_object(overrides: Settings) -> Settings:
     """Return the overrides with a `Problem` as a `GivenProblem`, and reject any other object."""
     plain = str | int | float | list | tuple | dict | PurePath | np.generic | None
     for name, value in overrides.items():
@@ -108,19 +108,21 @@ class SimulationRunner(Runner):
             options = {k: v for k, v in settings.items() if k.startswith("problem.")}
             # Parse with the default problem at the given batch size, which the budget must allow.
             rest = {k: v for k, v in settings.items() if k != "problem" and k not in options}
-            rest[BATCH_SIZE] = options.get(BATCH_SIZE, wrapped.problem.batch_size)
+            rest[BATCH_SIZE_SETTING] = options.get(BATCH_SIZE_SETTING, wrapped.problem.batch_size)
             return self._with_problem(super().build(rest), wrapped.problem, options)
         try:
             return super().build(settings)
         except StudyError:
             # A user's problem function may lack a `batch_size` argument. Call it without one, and
             # set the batch size on the problem that it returns.
-            if BATCH_SIZE not in settings:
+            if BATCH_SIZE_SETTING not in settings:
                 raise
-            experiment = super().build({k: v for k, v in settings.items() if k != BATCH_SIZE})
+            experiment = super().build(
+                {k: v for k, v in settings.items() if k != BATCH_SIZE_SETTING}
+            )
             if experiment.problem.made_by is None:
                 raise
-        options = {BATCH_SIZE: settings[BATCH_SIZE]}
+        options = {BATCH_SIZE_SETTING: settings[BATCH_SIZE_SETTING]}
         return self._with_problem(experiment, experiment.problem, options)
 
     def _with_problem(self, experiment: Experiment, problem: Any, options: Settings) -> Experiment:
@@ -141,7 +143,9 @@ class SimulationRunner(Runner):
     def without_unsupported(self, settings: Settings, optional: set[str]) -> Settings:
         if isinstance(settings.get("problem"), GivenProblem):
             # The study's arguments for its own problem do not apply to an object.
-            dropped = {name for name in optional if name.startswith("problem.")} - {BATCH_SIZE}
+            dropped = {name for name in optional if name.startswith("problem.")} - {
+                BATCH_SIZE_SETTING
+            }
             settings = {name: value for name, value in settings.items() if name not in dropped}
         return super().without_unsupported(settings, optional & settings.keys())
 

@@ -117,7 +117,7 @@ class Pool:
         self._free: dict[int, list[SharedBuffer]] = {}  # By size.
         self._by_address: dict[int, SharedBuffer] = {}
         self._loans: dict[int, Loan] = {}
-        self.originals: dict[int, _SentTensor] = {}
+        self.zero_copy_sends: dict[int, _SentTensor] = {}
         """The tensors that `changed_after_send` checks, by token."""
         self._returned: dict[int, Place] = {}
         """The positions of payloads that peers sent back, by address."""
@@ -252,8 +252,8 @@ class Pool:
         """
         with self._lock:
             while self._written_tokens:
-                self.originals.pop(self._written_tokens.popleft(), None)
-            for original in self.originals.values():
+                self.zero_copy_sends.pop(self._written_tokens.popleft(), None)
+            for original in self.zero_copy_sends.values():
                 tensor = original.tensor()
                 if tensor is not None and tensor._version != original.version:
                     return (
@@ -268,7 +268,7 @@ class Pool:
             self._closed = True
             for buffer in self._by_address.values():
                 buffer.close()
-            for table in (self._by_address, self._free, self._loans, self.originals):
+            for table in (self._by_address, self._free, self._loans, self.zero_copy_sends):
                 table.clear()
             self._returned.clear()
             self._dropped.clear()
@@ -315,11 +315,11 @@ class Pool:
             return
         # Track the base: it shares the version counter and often outlives the view.
         base = tensor if tensor._base is None else tensor._base
-        self.originals[token] = _SentTensor(weakref.ref(base), tensor._version, host)
+        self.zero_copy_sends[token] = _SentTensor(weakref.ref(base), tensor._version, host)
 
     def _end_loan(self, loan: Loan) -> None:
         del self._loans[loan.token]
-        self.originals.pop(loan.token, None)
+        self.zero_copy_sends.pop(loan.token, None)
         loan.buffer.loans -= 1
         self._recycle(loan.buffer)
 

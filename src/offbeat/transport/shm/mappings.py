@@ -28,11 +28,11 @@ from ..wire.framing import FrameError
 from .buffers import Place, ReturnedRange, is_sealed
 from .pages import Pagemap
 
-BUFFER_LIMIT = 64
+MAX_PEER_BUFFERS = 64
 """Maximum number of buffers mapped per peer."""
-BYTE_LIMIT = 1 << 38
+MAX_MAPPED_BYTES = 1 << 38
 """Maximum address space mapped per peer. The memory itself belongs to the sender."""
-MAX_DEFERRED = 4
+MAX_DEFERRED_RESETS = 4
 """Number of released loans whose cleanup can wait for idle time. Until then, the copies of their
 modified pages use memory."""
 DESCRIPTORS_PER_READ = 4
@@ -136,7 +136,7 @@ class Mappings:
         self._released: deque[_Payload] = deque()
         """The payloads that are no longer referenced, and wait for `reset_released`."""
         self._bytes = 0
-        """The total size of all mappings, which `BYTE_LIMIT` bounds."""
+        """The total size of all mappings, which `MAX_MAPPED_BYTES` bounds."""
         self._closed = False
         self._pagemap = Pagemap()
         self._in_use: dict[int, _Payload] = {}
@@ -147,14 +147,14 @@ class Mappings:
 
         Raises:
             FrameError: if the buffer is a duplicate, is not a sealed file of `size` bytes, or
-                exceeds `BUFFER_LIMIT`.
+                exceeds `MAX_PEER_BUFFERS`.
         """
         try:
             if number in self._buffers:
                 raise FrameError(f"shared buffer {number} was announced twice")
-            if len(self._buffers) >= BUFFER_LIMIT:
+            if len(self._buffers) >= MAX_PEER_BUFFERS:
                 raise FrameError(
-                    f"shared buffer {number} exceeds the limit of {BUFFER_LIMIT} buffers"
+                    f"shared buffer {number} exceeds the limit of {MAX_PEER_BUFFERS} buffers"
                 )
             if size <= 0 or not is_sealed(fd, size):
                 raise FrameError(f"shared buffer {number} is not sealed memory of {size} bytes")
@@ -191,7 +191,7 @@ class Mappings:
         if buffer is None or length < 1 or offset + length > buffer.size:
             raise FrameError(f"shared buffer {number} does not contain {length} bytes at {offset}")
         idle = buffer.idle_shared if transferred else buffer.idle
-        if not idle or len(self._released) > MAX_DEFERRED:
+        if not idle or len(self._released) > MAX_DEFERRED_RESETS:
             self.reset_released()
         memory = idle.pop() if idle else self._map(buffer, shared=transferred)
         exported = (ctypes.c_ubyte * length).from_buffer(memory, offset)
@@ -224,8 +224,8 @@ class Mappings:
         self._pagemap.close()
 
     def _map(self, buffer: _PeerBuffer, *, shared: bool) -> mmap.mmap:
-        if self._bytes + buffer.size > BYTE_LIMIT:
-            raise FrameError(f"cannot map more than {BYTE_LIMIT} bytes")
+        if self._bytes + buffer.size > MAX_MAPPED_BYTES:
+            raise FrameError(f"cannot map more than {MAX_MAPPED_BYTES} bytes")
         try:
             # Prefault a shared mapping, or each page would fault on its first write.
             flags = mmap.MAP_SHARED | mmap.MAP_POPULATE if shared else mmap.MAP_PRIVATE

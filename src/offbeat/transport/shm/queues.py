@@ -33,7 +33,7 @@ if TYPE_CHECKING or AVAILABLE:
     from ._queues import wake_up as wake_up
     from ._queues import watch as watch
 
-WAKE = 2
+RECEIVER_ASLEEP = 2
 """The result of `FrameQueue.write` if the receiver is asleep."""
 
 

@@ -120,7 +120,7 @@ def listen(
     return listener, address
 
 
-def socket_names() -> str:
+def new_socket_prefix() -> str:
     """Return a new prefix for a process's Unix sockets, which are named "unix:@.../{host}".
 
     All users of the machine can see the names in use, so each process gets a random prefix that

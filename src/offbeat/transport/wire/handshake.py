@@ -28,7 +28,7 @@ from typing import Literal
 
 from .addresses import socket_address, tune
 from .framing import Frame, FrameError, FrameReader, Kind, header
-from .streams import LABEL, LIMIT, Label
+from .streams import LABEL, MAX_STREAMS, Label
 
 NONCE_BYTES = 32
 PROOF_BYTES = 32
@@ -105,7 +105,7 @@ def label_of(answer: Frame) -> Label | None:
     if not (packed := answer.payload[NONCE_BYTES:-PROOF_BYTES]):
         return None
     label = Label(*LABEL.unpack(packed))
-    if not label.place < label.size <= LIMIT:
+    if not label.place < label.size <= MAX_STREAMS:
         raise FrameError(f"invalid stream {label.place} of {label.size}")
     return label
 

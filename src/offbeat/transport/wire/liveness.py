@@ -28,7 +28,7 @@ LIVENESS_TIMEOUT = 30.0
 HEARTBEAT_SECONDS = 1.0
 SMOOTHING = 0.2
 """Weight of the newest sample in the bandwidth estimate."""
-MIN_PROGRESS = 1 << 16
+MIN_PROGRESS_BYTES = 1 << 16
 """The least progress, in bytes, that indicates real traffic rather than heartbeats alone."""
 
 
@@ -70,7 +70,7 @@ class Liveness:
         progress, seconds = acknowledged - self._acknowledged, now - self._measured_at
         # Skip samples that do not reflect the bandwidth: no progress means an outage, and little
         # progress with nothing in flight means an idle link.
-        if progress >= (1 if self.in_flight else MIN_PROGRESS) and seconds > 0:
+        if progress >= (1 if self.in_flight else MIN_PROGRESS_BYTES) and seconds > 0:
             newest = progress / seconds
             previous = newest if self.bandwidth is None else self.bandwidth
             self.bandwidth = previous + SMOOTHING * (newest - previous)

@@ -26,13 +26,13 @@ from .tls import has_pending
 
 SECONDS_PER_STREAM = 0.005
 """Open one connection per this much round-trip time, which sustains about 5 Gbit/s."""
-DEFAULT_LIMIT, LIMIT = 16, 64
+DEFAULT_MAX_STREAMS, MAX_STREAMS = 16, 64
 """The most connections to one peer: by default, and with OFFBEAT_STREAMS."""
-STRIPE = 1 << 15
+STRIPE_BYTES = 1 << 15
 """Stripe size in bytes. It fits a new connection's send buffer, so all ramp up together."""
-MAX_UNSENT = 1 << 18
+MAX_UNSENT_BYTES = 1 << 18
 """Maximum unsent bytes per connection. They delay the reading of all later stripes."""
-WINDOW = 1 << 22
+RECEIVE_BUFFER_BYTES = 1 << 22
 """Receive buffer size per connection, in bytes."""
 BYTES_PER_CALL = 1 << 21
 """Maximum bytes per send or receive call, so that other peers are served too."""
@@ -43,15 +43,17 @@ _ROUND_TRIP = struct.Struct("@68xI")
 
 def stream_count(round_trip: float) -> int:
     """Return the default number of connections to a peer, given the round trip in seconds."""
-    return min(DEFAULT_LIMIT, max(1, math.ceil(round_trip / SECONDS_PER_STREAM)))
+    return min(DEFAULT_MAX_STREAMS, max(1, math.ceil(round_trip / SECONDS_PER_STREAM)))
 
 
-def chosen_count() -> int | None:
+def stream_count_override() -> int | None:
     """Return OFFBEAT_STREAMS, or None if it is unset. Raises RunError if it is invalid."""
     if not (text := os.environ.get("OFFBEAT_STREAMS")):
         return None
-    if text not in map(str, range(1, LIMIT + 1)):
-        raise RunError(f"OFFBEAT_STREAMS is {text!r}; it must be an integer from 1 to {LIMIT}")
+    if text not in map(str, range(1, MAX_STREAMS + 1)):
+        raise RunError(
+            f"OFFBEAT_STREAMS is {text!r}; it must be an integer from 1 to {MAX_STREAMS}"
+        )
     return int(text)
 
 
@@ -78,7 +80,7 @@ class Bundle:
         """Finds the sockets that can be written to."""
         for sock in sockets:
             sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
             self._room.register(sock, select.POLLOUT)
             keep_alive(sock)  # Each heartbeat uses only one socket.
             _grow_receive_buffer(sock)
@@ -87,7 +89,7 @@ class Bundle:
         """The indices of the sockets that had room when last polled, and were not used since."""
         self.reading = self._writing = sockets[0]
         """The sockets that carry the current incoming and outgoing stripes."""
-        self._unread = self._unsent = STRIPE
+        self._unread = self._unsent = STRIPE_BYTES
         """Bytes left in the current incoming and outgoing stripes."""
         self._epoll, self._lock = select.epoll(), threading.Lock()
         self._watched: dict[socket.socket, int] = {}
@@ -136,7 +138,7 @@ class Bundle:
         if not self._writable:
             raise BlockingIOError
         self._writing.sendmsg([memoryview(bytes([self._writable[0]]))], (), flags)
-        self._writing, self._unsent = self.sockets[self._writable.popleft()], STRIPE
+        self._writing, self._unsent = self.sockets[self._writable.popleft()], STRIPE_BYTES
 
     def recv_into(self, buffer: memoryview) -> int:
         """Like `recv_into` on a non-blocking socket. Reads the stripes in their order."""
@@ -164,7 +166,7 @@ class Bundle:
             return False
         if place[0] >= len(self.sockets):
             raise ConnectionAbortedError(f"invalid stream {place[0]} of {len(self.sockets)}")
-        self.reading, self._unread = self.sockets[place[0]], STRIPE
+        self.reading, self._unread = self.sockets[place[0]], STRIPE_BYTES
         return True
 
     def shutdown(self, how: int) -> None:
@@ -231,7 +233,7 @@ def dial_bundle(
 
     with contextlib.ExitStack() as cleanup:
         try:
-            with ThreadPoolExecutor(LIMIT) as pool:
+            with ThreadPoolExecutor(MAX_STREAMS) as pool:
                 first = cleanup.enter_context(dial(first_label))
         finally:
             # If any connection has failed, `cleanup` closes those that succeeded.
@@ -244,13 +246,13 @@ def dial_bundle(
 
 
 def _grow_receive_buffer(sock: socket.socket) -> None:
-    """Grow the receive buffer to `WINDOW`.
+    """Grow the receive buffer to `RECEIVE_BUFFER_BYTES`.
 
     Linux grows it with the rate at which the socket is read, but a bundle is read in order, so its
     sockets hold each other back for many round trips. SO_RCVBUF is usually capped at 208 KiB.
     A low-water mark is not, and the buffer stays large after the mark is reset.
     """
-    for mark in (WINDOW, 1):
+    for mark in (RECEIVE_BUFFER_BYTES, 1):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, mark)
 
 

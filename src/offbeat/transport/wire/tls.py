@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-BYTES_PER_CALL = 1 << 17
+BYTES_PER_SSL_WRITE = 1 << 17
 """Maximum bytes per OpenSSL write, which reports no progress until all of them are written."""
-BYTES_PER_WRITE = 1 << 20
+BYTES_PER_SENDMSG = 1 << 20
 """Maximum bytes per `sendmsg`, so that other peers are served. A TLS record has at most 16 KiB."""
 
 
@@ -99,14 +99,14 @@ class TLSSocket(ssl.SSLSocket):
                 view = buffer
                 while view.nbytes:
                     try:
-                        sent = self.send(view[:BYTES_PER_CALL])
+                        sent = self.send(view[:BYTES_PER_SSL_WRITE])
                     except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
                         if total:
                             return total
                         raise BlockingIOError from None
                     total += sent
                     view = view[sent:]
-                    if total >= BYTES_PER_WRITE:
+                    if total >= BYTES_PER_SENDMSG:
                         return total
         return total
 

@@ -17,7 +17,7 @@ from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.methods import AllReduceSGD, DiLoCo, LocalSGD, StreamingDiLoCo
 from offbeat.runtime.engine.node_state import read_state
 from offbeat.runtime.recording.journal import JournalError
-from offbeat.runtime.recording.verdicts import incarnations
+from offbeat.runtime.recording.verdicts import read_incarnations
 from offbeat.testing.chaos import FaultInjector
 from offbeat.testing.kills import run_killed
 from tests.support.elastic_runs import ElasticRun, commits
@@ -38,7 +38,7 @@ def planned(method, workers=3, **settings):
 
 
 def members(directory, rank=0):
-    process = incarnations(directory / "journals", rank)[0]
+    process = read_incarnations(directory / "journals", rank)[0]
     return [commit.verdict.members for commit in commits(process)]
 
 
@@ -83,7 +83,7 @@ def test_a_non_finite_worker_is_restored_and_a_disconnected_one_replaced(tmp_pat
     run = run_processes(planned(Unreliable(min_workers=3, marker=str(marker))), out)
     assert run.error is None
     assert members(out, 1)[:2] == [(0, 1, 2), (1, 2)]
-    assert [len(incarnations(out / "journals", rank)) for rank in range(3)] == [2, 1, 1]
+    assert [len(read_incarnations(out / "journals", rank)) for rank in range(3)] == [2, 1, 1]
     assert "StateSlice" in run.trace.kinds
     assert any("worker 0 had non-finite values" in note for note in run.notes)
     assert_replays(run, out)

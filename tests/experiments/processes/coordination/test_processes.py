@@ -418,7 +418,7 @@ def test_two_workers_that_hang_in_succession_are_both_replaced(
 
 def kill_own_server() -> None:
     """Run the check in a process that has its own fork server."""
-    forks._IMPORTED = forks.count_threads(), forks.count_open_files()
+    forks._COUNTS_AT_IMPORT = forks.count_threads(), forks.count_open_files()
     forks.start_fork_server_early("cpu")
     assert_stopped_worker_is_named()
 

@@ -27,9 +27,9 @@ from offbeat.methods import AllReduceSGD, LocalSGD, RingAllReduceSGD
 from offbeat.optim import LARS
 from offbeat.problems import Digits
 from offbeat.tensors import flat_optimizer
-from offbeat.tensors.flat_optimizer import ELEMENTWISE, ParameterOptimizer
-from offbeat.tensors.flat_optimizer import steps_alike_in_parts as steps_alike
-from offbeat.tensors.parameters import ALIGNED, Layout
+from offbeat.tensors.flat_optimizer import ELEMENTWISE_OPTIMIZERS, ParameterOptimizer
+from offbeat.tensors.flat_optimizer import can_step_in_slices as steps_alike
+from offbeat.tensors.parameters import CUT_MULTIPLE, Layout
 from offbeat.util.errors import RunError
 from tests.support.large_runs import Large, experiment
 from tests.support.real_runs import assert_replays, nothing_left_behind
@@ -101,12 +101,12 @@ def test_even_spans_cover_the_vector_and_cut_tensors_at_aligned_offsets(layout: 
     assert all(a.stop == b.start for a, b in pairwise(spans))
     for number, span in enumerate(spans):
         goal = layout.size * number // parts
-        assert goal - ALIGNED < span.start <= goal
+        assert goal - CUT_MULTIPLE < span.start <= goal
         inside = [s.start for s in layout.spans if s.start <= span.start < s.stop]
-        assert all((span.start - start) % ALIGNED == 0 for start in inside)
+        assert all((span.start - start) % CUT_MULTIPLE == 0 for start in inside)
 
 
-@pytest.mark.parametrize("kind", ELEMENTWISE, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", ELEMENTWISE_OPTIMIZERS, ids=lambda kind: kind.__name__)
 @settings(max_examples=25)
 @given(
     layout=shapes,

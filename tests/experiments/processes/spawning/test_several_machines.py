@@ -28,7 +28,7 @@ import torch
 
 from offbeat.cli import main
 from offbeat.cli.machines import nodes_file
-from offbeat.cli.machines.resuming import marked, restart_directory
+from offbeat.cli.machines.resuming import job_marker, restart_directory
 from offbeat.cluster import Constant, Fault
 from offbeat.core.trace import Trace
 from offbeat.experiments.config import Arguments, build, experiment_parser, parse
@@ -314,15 +314,15 @@ def test_early_startup_failure_keeps_the_restart_directory_of_a_failed_job(
 ):
     for name, value in torchrun_s(1).items():
         monkeypatch.setenv(name, value)
-    with marked(tmp_path):
+    with job_marker(tmp_path):
         pass
     assert restart_directory(str(tmp_path)) is None, "nothing is there, nor is the mark"
     (tmp_path / "run.json").touch()
     for _ in range(2):
-        with marked(tmp_path):
+        with job_marker(tmp_path):
             pass
         assert restart_directory(str(tmp_path)) == str(tmp_path)
-    with marked(tmp_path) as is_finished:
+    with job_marker(tmp_path) as is_finished:
         is_finished()
     assert restart_directory(str(tmp_path)) is None
 

@@ -30,7 +30,7 @@ from ..worker import control
 from .evaluations import saved_snapshots
 from .member import Member
 from .membership import Members
-from .run_state import MIN_TIMEOUT, RunState
+from .run_state import MIN_STARTUP_TIMEOUT, RunState
 from .shared_model import with_full_optimizer_states
 
 MAX_PAUSES = 100
@@ -191,7 +191,7 @@ class Checkpointer:
             self.capture(stop_and_save)
             self._finish_capture(deadline)
 
-    def save_blocked(self) -> None:
+    def save_blocked_run(self) -> None:
         """Save a run that ends below `min_workers`, even if checkpointing is off.
 
         Its workers are blocked in the middle of a round. They abandon it and cannot continue.
@@ -207,7 +207,7 @@ class Checkpointer:
             self._pause_round = 0  # Become `busy` without sending a pause.
             self._on_captured, self._on_refused = save_latest, self._note_skipped
             self._request_states(abandon=True)
-            timeout = MIN_TIMEOUT + self._state.transfer_timeout(len(self._members.all))
+            timeout = MIN_STARTUP_TIMEOUT + self._state.transfer_timeout(len(self._members.all))
             self._finish_capture(time.monotonic() + timeout)
 
     def invalidate_final(self) -> None:
@@ -268,7 +268,7 @@ class Checkpointer:
             self._state.note(str(error))
         else:
             self.restarts = 0
-            if not self._final_is_due:  # `save_final` or `save_blocked` began this checkpoint.
+            if not self._final_is_due:  # `save_final` or `save_blocked_run` began this checkpoint.
                 self.final = path
         if self.busy:
             self.proceed()

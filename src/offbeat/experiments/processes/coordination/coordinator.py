@@ -13,7 +13,7 @@ from typing import Any
 
 from ....methods.elastic import min_workers_of
 from ....runtime.engine.status import Snapshot
-from ....system.interrupts import first_interrupt, set_sigterm_callback, uninterrupted
+from ....system.interrupts import ignore_interrupts, on_first_interrupt, set_sigterm_callback
 from ....util.errors import NotResumed, RunError
 from ...experiment import Experiment
 from ...runs import Run
@@ -107,7 +107,7 @@ class Coordinator:
         try:
             lifecycle.start_processes(state, members)
             set_sigterm_callback(state.interrupt)
-            with first_interrupt(state.interrupt):
+            with on_first_interrupt(state.interrupt):
                 self._begin()
                 self._train()
                 while not self._collect():  # A process failed at the end, so the run rolls back.
@@ -120,8 +120,8 @@ class Coordinator:
         finally:
             state.interrupted, state.is_over = False, True
             self._final_ranks = [rank for member in members.live() for rank in member.ranks]
-            with first_interrupt(state.interrupt):
-                with uninterrupted():
+            with on_first_interrupt(state.interrupt):
+                with ignore_interrupts():
                     lifecycle.stop_processes(state, members, failed=error is not None)
                 # Use the full timeout: an agent may wait for its processes before it replies.
                 lifecycle.release_agents(state, members, error, HEARTBEAT_TIMEOUT)
@@ -184,7 +184,7 @@ class Coordinator:
             and checkpointer.enabled
             and self.members.is_quiescent()
         ):
-            checkpointer.save_blocked()
+            checkpointer.save_blocked_run()
         checkpointer.save_final(FINAL_CHECKPOINT_TIMEOUT)
         self.members.broadcast(control.Stop())
 

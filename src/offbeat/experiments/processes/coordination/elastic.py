@@ -43,7 +43,7 @@ class QuorumServer:
         """The workers whose requests count. A removed process never becomes active again."""
         self._requests, self._verdicts = Counter[int](), Counter[int]()
         """The numbers of requests received from each worker, and of verdicts sent to it."""
-        channel.immediate[Request] = self._handle
+        channel.immediate_handlers[Request] = self._handle
         channel.on_lost = self.remove
 
     def add(self, rank: int) -> None:
@@ -210,7 +210,7 @@ class ElasticRecovery(Recovery):
                 self._blocked_since = now
                 say(f"{problem}; waiting up to {self._timeout:g} s for workers to join")
         elif now - self._blocked_since > self._timeout and self._members.is_quiescent():
-            self._checkpointer.save_blocked()
+            self._checkpointer.save_blocked_run()
             raise RunError(
                 f"{problem} after waiting {self._timeout:g} s (--patience); "
                 f"{self._checkpointer.resume_hint()}"

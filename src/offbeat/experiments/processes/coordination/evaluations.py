@@ -124,7 +124,7 @@ class Evaluations:
         return self._evaluated_model
 
     @property
-    def has_lost_all(self) -> bool:
+    def has_lost_all_progress(self) -> bool:
         """Whether the run rolled back to the start and has made no progress since."""
         return self._has_rolled_back and self.metrics[-1].samples == 0
 
@@ -142,7 +142,7 @@ class Evaluations:
         if status is not None:
             self._base_counts = self.counts([status])
 
-    def count_from(self, checkpoint: Checkpoint | None) -> None:
+    def reset_counts_to(self, checkpoint: Checkpoint | None) -> None:
         """Restart the totals from `checkpoint`, or from zero, when processes are restored."""
         if checkpoint is None:
             self._base_counts = (0, 0, 0)
@@ -152,7 +152,7 @@ class Evaluations:
     def roll_back(self, checkpoint: Checkpoint | None) -> None:
         """Roll the metrics back to `checkpoint`, or to the start, and drop any pending request."""
         self._has_rolled_back = True
-        self.count_from(checkpoint)
+        self.reset_counts_to(checkpoint)
         self.metrics[:] = self.metrics[:1] if checkpoint is None else checkpoint.metrics
         self._evaluated_model, self._restored_checkpoint = self._setup.initial, checkpoint
         samples = 0 if checkpoint is None else checkpoint.tickets * self._batch_size

@@ -66,7 +66,7 @@ def add_workers(
     return encoded
 
 
-def states_with(
+def checkpoint_states_for(
     ranks: Iterable[int], checkpoint: Checkpoint, setup: ExperimentSetup
 ) -> dict[int, bytes]:
     """Return all node states from a checkpoint. Any of `ranks` that it lacks join at that point.
@@ -91,5 +91,5 @@ def with_departed_workers(checkpoint: Checkpoint, setup: ExperimentSetup) -> Che
     ]
     if not ranks or not setup.experiment.method.survives_loss:
         return checkpoint
-    states = states_with(ranks, checkpoint, setup)
+    states = checkpoint_states_for(ranks, checkpoint, setup)
     return replace(checkpoint, nodes=tuple(sorted(states)), states=states)

@@ -15,7 +15,7 @@ from ....methods.elastic import min_workers_of
 from ....runtime.recording.journal import journal_name
 from ....tensors.checks import require_same_layout
 from ....util.errors import RunError
-from ....util.notices import noticed
+from ....util.notices import remind_while_waiting
 from ..worker import control
 from .member import DEPARTED, NOT_JOINED, Member
 from .membership import Members
@@ -35,7 +35,7 @@ def start_processes(state: RunState, members: Members) -> None:
     if rendezvous is not None:
         rendezvous.on_listening(members.channel.addresses[-1])
     members.start_local(m for m in members.live() if m not in members.remote.unassigned)
-    with noticed("waiting for other machines to join"):
+    with remind_while_waiting("waiting for other machines to join"):
         while rendezvous is not None and members.remote.is_waiting(rendezvous, began):
             _poll_startup(members)
     timeout = state.startup_timeout()
@@ -53,7 +53,7 @@ def start_processes(state: RunState, members: Members) -> None:
 
 def _wait_for(members: Members, done: Callable[[Member], bool], timeout: float, verb: str) -> None:
     deadline = time.monotonic() + timeout
-    with noticed(f"waiting for processes to {verb}"):
+    with remind_while_waiting(f"waiting for processes to {verb}"):
         while not all(map(done, members.live())):
             _poll_startup(members)
             if time.monotonic() > deadline:
@@ -112,7 +112,11 @@ def release_agents(state: RunState, members: Members, error: str | None, timeout
     for agent in remote.agents:
         members.channel.send(agent, ended)
     remote.last_message = time.monotonic()
-    with noticed("waiting for other machines to finish") if remote.agents else nullcontext():
+    with (
+        remind_while_waiting("waiting for other machines to finish")
+        if remote.agents
+        else nullcontext()
+    ):
         while remote.agents and time.monotonic() < remote.last_message + timeout:
             members.poll(0.02)
             if state.interrupted:

@@ -97,7 +97,7 @@ class Member:
         """The error that it reported, or how it exited once all its messages have been read."""
         return self.error or (self.exit_reason if self.is_closed else None)
 
-    def next_setup(self) -> int:
+    def next_setup_sequence(self) -> int:
         """Return the sequence number of a new setup message, which it must acknowledge."""
         self.setups, self.is_set_up = self.setups + 1, False
         return self.setups

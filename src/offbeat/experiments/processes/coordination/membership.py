@@ -19,7 +19,7 @@ from typing import Any
 from ....runtime.engine.status import Status
 from ....runtime.host.router import COORDINATOR
 from ....runtime.rendezvous.endpoints import any_port, ip_of, peer_address
-from ....transport.wire.addresses import socket_names
+from ....transport.wire.addresses import new_socket_prefix
 from ...training.shared_parameters import MappedParameters
 from ..spawning.control_channel import ControlChannel
 from ..spawning.spawning import Spawner
@@ -75,9 +75,12 @@ class Members:
         self._secret = secrets.token_bytes(32) if rendezvous is None else rendezvous.secret
         self._tls = None if rendezvous is None else rendezvous.tls
         self._journal_folder = state.journals and state.journals.folder
-        listen = [f"{socket_names()}/coordinator", *([rendezvous.listen] if rendezvous else [])]
+        listen = [
+            f"{new_socket_prefix()}/coordinator",
+            *([rendezvous.listen] if rendezvous else []),
+        ]
         self.channel = ControlChannel(COORDINATOR, listen, self._secret, state.note, self._tls)
-        self.channel.immediate[control.RequestTokens] = self._grant_tokens
+        self.channel.immediate_handlers[control.RequestTokens] = self._grant_tokens
         self.spawner = Spawner(experiment)
         # This machine runs the first `slots` processes, and other machines run the rest.
         on_time = [member for member in self.live() if not self._joins_late(member)]
@@ -207,7 +210,7 @@ class Members:
             nodes=control.as_tensors({r: states[r] for r in member.ranks if r in states}),
             absent=self._absent_ranks(),
             running=tuple(m.host for m in peers if member.is_starting and not m.is_starting),
-            sequence=member.next_setup(),
+            sequence=member.next_setup_sequence(),
             timeout=CONNECT_TIMEOUT + self._state.transfer_timeout(len(self.all)),
         )
         self.send(member, message)
@@ -219,7 +222,7 @@ class Members:
             peers={peer.host: (peer.incarnation, _address(peer, member)) for peer in peers},
             machines=self._machine_ids(),
             timeout=CONNECT_TIMEOUT,
-            sequence=member.next_setup(),
+            sequence=member.next_setup_sequence(),
         )
         self.send(member, message)
 
@@ -229,7 +232,7 @@ class Members:
             machines=self._machine_ids(),
             nodes=control.as_tensors({r: states[r] for r in member.ranks if r in states}),
             absent=self._absent_ranks(),
-            sequence=member.next_setup(),
+            sequence=member.next_setup_sequence(),
         )
         self.send(member, message)
 
@@ -267,7 +270,10 @@ class Members:
         self.spawner.start(
             Assignment(
                 host=member.host,
-                listen=(f"{socket_names()}/{member.host}", *(any_port(ip_of(a)) for a in others)),
+                listen=(
+                    f"{new_socket_prefix()}/{member.host}",
+                    *(any_port(ip_of(a)) for a in others),
+                ),
                 coordinator=coordinator,
                 secret=self._secret,
                 tls=self._tls,
@@ -287,7 +293,7 @@ class Members:
         """Return the agents that can replace `member`, its own agent first. None means local."""
         if self.rendezvous is None or self._joins_late(member):
             return [None]
-        agents: list[int | None] = [*self.remote.with_free_slot()]
+        agents: list[int | None] = [*self.remote.agents_with_free_slot()]
         used_slots = sum(
             m.agent is None and m.absence is None and not self._joins_late(m) for m in self.all
         )

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from ....util.errors import RunError
 from ...training.checkpoint import Checkpoint, CheckpointError, latest_checkpoint
 from .checkpointing import Checkpointer
-from .joins import add_workers, states_with
+from .joins import add_workers, checkpoint_states_for
 from .member import Member, describe_waits
 from .membership import Members
 from .run_state import PendingRestore, RunState
@@ -135,7 +135,9 @@ class Recovery:
         if state.restore is None:
             checkpoint = self._last_checkpoint()
             ranks = {rank for m in members.all if not m.is_absent for rank in m.ranks}
-            states = {} if checkpoint is None else states_with(ranks, checkpoint, state.setup)
+            states = (
+                {} if checkpoint is None else checkpoint_states_for(ranks, checkpoint, state.setup)
+            )
             self._begin_restore(states, checkpoint, is_rollback=True)
         else:
             state.restore.resend()
@@ -268,7 +270,7 @@ class Recovery:
             state.note(f"all nodes rolled back to {checkpoint.seconds if checkpoint else 0:.2f} s")
             state.evaluations.roll_back(checkpoint)
         else:
-            state.evaluations.count_from(checkpoint)
+            state.evaluations.reset_counts_to(checkpoint)
 
     def _send_states(self, restore: PendingRestore) -> None:
         members = self._members

@@ -17,7 +17,7 @@ from ....methods.elastic import min_workers_of
 from ....transport.wire.tls import TLS
 from ....util.errors import RunError
 from ....util.notices import say
-from ...config_diff import differing, settings, shown, without_folders
+from ...config_diff import differing_settings, format_setting, settings, without_folders
 from ...experiment import Experiment
 from ...runs import versions
 from ...serialization import to_config
@@ -159,7 +159,7 @@ class RemoteMachines:
         hosts = tuple(member.host for member in members)
         self._assign(agent, hosts)
 
-    def with_free_slot(self) -> list[int]:
+    def agents_with_free_slot(self) -> list[int]:
         """Return the agents that can start another process."""
         return [
             agent
@@ -196,13 +196,13 @@ class RemoteMachines:
     def _refusal(self, offer: control.Offer) -> str | None:
         """Return the reason to reject this offer, or None to accept it."""
         theirs = settings(without_folders(offer.experiment))
-        differences = differing(self._settings, theirs)
+        differences = differing_settings(self._settings, theirs)
         if differences:
             name = differences[0]
             return (
-                f"the experiments differ: {name} is {shown(self._settings, name)} at the "
-                f"coordinator and {shown(theirs, name)} here; use the same options on every "
-                "machine"
+                f"the experiments differ: {name} is {format_setting(self._settings, name)} at the "
+                f"coordinator and {format_setting(theirs, name)} here; use the same options on "
+                "every machine"
             )
         for package, version in versions().items():
             other = offer.versions.get(package)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ....core.method import ModelLost
 from ....core.trace import Trace
 from ...runs import Run
-from ...training.divergence import divergence, risen_loss
+from ...training.divergence import divergence_error, rising_loss_notes
 from .member import Member
 from .run_state import RunState
 
@@ -53,12 +53,12 @@ def build_run(
         if evaluations.metrics:
             model_seconds = evaluations.metrics[-1].seconds
             more_notes += [f"returning the last available model, from {model_seconds:.2f} s"]
-    if error is None and stop == "seconds" and evaluations.has_lost_all:
+    if error is None and stop == "seconds" and evaluations.has_lost_all_progress:
         error = "; ".join(
             ["the time budget ran out after a rollback discarded all progress", *notes]
         )
         stop = "error"
-    if error is None and (error := divergence(evaluations.metrics)) is not None:
+    if error is None and (error := divergence_error(evaluations.metrics)) is not None:
         stop = "error"
     more_notes += [
         f"worker {rank}: {counts.late:,} of {counts.gradients:,} gradients took longer than the "
@@ -79,6 +79,6 @@ def build_run(
         seconds=seconds,
         stop=stop,
         error=error,
-        notes=[*setup.notes, *notes, *more_notes, *risen_loss(evaluations.metrics)],
+        notes=[*setup.notes, *notes, *more_notes, *rising_loss_notes(evaluations.metrics)],
     )
     return run, survivors

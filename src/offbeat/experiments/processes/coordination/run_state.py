@@ -15,7 +15,7 @@ from ...training.experiment_setup import ExperimentSetup, Progress
 from ..worker import control
 from .evaluations import Evaluations
 
-MIN_TIMEOUT = 120.0
+MIN_STARTUP_TIMEOUT = 120.0
 """The minimum timeout for starting a process, in seconds."""
 LOADING_FACTOR = 10.0
 """How many times slower another machine may be at loading the data and building the model."""
@@ -108,7 +108,7 @@ class RunState:
 
     def startup_timeout(self) -> float:
         """Return the timeout, in seconds, for a process to load the data and build the model."""
-        return MIN_TIMEOUT + LOADING_FACTOR * self.setup.loading
+        return MIN_STARTUP_TIMEOUT + LOADING_FACTOR * self.setup.loading
 
     def transfer_timeout(self, nodes: int) -> float:
         """Return the timeout, in seconds, for sending the states of this many nodes."""

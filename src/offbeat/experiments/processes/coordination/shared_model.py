@@ -18,7 +18,7 @@ from ....collectives import BACKENDS, algorithm_for, is_unchunked
 from ....collectives.shared import SHARED
 from ....encoding import encode
 from ....runtime.engine.node_state import NodeState, OptimizerState, read_state
-from ....tensors.flat_optimizer import steps_alike_in_parts
+from ....tensors.flat_optimizer import can_step_in_slices
 from ....tensors.parameters import COPIED, trained_parameters
 from ...training.experiment_setup import ExperimentSetup
 
@@ -42,7 +42,7 @@ def may_share(setup: ExperimentSetup) -> bool:
         # The model is too large to send whole, and too large to copy cheaply.
         and not is_unchunked(workers, initial.nbytes)
         and initial.nbytes > COPIED
-        and steps_alike_in_parts(_new_optimizer(setup), experiment.threads)
+        and can_step_in_slices(_new_optimizer(setup), experiment.threads)
     )
 
 

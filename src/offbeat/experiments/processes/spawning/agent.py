@@ -21,13 +21,13 @@ from typing import Any
 from ....runtime.host.router import COORDINATOR
 from ....runtime.recording.journal import used_bytes
 from ....runtime.rendezvous.endpoints import any_port, ip_of
-from ....system.interrupts import first_interrupt, uninterrupted
-from ....transport.wire.addresses import address_towards, socket_names
+from ....system.interrupts import ignore_interrupts, on_first_interrupt
+from ....transport.wire.addresses import address_towards, new_socket_prefix
 from ....transport.wire.handshake import HandshakeError
 from ....transport.wire.liveness import LIVENESS_TIMEOUT
 from ....transport.wire.tls import TLS
 from ....util.errors import RunError
-from ....util.notices import noticed, say
+from ....util.notices import remind_while_waiting, say
 from ...experiment import Experiment
 from ...runs import versions
 from ...serialization import to_config
@@ -93,20 +93,20 @@ class Agent:
         # Choose a random ID between those of the child processes and the coordinator's.
         agent_id = FIRST_AGENT + secrets.randbelow(COORDINATOR - FIRST_AGENT)
         try:
-            listen = [f"{socket_names()}/agent"]
+            listen = [f"{new_socket_prefix()}/agent"]
             with ControlChannel(
                 agent_id, listen, self.settings.secret, say, self.settings.tls
             ) as self.channel:
                 try:
                     return self._join()
                 finally:
-                    with uninterrupted():
+                    with ignore_interrupts():
                         self.spawner.end(
                             EXIT_TIMEOUT if self.result else 0.0, lambda: time.sleep(0.02)
                         )
                     # Detect a lost coordinator sooner: no bulk data delays its heartbeats now.
                     self.channel.hurry(LEAVING_TIMEOUT if self.result is None else LIVENESS_TIMEOUT)
-                    with noticed("sending journals to the coordinator"):
+                    with remind_while_waiting("sending journals to the coordinator"):
                         self._send_journals()
         finally:
             shutil.rmtree(self.scratch, ignore_errors=True)
@@ -125,7 +125,7 @@ class Agent:
             )
         )
         # A launcher interrupts all ranks together, so ignore that: the coordinator ends the run.
-        with first_interrupt(lambda: None) if settings.hosts else nullcontext():
+        with on_first_interrupt(lambda: None) if settings.hosts else nullcontext():
             return self._serve()
 
     def _serve(self) -> control.RunEnded:
@@ -145,7 +145,7 @@ class Agent:
         """Connect to the coordinator, retrying until it is listening."""
         address, lifeline = self.settings.coordinator, self.settings.lifeline
         deadline = time.monotonic() + self.settings.timeout
-        with noticed(f"no response from the coordinator at {address}"):
+        with remind_while_waiting(f"no response from the coordinator at {address}"):
             while True:
                 try:
                     timeout = max(0.1, deadline - time.monotonic())
@@ -183,7 +183,7 @@ class Agent:
         self.spawner.start(
             Assignment(
                 host=host,
-                listen=(f"{socket_names()}/{host}", any_port(ip)),
+                listen=(f"{new_socket_prefix()}/{host}", any_port(ip)),
                 coordinator=self.settings.coordinator,
                 secret=self.settings.secret,
                 tls=self.settings.tls,

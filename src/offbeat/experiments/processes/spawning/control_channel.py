@@ -49,7 +49,7 @@ class ControlChannel:
         self._inbox: queue.SimpleQueue[tuple[int, Any]] = queue.SimpleQueue()
         """Pairs of sender and message. Large messages stay encoded until `receive` yields them."""
         self._note = note
-        self.immediate: dict[type, Callable[[int, Any], None]] = {}
+        self.immediate_handlers: dict[type, Callable[[int, Any], None]] = {}
         """Handlers, by message type, that run in the channel's thread and bypass `receive`."""
         self.on_lost: Callable[[int], None] = lambda host: None
         """Called in the channel's thread when a connection ends."""
@@ -146,8 +146,8 @@ class ControlChannel:
             self._inbox.put((host, parts[0]))
             return
         for message in self._decode(host, parts[0]):
-            if type(message) in self.immediate:
-                self.immediate[type(message)](host, message)
+            if type(message) in self.immediate_handlers:
+                self.immediate_handlers[type(message)](host, message)
             else:
                 self._inbox.put((host, message))
 

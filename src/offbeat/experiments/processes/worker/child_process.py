@@ -39,7 +39,7 @@ from ....system.forks import exit_immediately
 from ....transport.wire.handshake import DuplicatePeerError, PeerTimeoutError
 from ....util.errors import RunError, user_code_location
 from ...experiment import Experiment
-from ...training.determinism import reproducible
+from ...training.determinism import deterministic_kernels
 from ...training.divergence import require_finite
 from ...training.experiment_setup import ExperimentSetup
 from . import control
@@ -419,7 +419,7 @@ def _run_child(experiment: Experiment, assignment: Assignment, lifeline: Any) ->
         lifeline.send_bytes(f"{type(error).__name__}: {error}".encode())
         return
     try:
-        with reproducible(child.experiment.device):
+        with deterministic_kernels(child.experiment.device):
             child.run()
     except (SystemExit, ConnectionError) as error:
         if isinstance(error, ConnectionError):

@@ -28,7 +28,7 @@ from ...inputs import changed_inputs, inputs_of
 from ...runs import versions
 from ...serialization import to_config
 from ...training.checkpoint import (
-    HISTORY,
+    HISTORY_FILE,
     Checkpoint,
     CheckpointError,
     checkpoints,
@@ -38,12 +38,12 @@ from ...training.checkpoint import (
 from ..simulation import Simulation
 from . import state
 from .history import History
-from .rounds import Recorder, foreign_loop
+from .rounds import Recorder, custom_loop_error
 
 R = TypeVar("R")
 INTERVAL = 180.0
 """Seconds between optional checkpoints."""
-OVERHEAD = 0.05
+MAX_OVERHEAD_FRACTION = 0.05
 """The fraction of wall-clock time above which optional checkpoints become less frequent."""
 SIGNAL_TIMEOUT = 60.0
 """Seconds for which a signal is deferred while nodes finish their rounds."""
@@ -102,7 +102,7 @@ class Checkpointing:
         Raises:
             CheckpointError: if it cannot be resumed, or required checkpoints are impossible.
         """
-        history = History(self.directory / "checkpoints" / HISTORY, simulation.series())
+        history = History(self.directory / "checkpoints" / HISTORY_FILE, simulation.series())
         if not self.is_optional:  # A grid checks the inputs of its cells itself.
             self.inputs = inputs_of([simulation.experiment])
         with deferred_signals(after=SHORT if self.is_optional else 0.0) as signals:
@@ -119,7 +119,7 @@ class Checkpointing:
                     self._say_once(f"{_cannot_save(simulation, problem)}; training continues")
                 signals.deliver()
                 if self.is_optional:
-                    self.every = max(INTERVAL, (time.monotonic() - began) / OVERHEAD)
+                    self.every = max(INTERVAL, (time.monotonic() - began) / MAX_OVERHEAD_FRACTION)
 
     def _now(self, simulation: Simulation) -> float:
         return time.monotonic()
@@ -137,7 +137,7 @@ class Checkpointing:
         self, simulation: Simulation, history: History, signals: Deferral
     ) -> bool:
         """Take a first checkpoint now, to report problems early. Return whether to take more."""
-        problem = foreign_loop(simulation)
+        problem = custom_loop_error(simulation)
         if changed := simulation.setup.behavior.changed:
             problem = f"the model's forward pass changes its attribute {changed[0]}"
         if problem is None and not (self.is_optional and is_built_in(simulation.method)):

@@ -106,7 +106,7 @@ declare(
 )
 
 
-def foreign_loop(simulation: Simulation) -> str | None:
+def custom_loop_error(simulation: Simulation) -> str | None:
     """Return an error message if a role runs its own loop, whose locals cannot be saved."""
     for task in simulation.scheduler.waiting():
         if task.is_role and getattr(task.coroutine, "__name__", None) not in _ROLE_LOOP_NAMES:

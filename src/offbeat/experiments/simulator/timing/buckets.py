@@ -5,7 +5,7 @@ The simulator all-reduces a gradient bucket by bucket, to overlap it with the ba
 
 from __future__ import annotations
 
-from ....cluster.description import BUCKET_SIZE
+from ....cluster.description import DDP_BUCKET_BYTES
 from .sizes import ModelSizes
 
 FIRST_BUCKET_BYTES = 1 << 20
@@ -37,5 +37,5 @@ def candidate_buckets(model: ModelSizes, bucket_size: int | str) -> list[list[in
     if isinstance(bucket_size, int):
         return [bucket_sizes(model, bucket_size)]
     # For "auto", try DDP's default size, each doubling of it, and one bucket for the whole model.
-    doublings = max(1, (model.nbytes // BUCKET_SIZE).bit_length())
-    return [*(bucket_sizes(model, BUCKET_SIZE << k) for k in range(doublings)), [model.nbytes]]
+    doublings = max(1, (model.nbytes // DDP_BUCKET_BYTES).bit_length())
+    return [*(bucket_sizes(model, DDP_BUCKET_BYTES << k) for k in range(doublings)), [model.nbytes]]

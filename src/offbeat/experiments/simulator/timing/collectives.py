@@ -20,7 +20,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from ....cluster import Cluster
 from ....collectives import ALGORITHMS, BACKENDS
 from ....collectives.algorithm import CollectiveCost, Tag
-from ....core.node import Node, hash_of
+from ....core.node import Node, stable_hash
 from ....core.suspensions import Group, Meet
 from ....runtime.engine.tasks import Task
 from ....tensors.parameters import Dense
@@ -85,7 +85,7 @@ class TimedCollectives(ModelledCollectives):
     def operand(self, node: Node, values: Dense, copy: Tensor, tag: Tag) -> Operand:
         """Return the size and timing of the method's `values`, of which `copy` is reduced."""
         costs = self._costs
-        if tag[0] & _KEY_MASK == hash_of((node.workers, -1)):  # `Node.barrier` uses the key -1.
+        if tag[0] & _KEY_MASK == stable_hash((node.workers, -1)):  # `Node.barrier` uses the key -1.
             nbytes = copy.nbytes
         elif isinstance(values, Tensor):
             nbytes = costs.model.tensor_bytes(values)
