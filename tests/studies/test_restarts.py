@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 
 from offbeat.cluster import Cluster, Constant, Fault
@@ -15,8 +17,10 @@ def experiment(*faults):
 
 
 def test_training_with_restarts_matches_the_simulator_without_faults():
-    last = train_with_restarts(experiment(), 0.05, 4).history[-1]
-    assert last["loss"] == simulated(experiment()).metrics[-1].loss
+    planned = replace(experiment(), evaluate_every=48)
+    history = train_with_restarts(planned, 0.05, 4).history
+    expected = [(row.samples, row.loss) for row in simulated(planned).metrics]
+    assert [(row["samples"], row["loss"]) for row in history] == expected
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ class _Job(Simulation):
 
     def __init__(self, experiment: Experiment, checkpoint: bytes | None, interval: int) -> None:
         super().__init__(experiment)
-        self.checkpoint, self._interval = checkpoint, interval
+        self.checkpoint, self._checkpoint_steps = checkpoint, interval
 
     def _place(self, rank: int, start: Tensor) -> Node:
         node = super()._place(rank, start)
@@ -39,7 +39,7 @@ class _Job(Simulation):
 
     def next_round(self, task: Task) -> bool:
         node = task.node
-        if node.rank == 0 and node.round % self._interval == 0 and self.stop is None:
+        if node.rank == 0 and node.round % self._checkpoint_steps == 0 and self.stop is None:
             self.checkpoint = capture_for_peer(node)
         return super().next_round(task)
 
