@@ -1,37 +1,54 @@
-# `make demo`, `make check` and `make test` work on a fresh machine with Python 3.11 and make.
+# `make demo` and `make test` work on a fresh machine with Python 3.11 or later and make.
 
 PYTHON ?= python3
-BIN := .venv/bin
+SCRIPTS := $(if $(filter Windows_NT,$(OS)),Scripts,bin)
+BIN := .venv/$(SCRIPTS)
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
+UV := $(BIN)/uv pip install --quiet --python .venv -c constraints.txt
+PYTEST := pytest -ra -n 3 --dist worksteal
+SOURCES := pyproject.toml constraints.txt $(wildcard src/offbeat/*/*.c src/offbeat/*/*/*.c)
+
+# Each of these files marks an installation in .venv: uv, offbeat alone, and the development tools.
+HAS_UV := .venv/.uv
+HAS_OFFBEAT := .venv/.offbeat
 READY := .venv/.ready
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
-UV := $(BIN)/uv pip install --quiet --python $(BIN)/python
-CURVLINOPS := curvlinops-for-pytorch einconv einops linear-operator
 
 # Packages are installed without bytecode, so let Python cache it on first import.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo check quick-tests test tests compat docs chaos lint types format clean
+.PHONY: setup demo test test-all quick-tests slow-tests coverage compat simulator-tests
+.PHONY: docs wheel chaos lint types format clean
+
+# uv is faster than pip but ignores pip's configuration, which may select a smaller torch build or
+# the only reachable index. So pip installs torch, and is the fallback for the rest.
+install = $(UV) $(1) || $(PIP) $(1)
+
+$(HAS_UV):
+	$(PYTHON) -m venv .venv
+	$(PIP) uv
+	touch $@
+
+$(HAS_OFFBEAT): $(SOURCES) | $(HAS_UV)
+	$(PIP) --no-deps torch
+	$(call install,-e .)
+	touch $@
+
+$(READY): $(SOURCES) | $(HAS_UV)
+	$(PIP) --no-deps torch
+	$(call install,-e '.[dev]')
+	@# timm's optimizers, which tests use as a reference, and the analysis extra. Their other
+	@# dependencies are unused and would install torchvision.
+	$(call install,--no-deps timm curvlinops-for-pytorch einconv einops linear-operator)
+	touch $(HAS_OFFBEAT) $@
 
 setup: $(READY)
-
-$(READY): pyproject.toml constraints.txt $(shell find src -name '*.c')
-	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	# uv is faster than pip but ignores pip's configuration, which may select a smaller torch build
-	# or the only reachable index. So pip installs torch, and is the fallback for the rest.
-	$(PIP) -c constraints.txt --no-deps torch uv
-	$(UV) -c constraints.txt -e '.[dev]' || $(PIP) -c constraints.txt -e '.[dev]'
-	# Tests use timm's optimizers as a reference. Those need none of timm's dependencies.
-	$(UV) -c constraints.txt --no-deps timm
-	# The analysis extra, without the unused dependencies that would install torchvision.
-	$(UV) -c constraints.txt --no-deps $(CURVLINOPS) || $(PIP) -c constraints.txt --no-deps $(CURVLINOPS)
-	touch $(READY)
 
 # Compare six methods on a cluster with a straggler and write a report, then run one method as real
 # processes and replay it. The first three wait for the straggler; the others do not.
 # --cluster.backward times all-reduce as DistributedDataParallel runs it; this model fits one bucket.
 COMPARED := AllReduceSGD DPSGD LocalSGD BackupSyncSGD AsyncSGD ADPSGD
 
-demo: $(READY)
+demo: $(HAS_OFFBEAT)
 	rm -rf demo
 	$(BIN)/offbeat compare $(COMPARED) --config examples/digits.yaml --cluster.backward 0.67 --seeds 0,1,2 --out demo/comparison
 ifeq ($(shell uname),Linux)
@@ -41,35 +58,60 @@ else
 	@echo "Skipped the run with real processes, which requires Linux."
 endif
 
-# The quick check: lint, types and the tests listed in tests/quick.txt.
-check: $(READY)
+# Lint, types and every test that is not marked `slow`.
+test: $(READY)
 	$(MAKE) --jobs 2 lint quick-tests
 
+test-all: test
+	$(MAKE) slow-tests
+
 quick-tests: $(READY)
-	$(BIN)/pytest -ra @tests/quick.txt
+	$(BIN)/$(PYTEST) -m 'not slow'
 
-# Lint, types and all tests. With `--jobs 2`, lint and tests run in parallel.
-test: lint tests
+slow-tests: $(READY)
+	$(BIN)/$(PYTEST) -m slow
 
-tests: $(READY)
-	$(BIN)/pytest -ra -n 3 --dist worksteal
+# Line coverage of all tests, including the processes that they start. Tracing slows them down.
+coverage: $(READY)
+	rm -rf build/coverage
+	-COVERAGE_FILE=$(CURDIR)/build/coverage/data $(BIN)/coverage run -m $(PYTEST) --timeout 1200
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage html --quiet
+	$(BIN)/coverage report
 
 # The quick tests on the oldest and the newest supported PyTorch. Each gets an environment of several
 # gigabytes in build/, with a wheel of offbeat and the newest other dependencies.
 TORCH_oldest := torch==2.6.*
 TORCH_newest := torch
 
+define wheel_environment
+	rm -rf build/$@ build/lib.*
+	$(BIN)/uv venv --quiet --python .venv build/$@
+	$(BIN)/uv pip install --quiet --python build/$@ $(1)
+endef
+
 compat: compat-oldest compat-newest
 
-compat-%: $(READY)
-	rm -rf build/$@ build/lib.*
-	$(BIN)/uv venv --quiet --python $(BIN)/python build/$@
-	$(BIN)/uv pip install --quiet --python build/$@ '$(TORCH_$*)' '.[analysis]' hypothesis pytest pytest-timeout
-	build/$@/bin/pytest -ra @tests/quick.txt
+compat-%: | $(HAS_UV)
+	$(call wheel_environment,'$(TORCH_$*)' '.[test]' '.[analysis]')
+	build/$@/$(SCRIPTS)/$(PYTEST) -m 'not slow'
+
+# The tests that macOS and Windows can run, on a wheel.
+PORTABLE := cluster compression core experiments/simulator methods/test_authors_traces.py \
+	methods/test_conformance.py methods/test_theory.py topology
+
+simulator-tests: | $(HAS_UV)
+	$(call wheel_environment,'.[test]')
+	build/$@/$(SCRIPTS)/$(PYTEST) -m 'not slow' $(addprefix tests/,$(PORTABLE))
 
 # The documentation site, in build/docs/site. A warning fails the build.
 docs: $(READY)
 	$(BIN)/python -m website
+
+# A source distribution, and the wheel for this platform and Python that is built from it, in dist/.
+wheel: | $(HAS_UV)
+	rm -rf dist
+	$(BIN)/uv build --quiet --python .venv
 
 # Kill, interrupt and starve real runs, and check for hangs and leaked resources.
 chaos: $(READY)
@@ -89,4 +131,4 @@ format: $(READY)
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf .venv demo runs build
+	rm -rf .venv demo runs build dist

@@ -13,6 +13,8 @@ from offbeat.loggers import TensorBoard, WeightsAndBiases, settings
 from offbeat.methods import SGD, LocalSGD
 from offbeat.problems import LeastSquares
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"cluster": Cluster(workers=2), "budget": Budget(samples=640)}
 
 

@@ -25,6 +25,7 @@ def test_train_loss_budget_requires_evaluating_the_training_loss():
         offbeat.simulate(AllReduceSGD(), budget=BUDGET, evaluate_train=0)
 
 
+@pytest.mark.slow
 def test_normalized_sharpness_ignores_a_rescaling_of_layers():
     run = offbeat.simulate(AllReduceSGD(), budget=BUDGET, evaluate_every=640)
     before = sharpness(run)

@@ -104,6 +104,7 @@ def test_spectral_density_has_the_mass_of_each_eigenvalue_cluster():
         assert np.trapezoid(result.density * near, result.grid) == pytest.approx(mass, abs=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("p", "mean_square"), [(1, 3 / 10), (2, 3 / 5), (math.inf, 1)])
 def test_ball_sharpness_of_an_isotropic_quadratic_matches_closed_forms(p, mean_square):
     ball = ball_sharpness(*quadratic([4.0] * 3, at=9.0), [2, 1], p, directions=300)
@@ -205,6 +206,7 @@ class Mixed(nn.Module):
         return self.head(self.norm(self.attention(self.lstm(self.embedding(tokens))[0]).mean(1)))
 
 
+@pytest.mark.slow
 def test_measures_are_repeatable_and_leave_the_model_unchanged():
     model, other = Mixed(), Mixed()
     tokens, labels = torch.randint(5, (8, 3)), torch.randint(5, (8,))
@@ -245,6 +247,7 @@ class PeakMemory(TorchDispatchMode):
         return result
 
 
+@pytest.mark.slow
 def test_peak_memory_is_a_bounded_number_of_parameter_vectors():
     model, loss, batches = quadratic(np.geomspace(1, 100, 20_000))
     with PeakMemory() as peak:

@@ -28,6 +28,7 @@ def dense_hessian(model, loss, x, y):
     return torch.stack(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*weight_norm.*deprecated")
 @pytest.mark.parametrize(
     "normalized",
@@ -89,6 +90,7 @@ def simulate(factory, loss=F.mse_loss):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "in place", "convolutional", "shared"])
 def test_a_model_that_differentiates_in_its_inputs_is_trained_and_analyzed(kind):
     factory = partial(Residual, convolutional=kind == "convolutional", detach=kind != "in place")

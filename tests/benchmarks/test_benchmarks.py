@@ -28,6 +28,8 @@ from offbeat.testing import simulated, small_experiment
 from tests.support.hosts import wait_until
 from tests.support.leaks import adopt_orphans
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 SCRIPTS = [
     ".".join(path.relative_to(FOLDER).with_suffix("").parts)

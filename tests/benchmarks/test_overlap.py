@@ -7,6 +7,8 @@ import pytest
 from tests.support.commands import Command
 from tests.support.namespaces import skip_reason
 
+pytestmark = pytest.mark.slow
+
 
 def test_overlap_benchmark_phase_times_add_up_to_the_step_time():
     if (reason := skip_reason()) is not None:

@@ -8,6 +8,8 @@ from benchmarks.accuracy import planned_steps
 from tests.support.commands import Command
 from tests.support.namespaces import skip_reason
 
+pytestmark = pytest.mark.slow
+
 
 def test_predictions_precede_measurements_and_only_missing_cells_resume(tmp_path, monkeypatch):
     if (reason := skip_reason()) is not None:

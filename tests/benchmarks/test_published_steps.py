@@ -4,6 +4,8 @@ import pytest
 
 from benchmarks.accuracy import published_steps
 
+pytestmark = pytest.mark.slow
+
 
 def test_plan_predicts_published_communication_bound_step_times_within_15_percent():
     cells = [

@@ -1,6 +1,10 @@
 """The reproductions run only the unfinished rows of their tables."""
 
+import pytest
+
 from benchmarks.reproductions import relaysum, tables
+
+pytestmark = pytest.mark.slow
 
 
 def test_relaysum_reproduction_fills_only_empty_rows_with_the_published_step_counts(tmp_path):

@@ -14,6 +14,8 @@ from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, AllReduceSGD, StochasticGradientPush
 from offbeat.problems import Split, Supervised
 
+pytestmark = pytest.mark.slow
+
 MEGABIT_100 = 12.5e6  # bytes per second
 
 

@@ -19,6 +19,8 @@ from offbeat.methods import AllReduceSGD
 from offbeat.testing import simulated, small_experiment
 from tests.support.namespaces import Network, left_over, skip_reason
 
+pytestmark = pytest.mark.slow
+
 COMPUTE = 0.04
 """The seconds per gradient, of which about 2 ms are computation and the rest is sleep."""
 

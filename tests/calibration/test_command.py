@@ -72,6 +72,7 @@ def test_local_calibration_accepts_a_training_config():
     assert main(["simulate", *options]) == 0
 
 
+@pytest.mark.slow
 def test_srun_ranks_time_their_own_steps_and_rank_zero_reports():
     slurm = ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS")
     first, second = launched(["--out=new/c.yaml"], ["--problem.delay=0.2"], variables=slurm)

@@ -259,6 +259,7 @@ def test_simulate_ignores_ctrl_c_while_it_saves_the_run(here: Path, monkeypatch,
     assert re.search(r"saved in +kept", capsys.readouterr().out)
 
 
+@pytest.mark.slow
 def test_exit_code_and_error_are_reported_when_stdout_is_a_closed_pipe(here: Path):
     Path("crash.py").write_text(
         "from offbeat import Method\nclass Crash(Method):\n"
@@ -287,6 +288,7 @@ def test_print_config_output_loads_as_the_same_experiment(here, capsys):
     assert to_config(load_experiment(Path("printed.yaml"))) == to_config(experiment_of(*options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_round_trips_through_yaml(name, tmp_path):
     config = to_config(experiment_of("--method", name))
@@ -319,6 +321,7 @@ def test_summary_counts_servers_separately_from_workers(here, capsys):
     assert "4 workers, 1 colocated server" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_run_from_a_user_file_repeats_in_a_new_process_after_the_file_moves(mine, tmp_path):
     options = ["--method", "my_file.py:Mine", "--method.scale", "0.5"]
     options += ["--problem", "my_file.py:scaled", "--problem.samples", "60"]

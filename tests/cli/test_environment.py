@@ -233,6 +233,7 @@ def shell(line: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_commands_handle_closed_full_or_unread_stdout():
     closed = shell(f"run {' '.join(SMALL)} --out closed >&-")
     assert (closed.returncode, closed.stderr) == (0, "")

@@ -18,6 +18,7 @@ from offbeat.testing import small_experiment
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "my_problem.py"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [["simulate", "--cluster.workers", "2"], ["run", "--workers", "2"]],
@@ -41,6 +42,7 @@ def test_a_problem_from_a_user_file_trains_and_repeats_from_its_saved_config(
     assert (again / "experiment.yaml").read_text() == kept
 
 
+@pytest.mark.slow
 def test_compare_accepts_a_problem_from_a_user_file(tmp_path, capsys):
     options = ["--problem", f"{EXAMPLE}:spirals", "--cluster.workers", "2"]
     budget = ["--budget.samples", "600", "--out", str(tmp_path / "c")]

@@ -61,6 +61,7 @@ def told(capsys: pytest.CaptureFixture[str], *options: str, code: int = 2) -> st
     return line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", ["1", "0.3"])
 def test_resuming_a_finished_run_changes_nothing(budget: str, copied: Path, capsys):
     before = contents(copied)
@@ -264,6 +265,7 @@ def test_a_resumed_run_keeps_writing_checkpoints(copied: Path):
     assert again.metrics[-1].samples >= last.samples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stopped", [RunError("node 0 did not start: no room"), KeyboardInterrupt()]
 )

@@ -20,6 +20,7 @@ def rows(output: str) -> dict[str, list[str]]:
     return {line.split()[0]: line.split()[1:] for line in output.splitlines()[2:] if line.strip()}
 
 
+@pytest.mark.slow
 def test_topologies_without_required_settings_are_listed_by_default(capsys):
     assert main(["topologies", "--workers", "6"]) == 0
     output = capsys.readouterr().out
@@ -60,6 +61,7 @@ def test_topologies_accept_settings_user_files_and_wrappers(capsys, tmp_path, mo
     assert set(names) <= set(rows(capsys.readouterr().out))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "suffix", "names"),
     [

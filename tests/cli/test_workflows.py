@@ -36,6 +36,7 @@ def test_sweep_started_by_an_older_version_resumes_only_its_missing_cells(monkey
     assert capsys.readouterr().err.count("started with offbeat 0.1.0") == 1
 
 
+@pytest.mark.slow
 def test_epoch_and_sample_budgets_replace_each_other_on_resume(capsys):
     assert main(f"run {SMALL} --budget.samples 64 --checkpoint 60 --out out".split()) == 0
     assert main(["run", "--resume", "out", "--budget.epochs", "1"]) == 0

@@ -78,6 +78,7 @@ def test_trimmed_preset_keeps_only_present_workers_in_its_site():
     assert one.backbone is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "method"),
     [(name, AsyncSGD()) for name in NAMES]
@@ -151,6 +152,7 @@ def test_compute_option_keeps_config_settings_only_for_the_same_distribution(her
     assert cluster_of(*options, "Exponential").slow == {0: 4.0}
 
 
+@pytest.mark.slow
 def test_later_files_and_options_override_a_preset_in_a_config_file(here):
     Path("a.yaml").write_text("cluster: home-internet\n")
     Path("b.yaml").write_text("cluster: {workers: 3, latency: 0.5}\n")

@@ -135,6 +135,7 @@ def test_all_reduce_sends_the_expected_bytes(script, algorithm, n, collectives):
     assert payload == BYTES_SENT[algorithm](n) * 8 * size
 
 
+@pytest.mark.slow
 @every_algorithm
 @settings(max_examples=20)
 @given(
@@ -367,6 +368,7 @@ def test_ring_all_reduce_sgd_is_bitwise_identical_to_all_reduce_sgd(cluster):
             assert sorted(other.trace.rows[table]) == sorted(runs[0].trace.rows[table])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["whole-ring", "direct", "tree", "server", "shared"])
 def test_processes_and_replays_use_the_experiments_algorithm(algorithm, tmp_path):
     cluster = Cluster(workers=3, all_reduce=algorithm)
@@ -427,6 +429,7 @@ class Scaling(AllReduceSGD):
         node.load(whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 3])
 def test_each_worker_may_modify_the_mean_of_a_large_vector(workers, tmp_path):
     planned = small_experiment(

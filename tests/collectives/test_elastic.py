@@ -42,6 +42,7 @@ def stepped_between(run, start, end):
     return set(steps["node"][(start * 1e9 < steps["at_ns"]) & (steps["at_ns"] < end * 1e9)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("collectives", "evaluator"), [("priced", "auto"), ("messages", "serial")])
 @pytest.mark.parametrize("name", METHODS)
 def test_min_workers_does_not_change_the_result_of_a_run_without_faults(

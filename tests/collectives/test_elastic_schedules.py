@@ -11,6 +11,8 @@ from offbeat.runtime.engine.elastic import ElasticWorker
 from offbeat.testing.elastic import check_elastic
 from tests.support.elastic_methods import METHODS
 
+pytestmark = pytest.mark.slow
+
 SCHEDULES = int(os.environ.get("OFFBEAT_SCHEDULES", "300"))
 
 

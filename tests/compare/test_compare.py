@@ -97,6 +97,7 @@ def test_a_learning_rate_that_fails_with_one_seed_is_not_chosen():
     assert best_rate([trial(0.1, 0.5, error="diverged")]) is None
 
 
+@pytest.mark.slow
 def test_rates_are_chosen_on_validation_data_and_judged_on_test_data():
     result = compare({"all": AllReduceSGD()}, BRIEF, rates=(0.3, 0.03, 0.1), seeds=(1, 2))
     (entry,) = result.entries
@@ -121,6 +122,7 @@ def test_rates_are_chosen_on_validation_data_and_judged_on_test_data():
     assert entry.trials[0].accuracy == simulate_experiment(by_hand).metrics[-1].accuracy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tune", ["grid", "optuna"])
 def test_tuning_seeds_are_shared_by_all_methods_and_differ_from_final_seeds(tune):
     seeds = (0, 1000, 5)
@@ -135,6 +137,7 @@ def test_tuning_seeds_are_shared_by_all_methods_and_differ_from_final_seeds(tune
         assert [run.experiment.seed for run in entry.runs] == list(seeds)
 
 
+@pytest.mark.slow
 def test_a_learning_rate_at_the_edge_of_the_grid_is_marked_unless_the_grid_is_extended():
     result = compare({"low": SGD(), "async": AsyncSGD()}, BRIEF, rates=(0.001, 0.1))
     assert all(entry.at_edge for entry in result.entries)
@@ -145,6 +148,7 @@ def test_a_learning_rate_at_the_edge_of_the_grid_is_marked_unless_the_grid_is_ex
     assert not any("edge" in note for note in footnotes(result))
 
 
+@pytest.mark.slow
 def test_other_tuned_settings_are_not_extended_and_appear_in_tables_and_reports(tmp_path):
     brief = dataclasses.replace(BASE, budget=Budget(samples=192))
     methods, over = {"a": AllReduceSGD()}, {"optimizer.momentum": [0.5, 0.9]}
@@ -164,6 +168,7 @@ def test_other_tuned_settings_are_not_extended_and_appear_in_tables_and_reports(
 # Table contents
 
 
+@pytest.mark.slow
 def test_the_target_is_reached_at_the_first_of_three_consecutive_evaluations_that_meet_it():
     result = compare({"async": AsyncSGD()}, BASE, rates=(0.1,), target=0.6)
     (entry,) = result.entries
@@ -178,6 +183,7 @@ def test_the_target_is_reached_at_the_first_of_three_consecutive_evaluations_tha
     assert mean["bytes"] == run.metrics[-1].bytes
 
 
+@pytest.mark.slow
 def test_a_straggler_causes_idle_time_only_with_a_synchronous_method():
     result = compare({"sync": AllReduceSGD(), "peers": ADPSGD()}, UNTUNED, tune="none")
     sync, peers = (entry.mean()["idle_share"] for entry in result.entries)
@@ -195,6 +201,7 @@ def test_a_method_that_misses_the_target_is_marked_not_reached():
     assert "not reached" in cells(result)[0][4]
 
 
+@pytest.mark.slow
 def test_standard_deviation_over_seeds_is_shown_only_with_several_seeds():
     learning = dataclasses.replace(BRIEF, optimizer=functools.partial(torch.optim.SGD, lr=0.1))
     result = compare({"async": AsyncSGD()}, learning, tune="none", seeds=(0, 1, 2))
@@ -211,6 +218,7 @@ def test_standard_deviation_over_seeds_is_shown_only_with_several_seeds():
     assert not any("±" in cell for cell in cells(alone)[0])
 
 
+@pytest.mark.slow
 def test_the_common_time_defaults_to_the_end_of_the_shortest_run():
     methods = {"sync": AllReduceSGD(), "async": AsyncSGD()}
     result = compare(methods, UNTUNED, tune="none")
@@ -240,6 +248,7 @@ def test_tables_are_split_to_fit_the_terminal_width():
 # Tuning
 
 
+@pytest.mark.slow
 def test_optuna_trials_stay_in_range_and_do_not_depend_on_the_number_of_jobs():
     methods = {"async": AsyncSGD(), "sync": AllReduceSGD(), "raising": Raising()}
     options = {"rates": (0.01, 1.0), "tune": "optuna", "trials": 5}
@@ -289,6 +298,7 @@ def saved(tmp_path):
     return save
 
 
+@pytest.mark.slow
 def test_comparing_saved_runs_gives_the_same_table_as_compare(saved, tmp_path):
     methods = {"AsyncSGD": AsyncSGD(), "LocalSGD(local_steps=4)": LocalSGD(local_steps=4)}
     for label, method in methods.items():
@@ -301,6 +311,7 @@ def test_comparing_saved_runs_gives_the_same_table_as_compare(saved, tmp_path):
     assert footnotes(again) == footnotes(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "told"),
     [
@@ -334,6 +345,7 @@ def test_a_setting_passed_as_varying_becomes_a_column(saved):
         compare_runs([one, other], varying=["cluster.wrkers"])
 
 
+@pytest.mark.slow
 def test_rows_of_one_method_are_in_numeric_order_and_notes_tell_them_apart(saved, tmp_path):
     for workers in (10, 2):
         saved(f"workers={workers}", cluster=Cluster(workers=workers))
@@ -343,6 +355,7 @@ def test_rows_of_one_method_are_in_numeric_order_and_notes_tell_them_apart(saved
     assert f"not reached: {names} did not" in footnotes(result)[0]
 
 
+@pytest.mark.slow
 def test_saved_runs_may_differ_in_learning_rate_and_get_a_note_if_threads_differ(saved):
     result = compare_runs([saved("one"), saved("other", rate=0.3, threads=2)])
     assert [entry.rate for entry in result.entries] == [0.1, 0.3]
@@ -360,6 +373,7 @@ def test_an_interrupted_run_is_marked_and_does_not_set_the_common_time(saved):
     assert [row[2].endswith(", [red]interrupted[/red]") for row in cells(result)] == [False, True]
 
 
+@pytest.mark.slow
 def test_a_saved_comparison_keeps_its_footnotes_and_failed_methods(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raising_saved.py").write_text(RAISING)
@@ -385,6 +399,7 @@ def test_duplicate_runs_are_rejected(saved, tmp_path):
         compare_runs([one, saved("same")])
 
 
+@pytest.mark.slow
 def test_the_command_accepts_run_directories_and_rejects_invalid_arguments(
     saved, tmp_path, monkeypatch, capsys
 ):
@@ -434,6 +449,7 @@ def test_a_note_names_all_settings_of_a_diverged_trial(tmp_path):
     assert note in footnotes(compare_runs(tmp_path))
 
 
+@pytest.mark.slow
 def test_methods_that_fail_do_not_stop_the_others(tmp_path):
     methods = {"raising": Raising(), "good": AllReduceSGD(), "other": Raising()}
     result = compare(methods, BASE, rates=(0.1,), target=0.5)
@@ -495,6 +511,7 @@ def test_a_method_with_nested_settings_is_parsed_from_one_argument():
     assert build_from_spec(nested, Method) == SlowMo(inner=inner, beta=0.25, buffers="keep")
 
 
+@pytest.mark.slow
 def test_the_command_prints_a_table_and_saves_everything(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     options = ["--cluster.workers", "4", "--budget.samples", "1600", "--target", "0.5"]

@@ -115,6 +115,7 @@ def test_optuna_optimizes_the_time_to_target_rather_than_the_final_value():
     assert sorted(rates[-9:])[4] > 0.2
 
 
+@pytest.mark.slow
 def test_tuning_for_time_trades_final_loss_for_speed():
     experiment = dataclasses.replace(BASE, budget=Budget(samples=2400))
     options = {"rates": (0.1, 0.6), "target": "loss=0.9"}
@@ -136,6 +137,7 @@ def test_unreachable_custom_target_tunes_for_its_final_value(target, rate):
     assert footnotes(result)[-1].endswith("tuned for final score instead")
 
 
+@pytest.mark.slow
 def test_saved_comparison_keeps_its_target(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     options = "--cluster.workers 2 --budget.samples 320 --jobs 1 --rates 0.01,0.3 --out out"

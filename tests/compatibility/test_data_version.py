@@ -61,6 +61,7 @@ def test_a_problem_made_by_a_function_keeps_its_data():
     assert offbeat.load_run("old").experiment.problem.model()[0].in_features == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "runs"),
     [
@@ -88,6 +89,7 @@ def write_table_that_version_3_reads_differently():
     Path("t.csv").write_text("".join(rows))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "runs"),
     [

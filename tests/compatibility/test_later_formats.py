@@ -19,6 +19,8 @@ from tests.support.releases import RELEASES, unpack
 
 from .stored import assert_close, command, model_of, trained
 
+pytestmark = pytest.mark.slow
+
 
 def written_by(*releases):
     """Run a test only on these releases, such as those in which its format changed."""

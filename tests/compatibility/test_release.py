@@ -85,12 +85,14 @@ def test_a_real_run_replays(stored):
     assert_close(offbeat.replay(Path("real")).vector, model_of("real"))
 
 
+@pytest.mark.slow
 def test_a_checkpoint_resumes(stored):
     command("simulate --config checkpointed/experiment.yaml --budget.samples 6400 --out whole")
     command("run --resume checkpointed --budget.samples 6400")
     assert_close(model_of("checkpointed"), model_of("whole"))
 
 
+@pytest.mark.slow
 def test_saved_results_are_reported(stored):
     for folder in ("comparison", "sweep", "real"):
         command(f"report {folder} --out {folder}.html")

@@ -110,6 +110,7 @@ def require_all_ranks_on_one():
             dist.barrier()
 
 
+@pytest.mark.slow
 def test_any_rank_can_save_without_changing_or_blocking_training(tmp_path):
     assert_fine(run_ranks(saving_on_some_ranks, 3, tmp_path))
 
@@ -229,6 +230,7 @@ def resume_on_three_ranks(out):
         train(model, optimizer, [0])
 
 
+@pytest.mark.slow
 def test_checkpoints_from_two_ranks_resume_on_three(tmp_path):
     assert_fine(run_ranks(save_on_two_ranks, 2, tmp_path))
     assert_fine(run_ranks(resume_on_three_ranks, 3, tmp_path))
@@ -270,6 +272,7 @@ def every_method_from_rank_zero(out):
         assert 0 < (flat(model) - consensus).abs().max() < 1, kind.__name__
 
 
+@pytest.mark.slow
 def test_every_method_resumes_from_one_state_dict(tmp_path):
     assert_fine(run_ranks(every_method_from_rank_zero, 2, tmp_path))
 
@@ -360,5 +363,6 @@ def sharded_through_dcp(out):
         loop_cases.assert_close(run(resumed(), method, load=True), expected, method)
 
 
+@pytest.mark.slow
 def test_sharded_workers_resume_through_dcp(tmp_path):
     assert_fine(run_ranks(sharded_through_dcp, 4, tmp_path))

@@ -112,6 +112,7 @@ def reference(first):
     return flat(theta)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sharded", [False, True], ids=["replicas", "fsdp"])
 def test_a_machine_that_loses_one_rank_leaves_and_rejoins(is_sharded, tmp_path):
     store, outputs = serve_store("127.0.0.1", 0, Access(secret=SECRET.encode())), {}

@@ -41,6 +41,7 @@ def script_output():
     return [line.split() for line in done.stdout.decode().splitlines()]
 
 
+@pytest.mark.slow
 def test_a_script_imports_few_modules(script_output):
     modules = script_output[0]
     assert len(modules) <= MAX_MODULES, "\n".join(modules)

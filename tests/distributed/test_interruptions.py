@@ -111,6 +111,7 @@ def save_and_resume(out):
             train(model, optimizer, 2)
 
 
+@pytest.mark.slow
 def test_an_interrupted_rank_saves_a_checkpoint_that_resumes(tmp_path):
     ended = run_ranks(save_and_resume, 2, tmp_path)
     assert_fine(ended)
@@ -205,6 +206,7 @@ def pause(out):
                 train(model, optimizer, 2)
 
 
+@pytest.mark.slow
 def test_frozen_rank_is_dropped_only_if_the_method_can_continue_without_it(tmp_path):
     ended = run_ranks(pause, 2, tmp_path)
     assert_fine(ended)

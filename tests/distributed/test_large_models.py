@@ -6,12 +6,15 @@ import sys
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import torch
 
 from offbeat import methods
 from offbeat.collectives import bucketed
 from tests.support.loop_cases import Cases, adamw, assert_close, distribute, flat, mlp, train
 from tests.support.runtime import consensus, nodes, transfer
+
+pytestmark = pytest.mark.slow
 
 case = Cases()
 test_three_ranks = case.as_test(3)

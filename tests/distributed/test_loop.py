@@ -108,6 +108,7 @@ def test_batch_norm_and_dropout_train_and_ranks_estimate_the_same_statistics(tmp
         assert right > 0.7, name
 
 
+@pytest.mark.slow
 def test_every_method_finishes_with_uneven_loaders_and_sharded_servers_replay(tmp_path: Path):
     uneven = {"steps": [10, 25], "record": True}
     runs = {name: {"method": name, **uneven} for name in SUPPORTED}
@@ -128,6 +129,7 @@ def without_silent_timeouts(out: Path, runs: dict[str, dict]) -> None:
     main(out, runs)
 
 
+@pytest.mark.slow
 def test_servers_keep_running_whatever_order_the_ranks_finish_in(tmp_path: Path):
     orders = itertools.cycle(([3, 9, 6], [6, 3, 9], [9, 6, 3]))
     # AsyncSGD runs with all three orders, and every other method with one of them.
@@ -161,6 +163,7 @@ def leaving_one_by_one(out: Path) -> None:
     (out / f"means-{rank}.json").write_text(json.dumps(means))
 
 
+@pytest.mark.slow
 def test_adpsgd_loses_no_averaging_when_ranks_finish_one_by_one(tmp_path: Path):
     size = 3
     assert_fine(run_ranks(leaving_one_by_one, size, tmp_path))
@@ -238,6 +241,7 @@ def gradients_returned(out: Path, steps: list[int]) -> None:
     (out / f"said-{rank}.json").write_text(json.dumps(said))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [[5, 5], [5, 7], [7, 5]])
 def test_servers_that_need_every_worker_accept_uneven_inputs(steps: list[int], tmp_path: Path):
     assert_fine(run_ranks(gradients_returned, 2, tmp_path, steps))
@@ -245,6 +249,7 @@ def test_servers_that_need_every_worker_accept_uneven_inputs(steps: list[int], t
     assert told == [[], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ADPSGD", "StochasticGradientPush"])
 def test_gossip_survivors_finish_when_a_neighbor_is_killed(name: str, tmp_path: Path):
     run = {"method": name, "dies": [None, 12, None]}
@@ -254,6 +259,7 @@ def test_gossip_survivors_finish_when_a_neighbor_is_killed(name: str, tmp_path: 
     assert torch.equal(first, last)
 
 
+@pytest.mark.slow
 def test_final_model_includes_averagings_in_flight(tmp_path: Path):
     runs = {f"{k}": {"method": "ADPSGD", "steps": [5, 5], "record": True} for k in range(40)}
     assert_fine(run_job(tmp_path, 2, runs))
@@ -317,6 +323,7 @@ def train_in_a_thread(out: Path, leaves: bool) -> None:
     os._exit(0)
 
 
+@pytest.mark.slow
 def test_training_thread_resumes_receiving_messages_after_a_pause(tmp_path: Path):
     """The transport thread takes over while the loop pauses, and must hand back afterwards."""
     assert_fine(run_ranks(steps_after_a_pause, 2, tmp_path))

@@ -171,6 +171,7 @@ def assert_equal(results, key):
         torch.testing.assert_close(result[key], results[0][key], rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "victim", "sync"),
     [
@@ -213,6 +214,7 @@ def test_a_killed_rank_rejoins(method, victim, sync, launcher, tmp_path, request
         assert torch.equal(replayed, torch.cat([results[0]["model"][n].flatten() for n in names]))
 
 
+@pytest.mark.slow
 def test_frozen_rank_is_removed_and_late_or_mismatched_ranks_are_rejected(launcher, tmp_path):
     launcher.size, method = 2, AllReduceSGD(min_workers=1)
     frozen = launcher.start(0, method, silence=2.0, fault=signal.SIGSTOP)
@@ -235,6 +237,7 @@ def train_on(out, method, host, store, **options):
         train(out, method, **options)
 
 
+@pytest.mark.slow
 def test_a_partitioned_rank_commits_nothing_and_rejoins_after_a_restart(launcher, tmp_path):
     if reason := skip_reason():
         pytest.skip(reason)
@@ -257,6 +260,7 @@ def test_a_partitioned_rank_commits_nothing_and_rejoins_after_a_restart(launcher
     assert_equal(launcher.results(), "own")
 
 
+@pytest.mark.slow
 def test_job_below_min_workers_can_be_saved_and_resumed(launcher):
     launcher.size, method = 2, DiLoCo(min_workers=2, local_steps=4)
     launcher.start(0, method, fault=signal.SIGKILL)
@@ -411,6 +415,7 @@ def train_through_faults(out, method):
     train_with_a_bad_link(AllReduceSGD(min_workers=2))
 
 
+@pytest.mark.slow
 def test_min_workers_keeps_fault_free_results_and_survives_overflows_nans_and_a_bad_link(launcher):
     method = DiLoCo(min_workers=3)
     launcher.expect(0, *(launcher.start(r, method, train_through_faults) for r in range(3)))

@@ -114,6 +114,7 @@ def recorded(tmp_path_factory):
     return out, ended[0].output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "label"), [("all-reduce", "AllReduceSGD"), ("diloco", "DiLoCo")])
 def test_summary_and_calibration_identify_the_slow_rank(recorded, name, label):
     out, output = recorded
@@ -166,6 +167,7 @@ def test_loading_different_checkpoints_on_two_ranks_prints_a_warning(recorded):
     assert "different checkpoints: step 7 on rank 0 and step 3 on rank 1" in recorded[1]
 
 
+@pytest.mark.slow
 def test_cli_commands_read_a_recorded_job_or_explain_why_they_cannot(recorded, tmp_path, capsys):
     folders = [str(recorded[0] / name) for name in ("all-reduce", "diloco")]
     assert main(["report", *folders, "--out", str(tmp_path / "report.html")]) == 0
@@ -197,6 +199,7 @@ def killed(out):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_run_directory_of_a_killed_job_loads_and_is_reported_as_unfinished(tmp_path):
     assert run_ranks(killed, 1, tmp_path)[0].returncode == -signal.SIGKILL
     run = load_run(tmp_path / "run")

@@ -94,6 +94,7 @@ def mixed_precision(out: Path) -> None:
             torch.save(kept, out / f"{name}-{unscale}-{rank}.pt")
 
 
+@pytest.mark.slow
 def test_overflow_skips_the_step_on_all_ranks_only_under_synchronous_methods(tmp_path: Path):
     assert_fine(run_ranks(mixed_precision, 2, tmp_path))
     expected = {
@@ -131,6 +132,7 @@ def overflow_alone(out: Path) -> None:
                 assert flat(common).isfinite().all(), name
 
 
+@pytest.mark.slow
 def test_consensus_completes_after_one_rank_skips_many_steps(tmp_path: Path):
     assert_fine(run_ranks(overflow_alone, 2, tmp_path))
 

@@ -4,6 +4,7 @@ import contextlib
 import sys
 import traceback
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
@@ -69,5 +70,6 @@ def train_and_compare(out):
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_distribute_restores_every_patched_attribute_even_after_an_exception(tmp_path):
     assert_fine(run_ranks(train_and_compare, 2, tmp_path))

@@ -139,6 +139,7 @@ def save_at_every_step(out: Path) -> None:
         train(model, optimizer)
 
 
+@pytest.mark.slow
 def test_job_with_gloo_all_reduce_can_be_saved_at_any_step(tmp_path: Path):
     assert_fine(run_ranks(save_at_every_step, 2, tmp_path))
 
@@ -352,6 +353,7 @@ def come_to_a_common_moment_long_after_the_other(out: Path) -> None:
             channel.timeout = 60
 
 
+@pytest.mark.slow
 def test_consensus_waits_for_the_slowest_rank_without_resending_counts(tmp_path: Path):
     assert_fine(run_ranks(come_to_a_common_moment_long_after_the_other, 2, tmp_path))
 
@@ -373,6 +375,7 @@ def lose_one_while_saving(out: Path) -> None:
         train(model, optimizer)
 
 
+@pytest.mark.slow
 def test_no_rank_hangs_when_a_rank_dies_during_a_save(tmp_path: Path):
     *left, _ = run_ranks(lose_one_while_saving, 3, tmp_path)
     assert_fine(left)

@@ -36,6 +36,8 @@ from tests.support.loop_cases import (
 )
 from tests.support.sharding import fsdp, mesh, unsharded
 
+pytestmark = pytest.mark.slow
+
 DDP = nn.parallel.DistributedDataParallel
 case = Cases()
 test_four_ranks = case.as_test(4)

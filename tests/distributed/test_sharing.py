@@ -199,6 +199,7 @@ def all_cases(out):
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_shared_epochs_match_ddp_in_samples_accumulation_and_learning_rates(tmp_path):
     assert_fine(run_ranks(all_cases, RANKS, tmp_path))
 
@@ -431,6 +432,7 @@ def loops(out):
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_share_handles_ranges_and_validation_and_rejects_unsupported_loops(tmp_path):
     ended = run_ranks(loops, 2, tmp_path)
     assert_fine(ended)

@@ -93,6 +93,7 @@ def gradients_used(optimizer) -> int:
     return sum(node.samples + len(node.state(Gathered).taken_at) for node in servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 def test_job_resumed_twice_matches_an_uninterrupted_job(size: int, tmp_path: Path):
     assert_fine(run_ranks(interrupted, size, tmp_path))

@@ -21,6 +21,8 @@ from tests.support.commands import Command
 from tests.support.namespaces import skip_reason
 from tests.support.sites import Sites
 
+pytestmark = pytest.mark.slow
+
 PAGE = (ROOT / "docs/tutorials/between-sites.md").read_text()
 PLAN, CREDENTIALS, STORE, TRAIN = (
     re.sub(r"\\\n\s+", "", block) for block in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)

@@ -78,12 +78,14 @@ def test_example_config_builds_an_experiment(example: Path):
     assert build(parser, parse(parser, options)).cluster.workers >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if runnable(text)])
 def test_every_command_runs(page: str, workplace: Path):
     for command in runnable(PAGES[page]):
         assert main(command[1:]) in (0, None), shlex.join(command)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if blocks(text)])
 def test_every_python_block_runs(page: str, workplace: Path):
     names = {"__name__": "docs"}

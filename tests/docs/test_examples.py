@@ -18,6 +18,8 @@ from tests.support.examples import TEXT, run
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
 from tests.support.published import idx, published
 
+pytestmark = pytest.mark.slow
+
 
 def run_in_turn(out: Path, name: str, *lines: list[str]) -> None:
     for arguments in lines:

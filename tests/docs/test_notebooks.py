@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import nbformat
+import pytest
 from nbclient import NotebookClient
 from traitlets.config import Config
 
 from tests.docs.pages import ROOT
+
+pytestmark = pytest.mark.slow
 
 NOTEBOOKS = {
     path.stem: nbformat.read(path, as_version=4) for path in sorted(ROOT.glob("docs/*/*.ipynb"))

@@ -19,6 +19,8 @@ from offbeat.planning.scripts.jobs import Jobs
 from tests.docs.pages import ROOT, commands, python_blocks
 from tests.support.workplace import enter_workplace
 
+pytestmark = pytest.mark.slow
+
 README = (ROOT / "README.md").read_text()
 PYTHON = python_blocks(README)
 

@@ -155,6 +155,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(values)
 def test_values_round_trip_bitwise(value):
     assert same(decode(encode(value)), value)

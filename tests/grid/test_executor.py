@@ -87,6 +87,7 @@ def test_each_replica_saves_its_own_trace(groups):
     assert len(set(saved)) == 8
 
 
+@pytest.mark.slow
 def test_runs_of_a_problem_built_by_a_function_share_one_simulation(groups):
     Path("grid_problem.py").write_text("""
 import torch
@@ -112,6 +113,7 @@ def test_without_replicas_cells_equal_single_runs(groups):
     assert list(map(len, groups)) == [1, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tune", "early_stopping"), [("grid", False), ("grid", True), ("optuna", True)]
 )
@@ -181,6 +183,7 @@ def test_a_sweep_saved_by_the_first_release_resumes(first_release, groups, monke
     assert new.splitlines()[:6] == old.splitlines()[:6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", [Budget(samples=640), Budget(seconds=0.3)])
 def test_early_stopping_skips_only_hopeless_cells(groups, budget):
     base = dataclasses.replace(BASE, budget=budget)
@@ -206,6 +209,7 @@ def test_early_stopping_compares_only_runs_that_differ_in_optimizer_settings():
     assert [row.error for row in rows] == [None, None]
 
 
+@pytest.mark.slow
 def test_early_stopping_does_not_depend_on_jobs():
     for jobs in (1, 2):
         compare(METHODS, BASE, rates=RATES, early_stopping=True, jobs=jobs, directory=f"{jobs}")
@@ -213,6 +217,7 @@ def test_early_stopping_does_not_depend_on_jobs():
     assert "LocalSGD: stopped early at learning rate 1e-06, 1e+30" in footnotes(compare_runs("2"))
 
 
+@pytest.mark.slow
 def test_study_stops_tuning_trials_but_not_reported_runs():
     Path("study.yaml").write_text("""
 question: Q
@@ -241,6 +246,7 @@ class VisibleGPUs(tasks.Task):
         return os.environ.get("CUDA_VISIBLE_DEVICES")
 
 
+@pytest.mark.slow
 def test_each_process_gets_its_own_gpu(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,3")

@@ -218,6 +218,7 @@ def test_inputs_include_modules_imported_inside_functions_and_packages(tmp_path)
     assert inputs_of([{"method": f}]).keys() == {"__init__.py", "outer.py", "inner.py", "method"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_report")
 @pytest.mark.parametrize(
     ("settings", "name", "before", "after"),
@@ -303,6 +304,7 @@ def test_a_sweep_resumes_after_its_notebook_cells_are_run_again():
         sweep(notebook(NOTEBOOK.replace("relu", "tanh")), SEEDS, "out")
 
 
+@pytest.mark.slow
 def test_input_checksums_are_equal_in_another_process():
     script = f"{NOTEBOOK}\nfrom offbeat.experiments.inputs import inputs_of\n"
     script += "print(inputs_of([{'problem': problem}]))"

@@ -14,6 +14,8 @@ from offbeat.grid import BackendError
 from offbeat.grid.shipping import UserCode
 from tests.support.namespaces import Network, skip_reason
 
+pytestmark = pytest.mark.slow
+
 SMALL = "--problem LeastSquares --workers 2 --budget.samples 320 --jobs 1"
 SWEEP = f"sweep --method SGD {SMALL} --over seed=0,1"
 

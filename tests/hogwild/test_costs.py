@@ -111,6 +111,7 @@ def perceptron_by_torch(costs, x):
     return F.cross_entropy(active @ second.T + out, torch.from_numpy(costs.labels))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda p: type(p).__name__)
 def test_objective_and_gradient_match_autograd(problem):
     instance = problem.build(np.float64)

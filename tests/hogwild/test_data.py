@@ -69,6 +69,7 @@ def test_a_missing_ratings_file_is_reported(tmp_path):
         read_ratings(tmp_path / "none", 0.5, 5)
 
 
+@pytest.mark.slow
 def test_matrix_completion_learns_from_a_ratings_file(tmp_path):
     rng = np.random.default_rng(0)
     left, right = rng.uniform(0.8, 1.5, (40, 2)), rng.uniform(0.8, 1.5, (30, 2))
@@ -94,6 +95,7 @@ a 2 1 1
 """
 
 
+@pytest.mark.slow
 def test_training_on_a_dimacs_graph_finds_its_minimum_cut(tmp_path):
     path = tmp_path / "square.max"
     path.write_text(SQUARE)

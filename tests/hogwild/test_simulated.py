@@ -36,6 +36,7 @@ def test_the_same_settings_give_bitwise_identical_results(scheme):
     assert not np.array_equal(one.x, other.x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "problem", [SMALL, MatrixCompletion(rows=50, columns=50, entries=500), Perceptron(hidden=2)]
 )

@@ -37,6 +37,7 @@ def test_the_step_size_falls_with_lag_and_with_density():
     assert step_size(conditions(sparsity=dense), 0.01) < step_size(conditions(), 0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lag", [0, 2])
 def test_the_predicted_step_size_and_updates_reach_the_target_error(lag):
     """Least squares on a ring, where c, L and M are known, with gradients `lag` updates old."""

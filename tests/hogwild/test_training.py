@@ -50,6 +50,7 @@ BY_EDGE = LOCKS[:3]
 """The other two lock all parameters, in the same way for every kind of problem."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", CONVEX, ids=lambda p: type(p).__name__)
 def test_all_threaded_schemes_reach_the_serial_objective(problem: SparseProblem):
     serial = train(problem, Settings(scheme="serial", workers=1))
@@ -63,6 +64,7 @@ def test_all_threaded_schemes_reach_the_serial_objective(problem: SparseProblem)
         assert least < found.objective / serial.objective < most, scheme
 
 
+@pytest.mark.slow
 def test_matrix_completion_reaches_the_serial_objective_except_with_averaging():
     problem = MatrixCompletion(rows=500, columns=500, entries=60_000, rank=5)
     serial = train(problem, Settings(scheme="serial", workers=1))
@@ -244,6 +246,7 @@ def counting(edges: int) -> Instance:
     return linear_instance(samples, loss=SQUARED, precision=np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["locked", "round-robin", "vector-lock"])
 def test_no_update_is_lost_under_locks(scheme):
     instance = counting(30_000)

@@ -251,6 +251,7 @@ def measured(out):
     assert [new for _, new in changes(constant)] == [[12, 4], [8, 8]]
 
 
+@pytest.mark.slow
 def test_batch_sizes_follow_lasting_speed_changes_and_ignore_stalls(tmp_path):
     assert_fine(ended := run_ranks(measured, 2, tmp_path))
     (problem,) = re.findall("keeps equal batches, because (.*?);", ended[0].output)
@@ -320,6 +321,7 @@ def declined_scripts(out):
         train(loader_of())
 
 
+@pytest.mark.slow
 def test_scripts_that_cannot_be_balanced_train_unchanged_and_print_the_reason(tmp_path):
     assert_fine(ended := run_ranks(declined_scripts, 2, tmp_path))
     problems = re.findall("--balance-batches keeps equal batches, because (.*)", ended[0].output)
@@ -380,6 +382,7 @@ def with_methods(out):
         assert torch.allclose(found, weights, atol=1e-5) == isinstance(method, AllReduceSGD)
 
 
+@pytest.mark.slow
 def test_synchronous_methods_balance_batches_without_hanging(tmp_path):
     assert_fine(ended := run_ranks(with_methods, 2, tmp_path))
     assert "leaves some batches equal, because rank 1 fell" in ended[0].output

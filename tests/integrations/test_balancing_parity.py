@@ -19,6 +19,8 @@ from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.paces import gathered
 from tests.support.runtime import Balance, agreement, epoch
 
+pytestmark = pytest.mark.slow
+
 EPOCHS, SIZE = 2, 6
 
 

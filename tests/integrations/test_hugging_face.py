@@ -20,6 +20,8 @@ from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.paces import Pace, gathered, keep_store_near
 from tests.support.runtime import InnerOptimizer
 
+pytestmark = pytest.mark.slow
+
 
 def language_model(seed=0):
     from transformers import LlamaConfig, LlamaForCausalLM

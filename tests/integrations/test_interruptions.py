@@ -144,6 +144,7 @@ for step in range(10**9):
 """
 
 
+@pytest.mark.slow
 def test_launch_restarts_a_failed_job_and_reports_an_interrupt_briefly(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     with socket.create_server(("127.0.0.1", 0)) as probe:

@@ -102,6 +102,7 @@ def all_scripts(out):
         launched(lambda interval=interval: logging_every(interval), LocalSGD())
 
 
+@pytest.mark.slow
 def test_ddp_scripts_train_with_the_method_or_stop_with_the_reason(tmp_path):
     ended = run_ranks(all_scripts, 2, tmp_path)
     assert_fine(ended)
@@ -179,6 +180,7 @@ def like_ddp(out, keeps_ddp):
                 optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_ddp", [True, False], ids=["ddp", "runtime"])
 def test_launch_with_all_reduce_sgd_matches_plain_ddp(keeps_ddp, tmp_path):
     ended = run_ranks(like_ddp, 2, tmp_path, keeps_ddp)
@@ -241,6 +243,7 @@ def armed_elsewhere(out):
         scripts.lightning_gradients(manual=False)
 
 
+@pytest.mark.slow
 def test_launch_disables_ddp_reduction_and_warns_about_lightning_collectives(tmp_path):
     ended = run_ranks(armed_elsewhere, 2, tmp_path)
     assert_fine(ended)
@@ -269,6 +272,7 @@ def losing_rank_1():
     scripts.train(model, optimizer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "keeps_ddp"),
     [(DiLoCo(local_steps=2), False), (AllReduceSGD(), False), (AllReduceSGD(), True)],
@@ -318,6 +322,7 @@ def copies_and_own_files(out):
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_ranks_must_resume_from_the_same_save(tmp_path):
     assert_fine(ended := run_ranks(copies_and_own_files, 3, tmp_path))
     for rank, each in enumerate(ended):
@@ -386,6 +391,7 @@ def gpt_with_each_method(out):
             dist.barrier()
 
 
+@pytest.mark.slow
 def test_the_gpt_example_trains_saves_and_resumes(tmp_path):
     assert not re.search(r"^\s*(import|from) offbeat", Path(GPT).read_text(), re.MULTILINE)
     (tmp_path / "text").write_text(TEXT)
@@ -433,7 +439,11 @@ class Mine(LocalSGD):
 """
 
 
-@pytest.mark.parametrize("options", [[], ["--nproc-per-node=2"]], ids=["spawn", "torchrun"])
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param([], marks=pytest.mark.slow), ["--nproc-per-node=2"]],
+    ids=["spawn", "torchrun"],
+)
 def test_launch_runs_a_spawning_script_with_a_custom_method(options, tmp_path):
     for name in ("site", "methods"):
         (tmp_path / name).mkdir()

@@ -11,6 +11,8 @@ from tests.integrations.scripts import run_script
 from tests.support.examples import EXAMPLES
 from tests.support.namespaces import Network, skip_reason
 
+pytestmark = pytest.mark.slow
+
 
 def test_ray_train_trains_saves_and_contacts_no_other_host(tmp_path):
     if reason := skip_reason():

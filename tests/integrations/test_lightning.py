@@ -10,6 +10,8 @@ import pytest
 from offbeat.methods import AsyncSGD
 from tests.integrations.scripts import run_script
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_strategy_trains_saves_and_resumes_on_two_ranks(tmp_path):
     script = Path(__file__).with_name("lightning_cases.py")

@@ -17,6 +17,8 @@ from tests.support.launching import connect, job, start
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.runtime import Coordinates, Output
 
+pytestmark = pytest.mark.slow
+
 
 def train(method, folder, *, log=None, saved=None, scaler=None, fused=None, before_step=None):
     """Take 20 steps. The loss is 1, except in steps that are skipped."""

@@ -41,6 +41,7 @@ def seen(tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_launch_and_torchrun_start_a_script_alike(seen):
     options, script = ["--standalone", "--nproc-per-node=1"], ["project/train.py", "--spawn", "-m"]
     expected = seen(sys.executable, "-m", "torch.distributed.run", *options, *script)

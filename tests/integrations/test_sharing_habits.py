@@ -257,6 +257,7 @@ def habits(out):
         case()
 
 
+@pytest.mark.slow
 def test_scripts_unsuited_to_batch_sharing_get_an_error_or_a_warning(tmp_path):
     ended = run_ranks(habits, 2, tmp_path)
     assert_fine(ended)
@@ -328,5 +329,6 @@ def distant(out):
                 s.step(batch)
 
 
+@pytest.mark.slow
 def test_shared_steps_do_not_block_on_a_slow_store(tmp_path):
     assert_fine(run_ranks(distant, 2, tmp_path))

@@ -70,6 +70,7 @@ def test_a_subclass_inherits_offloading_but_no_fast_path():
     assert not capabilities.is_built_in(methods.SlowMo(inner=DiLoCo()))
 
 
+@pytest.mark.slow
 def test_relay_sgd_is_planned_without_nccl():
     (row,) = offbeat.plan([methods.RelaySGD()], cluster=RDMA, step_seconds=1, utilization=None).rows
     assert row.prediction.step_seconds == pytest.approx(5.45, rel=0.02)

@@ -29,6 +29,7 @@ LOSSY = [TopK(fraction=0.2), RandomK(fraction=0.5), Sign(), QSGD(bits=2, unbiase
 # Compressed all-reduce SGD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3, 4])
 def test_identity_compression_is_bitwise_identical_to_all_reduce(workers):
     settings = {"workers": workers, "momentum": 0.9}
@@ -108,6 +109,7 @@ def test_without_error_feedback_no_error_is_stored():
 
 
 # Karimireddy et al. 2019, section 3: every gradient has the signs of (1, -1) or of (-1, 1).
+@pytest.mark.slow
 def test_error_feedback_converges_where_plain_sign_compression_does_not():
     rows = torch.tensor([[1.5, -0.5], [-0.5, 1.5]], dtype=torch.float64).repeat(50, 1)
     data = Split(rows, torch.zeros(100, 1, dtype=torch.float64))
@@ -280,6 +282,7 @@ def hook_s(tmp_path_factory: pytest.TempPathFactory) -> list:
     return [torch.load(folder / f"{rank}.pt") for rank in range(WORKERS)]
 
 
+@pytest.mark.slow
 def test_power_sgd_matches_the_pytorch_hook(hook_s):
     for rank in (1, 2, 3):
         after = hook_s[0][rank][0]

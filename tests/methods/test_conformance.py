@@ -115,11 +115,13 @@ def test_one_worker_with_serial_settings_is_bitwise_identical_to_sgd(name):
     testing.check_serial_equivalence(VARIANTS[name])
 
 
+@pytest.mark.slow
 @every_variant
 def test_runs_stacked_as_replicas_equal_separate_runs(method):
     testing.check_replicas(method)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [*METHODS, "overlapping push", "Downpour, two servers", "server Adam", "limited concurrency"],
@@ -135,16 +137,19 @@ def with_short_periods(method):
 
 
 # Sharding a server does not change its update rule.
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, m in VARIANTS.items() if m.server_count < 2])
 def test_every_method_converges_on_a_quadratic(name):
     testing.check_solves_quadratic(VARIANTS[name])
 
 
+@pytest.mark.slow
 @every_variant
 def test_gradient_versions_and_staleness_are_valid(method):
     testing.check_staleness(method)
 
 
+@pytest.mark.slow
 @every_variant
 def test_every_message_is_declared_and_read(method):
     testing.check_messages(method)
@@ -187,6 +192,7 @@ def every_topology(folder):
 ON_TOPOLOGIES = {name: m() for name, m in METHODS.items() if hasattr(m(), "topology")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*ON_TOPOLOGIES, "overlapping push"])
 def test_learning_rate_zero_keeps_the_model_on_every_topology(name, tmp_path):
     accepted = 0
@@ -253,6 +259,7 @@ def fingerprints():
     }
 
 
+@pytest.mark.slow
 def test_results_are_bitwise_identical_in_a_process_with_another_hash_seed():
     program = PRINT_FINGERPRINTS.format(folder=str(Path(__file__).parents[2]))
     environment = os.environ | {"PYTHONHASHSEED": "4242"}
@@ -324,6 +331,7 @@ class Gossip(Method):
         node.apply(gradient)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [GlobalAccumulation(), Gossip()])
 def test_custom_methods_pass_check_method(method):
     check_method(method)
@@ -417,6 +425,7 @@ async def stops_talking(self, node):
         await node.sleep(10.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "check"),
     [

@@ -72,6 +72,7 @@ def test_the_methods_page_lists_every_method_in_registry_order():
 
 
 # One method per family. The conformance checks cover every method in less time.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", {METHODS[name].family: name for name in METHODS if name != "SGD"}.values()
 )
@@ -88,6 +89,7 @@ def test_methods_reach_the_target_in_about_the_documented_samples(name: str):
 
 # Compressors are slowest here, and test_compressed_all_reduce.py tests them more closely. One
 # variant of each other method suffices.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", {name.partition("(")[0]: name for name in VARIANTS if "compressor" not in name}.values()
 )

@@ -101,6 +101,7 @@ def test_simulated_workers_hold_one_vector():
     assert {row.consensus for row in run.metrics} == {0.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 5])
 def test_n_equal_workers_have_a_mean_staleness_of_n_minus_one(workers: int):
     cluster = Cluster(workers=workers, compute=Equal())
@@ -168,6 +169,7 @@ def test_workers_that_join_and_leave_share_one_vector_and_version():
     assert run.metrics[-1].loss < run.metrics[0].loss / 20
 
 
+@pytest.mark.slow
 def test_sixteen_simulated_workers_learn_as_much_as_serial_sgd():
     serial = simulated(digits(SGD(), 1, samples=32_000, lr=0.02))
     hogwild = simulated(digits(Hogwild(), 16, samples=32_000, lr=0.02))
@@ -191,6 +193,7 @@ def test_only_main_memory_can_be_shared():
 # Between processes
 
 
+@pytest.mark.slow
 def test_shared_memory_is_released_with_the_last_reference():
     def descriptors() -> list[str]:
         gc.collect()
@@ -269,6 +272,7 @@ def test_concurrent_processes_lose_no_step_counts():
     assert shared.vector.tolist() == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_processes_without_locks_learn_as_much_as_serial_sgd():
     workers = 4
     serial = simulated(digits(SGD(), 1))
@@ -285,6 +289,7 @@ def test_processes_without_locks_learn_as_much_as_serial_sgd():
     assert run.metrics[-1].accuracy > serial.metrics[-1].accuracy - 0.03 > 0.9
 
 
+@pytest.mark.slow
 def test_training_continues_when_a_process_is_killed():
     crash = Fault(kind="crash", rank=0, at=0.05)
     run = run_experiment(digits(Hogwild(), 3, samples=64_000, faults=(crash,)))
@@ -323,6 +328,7 @@ def test_processes_resume_from_one_shared_vector_and_step_count(tmp_path: Path):
     assert run.metrics[-1].loss < checkpoint.metrics[-1].loss
 
 
+@pytest.mark.slow
 def test_a_process_joins_late():
     join = Fault(kind="join", rank=1, at=0.1)
     run = run_experiment(digits(Hogwild(), 3, samples=64_000, faults=(join,)))

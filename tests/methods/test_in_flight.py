@@ -43,6 +43,7 @@ def test_gossip_preserves_the_mean_in_the_final_model(method, budget):
         assert_equal(run.vector, STARTS.mean(dim=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_no_method_leaves_part_of_the_model_in_flight(name):
     method = METHODS[name]()

@@ -27,10 +27,12 @@ PUSH_LEDGER, PAIR_LEDGER = StochasticGradientPush.ledger, ADPSGD.ledger
 SCHEDULES = 20
 
 
+@pytest.mark.slow
 def test_push_sum_mass_is_conserved_under_random_schedules_with_faults():
     check_ledger(PUSH, PUSH_LEDGER, workers=5, schedules=SCHEDULES)
 
 
+@pytest.mark.slow
 def test_the_ad_psgd_sum_is_conserved_under_random_schedules_with_faults():
     check_ledger(ADPSGD(topology=Ring()), PAIR_LEDGER, workers=5, schedules=SCHEDULES // 2)
     check_ledger(
@@ -38,6 +40,7 @@ def test_the_ad_psgd_sum_is_conserved_under_random_schedules_with_faults():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "ledger"), [(PUSH, PUSH_LEDGER), (ADPSGD(), PAIR_LEDGER)])
 def test_random_schedules_cover_all_fault_kinds_and_lose_messages(method, ledger):
     runs = []
@@ -53,6 +56,7 @@ def test_random_schedules_cover_all_fault_kinds_and_lose_messages(method, ledger
     assert sum(s.checks for s in runs) > len(runs) * 100
 
 
+@pytest.mark.slow
 def test_push_sum_weights_sum_to_the_number_of_workers_that_ever_took_part():
     for seed in range(10):
         simulation = audited(PUSH, PUSH_LEDGER, random_cluster(seed, 5), seed=seed)
@@ -153,6 +157,7 @@ def test_a_crash_loses_the_mass_of_the_node_and_of_its_messages_in_flight():
     assert 0.5 < live < 4.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [PUSH, ADPSGD(topology=Complete())], ids=repr)
 @pytest.mark.parametrize("latency", [1e-4, 0.03])
 def test_conservation_invariants_hold_when_nodes_rejoin(method, latency):

@@ -69,6 +69,7 @@ def test_node_record_rejects_a_vector():
     )
 
 
+@pytest.mark.slow
 def test_a_compressed_field_is_sent_saved_and_timed_at_its_own_size():
     method = build_from_spec(METHOD, offbeat.Method)
     check_method(method)
@@ -120,6 +121,7 @@ def test_compare_tunes_extra_settings_with_equally_many_trials_per_method(tmp_pa
         compare([DPSGD()], experiment, over=over)
 
 
+@pytest.mark.slow
 def test_compare_tunes_an_object_valued_setting_from_the_command_line(tmp_path, capsys):
     options = "DPSGD --workers 4 --budget.samples 128 --tune optuna --trials 2 --jobs 1"
     over = ["--over", "method.topology=Ring,Complete", "--out", str(tmp_path)]

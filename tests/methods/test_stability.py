@@ -22,6 +22,7 @@ PARABOLA = Supervised(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("delay", "momentum", "limit"),
     [(3, 0, 2 * math.sin(math.pi / (4 * 3 + 2))), (0, 0.5, 2 * (1 + 0.5)), (1, 0.5, 1 - 0.5)],

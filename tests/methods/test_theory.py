@@ -45,6 +45,7 @@ from tests.support.theory import EQUAL, by_hand, close, free, run_of
 # Staleness
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 5, 16])
 def test_async_sgd_with_equally_fast_workers_has_staleness_n_minus_one(n):
     # Messages take time on this network, so the workers take turns.
@@ -155,6 +156,7 @@ def test_messages_to_a_colocated_server_cost_nothing():
 # Delay compensation (Zheng et al. 2017)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compensated", [DelayCompensatedSGD, AdaptiveDelayCompensatedSGD])
 @pytest.mark.parametrize("cluster", [Cluster(workers=4), free(4)], ids=["lognormal", "equal"])
 def test_delay_compensation_of_strength_zero_equals_asynchronous_sgd(cluster, compensated):
@@ -255,6 +257,7 @@ def test_d_psgd_averages_while_gradients_are_computed():
     assert after > 0.2 + 9 * 0.008
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "n"), [(Ring(), 8), (Ring(), 5), (Exponential(), 8), (Exponential(), 12)]
 )

@@ -440,6 +440,7 @@ def test_lamb_differs_from_timm_as_documented(timm):
 # Use with the rest of offbeat
 
 
+@pytest.mark.slow
 def test_optim_package_does_not_import_the_runtimes():
     code = (
         "import sys, offbeat.optim; "
@@ -479,6 +480,7 @@ def test_stepping_a_flat_vector_matches_stepping_the_module(name: str):
     assert not ours._copies_gradient
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer",
     [

@@ -81,6 +81,7 @@ def test_options_determine_the_predicted_step_time(options, seconds):
     assert list(step_seconds().values()) == pytest.approx([seconds])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [

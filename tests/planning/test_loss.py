@@ -74,6 +74,7 @@ def test_benchmark_estimate_applies_only_to_similar_jobs_and_settings():
         assert loss.estimate(replace(tuned, **unlike), small) is None
 
 
+@pytest.mark.slow
 def test_plan_for_a_small_model_uses_and_cites_the_benchmark():
     cluster = offbeat.Cluster(workers=8, parameters="110K", bandwidth="100Mbit/s")
     result = offbeat.plan(cluster=cluster, step_seconds=0.02, steps=4, winner_map=False)

@@ -76,6 +76,7 @@ def test_memory_is_close_to_the_measured_bytes_per_parameter(method, dtype, meas
     assert row.memory_bytes == pytest.approx(measured * 40e6, rel=0.2)
 
 
+@pytest.mark.slow
 def test_memory_counts_the_state_of_every_fragment_and_server():
     streaming = functools.partial(m.StreamingDiLoCo, local_steps=200, fragments=20)
     methods = [streaming(), streaming(compressor=E3M0(), reduce_scatter=True)]
@@ -86,6 +87,7 @@ def test_memory_counts_the_state_of_every_fragment_and_server():
     assert [rows[name].memory_bytes / 1e9 for name in "abcd"] == pytest.approx(expected, rel=0.01)
 
 
+@pytest.mark.slow
 def test_winner_map_picks_diloco_on_slow_links_and_balances_batches_for_stragglers():
     result = plan([m.AllReduceSGD(), m.DiLoCo(), m.ADPSGD()], winner_map=True)
     winners = {(cell.bandwidth_factor, cell.straggler): cell.winner for cell in result.cells}

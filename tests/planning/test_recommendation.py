@@ -58,6 +58,7 @@ def test_ddp_or_fsdp_is_recommended_on_infiniband_despite_jitter(memory, kept):
     assert result.best.prediction.bytes_per_step == pytest.approx(passes * 14e9, rel=0.02)
 
 
+@pytest.mark.slow
 def test_ddp_is_recommended_if_the_speedup_is_small():
     cluster = replace(INFINIBAND, compute=Lognormal(seconds=1, sigma=0.05))
     result = plan([m.AllReduceSGD(), m.StreamingDiLoCo()], cluster=cluster, utilization=None)
@@ -65,6 +66,7 @@ def test_ddp_is_recommended_if_the_speedup_is_small():
     assert "no estimate of its steps: the published runs" in text.recommendation(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bandwidth", "task", "keeps"),
     [("100Gbit/s", None, True), ("100Gbit/s", "other", False), ("1Gbit/s", None, False)],
@@ -92,6 +94,7 @@ def test_ddp_is_recommended_if_it_beats_the_pessimistic_estimate():
     assert result.alternative.seconds_to_loss < result.best.seconds_to_loss
 
 
+@pytest.mark.slow
 def test_tuned_method_is_also_trained_on_the_proxy_problem(monkeypatch):
     monkeypatch.setattr(planner, "default_methods", lambda: [m.AllReduceSGD()])
     proxy = {
@@ -108,6 +111,7 @@ def test_tuned_method_is_also_trained_on_the_proxy_problem(monkeypatch):
     assert 5 < steps <= 6000 / (2 * Digits().batch_size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cluster", "gpus", "memory", "settings", "layout"),
     [
@@ -149,6 +153,7 @@ def test_plan_with_min_workers_reaches_the_target_and_prints_elastic_commands():
     assert compared == replace(result.best.deployment.method, min_workers=None)
 
 
+@pytest.mark.slow
 def test_unreachable_utilization_is_reported_and_adds_no_useless_local_steps():
     cluster = Cluster(workers=2, bandwidth="100Gbit/s", parameters="1B", slow={0: 2.0})
     result = plan(cluster=replace(cluster, timed_batch_size=1), step_seconds=1)
@@ -178,6 +183,7 @@ def test_high_latency_step_time_includes_the_tcp_window_and_bucket_latency():
     assert all(links.connection_count(t) == stream_count(t) for t in (0, 0.004, 0.011, 0.05, 1))
 
 
+@pytest.mark.slow
 def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkeypatch):
     cluster = Cluster(workers=4, slow={0: 4}, parameters="1M", network="measured", latency=0)
     cluster = replace(cluster, bandwidth="1Tbit/s", timed_batch_size=13)

@@ -76,6 +76,7 @@ def compare(options):
     return main(["compare", *shlex.split(options), "--out", "out"])
 
 
+@pytest.mark.slow
 def test_lr_and_seed_placeholders_are_swept_and_a_rerun_reuses_the_jobs(launches, capsys):
     options = "AllReduceSGD DiLoCo --workers 2 --script 'train.py {lr} {seed}' --num_seeds 2"
     assert compare(f"{options} --rates 0.001,0.01,1") == 0
@@ -93,6 +94,7 @@ def test_lr_and_seed_placeholders_are_swept_and_a_rerun_reuses_the_jobs(launches
     assert "edge of the grid" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_only_timing_independent_methods_get_predicted_step_times(launches, capsys):
     named = {"AllReduceSGD": methods.AllReduceSGD(), "DiLoCo": methods.DiLoCo()}
     options = "AllReduceSGD DiLoCo 'SGP(overlap=1)' --workers 4 --script train.py"
@@ -214,6 +216,7 @@ print("weight", model.module.weight.item())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="offbeat launch requires Linux")
 def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(tmp_path, monkeypatch):
     (project := tmp_path / "project" / "data").mkdir(parents=True)

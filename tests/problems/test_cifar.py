@@ -271,6 +271,7 @@ def test_invalid_num_classes_size_and_test_limit_are_rejected(name, value):
         CIFAR10(**{name: value})
 
 
+@pytest.mark.slow
 @needs_data("cifar-100-binary")
 def test_cifar100_has_the_expected_counts_and_normalization():
     problem = CIFAR100(data_dir=str(REAL_DATA))

@@ -123,6 +123,7 @@ def test_one_worker_matches_a_plain_loop(name):
     assert run.metrics[-1].accuracy == pytest.approx((model(X).argmax(1) == Y).sum().item() / 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [Noisy(), Stream(Noisy()), TENSORS], ids=type)
 def test_augmented_runs_are_reproducible_regardless_of_prefetching_and_evaluation(data):
     make = partial(problem, data, model_factory=network, augment=jitter)
@@ -154,6 +155,7 @@ def test_prefetched_batches_get_new_random_numbers_for_each_gradient():
     assert len({*loaded}) == len({*augmented}) == 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("data", "readers"), [(Noisy(), 1), (Stream(Noisy()), 0)])
 def test_replay_reproduces_a_real_run_on_a_random_dataset(data, readers, tmp_path):
     of = problem(data, model_factory=network, num_workers=readers)

@@ -12,6 +12,8 @@ import offbeat
 from offbeat.methods import DiLoCo
 from offbeat.problems import Split, Supervised, evaluate_model, evaluation
 
+pytestmark = pytest.mark.slow
+
 IDS = (torch.arange(75)[:, None] + 3 * torch.arange(12)) % 64
 PADDED = IDS.masked_fill(torch.arange(12) > 1 + torch.arange(75)[:, None] // 5, -100)
 

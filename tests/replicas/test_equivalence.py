@@ -40,6 +40,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_replicas_match_for_each_optimizer_with_shards_and_a_schedule(name):
     optimizer, settings = OPTIMIZERS[name]
@@ -147,6 +148,7 @@ VMAPPED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STACKED | VMAPPED)
 def test_replicas_match_for_stacked_and_vmapped_models(name):
     task = (STACKED | VMAPPED)[name]
@@ -211,6 +213,7 @@ WORK = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "timing",
     [

@@ -29,6 +29,8 @@ from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.sources import named_runs
 from tests.support.curves import with_losses
 
+pytestmark = pytest.mark.slow
+
 CHROMIUM = shutil.which("chromium")
 RAISING = """
 from dataclasses import dataclass

@@ -72,6 +72,7 @@ def test_run_names_show_the_setting_that_differs_even_if_it_has_its_default_valu
     assert ranking.table.setup.startswith("Method: DPSGD. ")
 
 
+@pytest.mark.slow
 def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
     line = f"compare AllReduceSGD --workers 1 --rates 0.01,0.1 --extend 0 {SMALL} --out out"
     varying = "--varying optimizer=LARS,LAMB --varying problem.batch_size=32,64"
@@ -150,6 +151,7 @@ def test_the_error_bars_of_a_sweep_end_at_the_largest_possible_value():
         assert panel.band(panel.series[0].marks[0])[1] == top
 
 
+@pytest.mark.slow
 def test_an_analysis_averages_seeds_in_the_order_of_the_sweep():
     over = "--over method.topology=Ring,Complete --over seed=0,1"
     assert main(f"sweep --method DPSGD --workers 4 {over} {SMALL} --out runs".split()) == 0

@@ -87,6 +87,7 @@ def test_timeline_bars_are_clipped_to_the_window():
     assert [pytest.approx(bar) for bar in bars] == [(20.0, 10.0), (30.0, 10.0)]
 
 
+@pytest.mark.slow
 def test_many_workers_and_a_problem_without_accuracy_are_plotted(tmp_path):
     run = run_of(LocalSGD(), LeastSquares(samples=400), cluster=Cluster(workers=40))
     assert [path.name for path in plot_run(run, tmp_path)] == ["loss.png", "timeline.png"]

@@ -57,6 +57,7 @@ def texts(path):
     return {node.text for node in ElementTree.parse(path).iterfind(".//{*}text")}
 
 
+@pytest.mark.slow
 def test_special_characters_in_study_labels_are_exported_literally_in_every_format():
     part = {"arms": {LABEL: {}, "_reserved": {"optimizer.lr": 0.2}}, "over": {"delay": [0]}}
     figures = {"f": {"kind": "bar", "x": "delay", "y": "loss"}}
@@ -74,6 +75,7 @@ def test_special_characters_in_study_labels_are_exported_literally_in_every_form
         assert image.width == 990
 
 
+@pytest.mark.slow
 def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     Path("own_problem.py").write_text(OWN_PROBLEM)
     options = (

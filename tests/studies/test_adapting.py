@@ -131,6 +131,7 @@ def test_bad_options_fail_before_anything_runs(path, tmp_path, capsys, options, 
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_a_regression_problem_object_runs_only_the_parts_that_apply(path, tmp_path):
     def run():
         return run_study(load_study(path, overrides={"problem": regression()}), tmp_path / "out")
@@ -152,6 +153,7 @@ def test_a_regression_problem_object_runs_only_the_parts_that_apply(path, tmp_pa
         load_study(path, overrides={"optimizer": torch.optim.Adam})
 
 
+@pytest.mark.slow
 def test_batch_size_can_vary_for_a_problem_function_without_that_argument(path, tmp_path, capsys):
     (tmp_path / "two_classes.py").write_text(OWN)
     options = ["--problem", "two_classes.py:problem", "--jobs", "1", "--out", str(tmp_path / "out")]

@@ -10,7 +10,7 @@ from offbeat.studies import check_study, load_study, run_study, study_names
 from offbeat.studies.probes import layer_sensitivity, stale_error
 from offbeat.studies.schema import Tuning
 
-pytestmark = pytest.mark.usefixtures("no_figure_layout")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figure_layout")]
 
 
 @pytest.mark.parametrize("name", study_names())

@@ -65,6 +65,7 @@ def ran(tmp_path_factory):
     return run_study(path, path.with_name("out"))
 
 
+@pytest.mark.slow
 def test_an_entered_copy_of_an_existing_method_gets_equal_results_without_rerunning_others(
     ran, tmp_path
 ):
@@ -88,6 +89,7 @@ def test_an_entered_method_is_tuned_within_the_trial_limit(ran, tmp_path):
     assert len(result.searches[-1].trials) == 4
 
 
+@pytest.mark.slow
 def test_a_method_from_a_user_file_is_ranked_in_the_communication_study(
     tmp_path, monkeypatch, capsys
 ):
@@ -114,6 +116,7 @@ def test_a_method_from_a_user_file_is_ranked_in_the_communication_study(
     assert (tmp_path / "all" / "results.csv").read_bytes() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(study_names()) - {"delay-rule", "hogwild"}))
 def test_a_method_can_be_entered_against_the_included_results_of_a_study(name):
     saved = load_results(name)
@@ -169,6 +172,7 @@ def test_the_cost_to_reach_a_loss_skips_diverged_runs_and_is_nan_with_failed_run
     assert isnan(cost_to_finish([(100, nan), (200, 1)], 2))
 
 
+@pytest.mark.slow
 def test_the_communication_study_keeps_its_main_claims_if_muon_cannot_train_the_problem():
     study = load_study("communication", "quick", overrides={"problem": "LeastSquares"})
     adapted = for_own_problem(study)

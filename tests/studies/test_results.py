@@ -61,6 +61,7 @@ def exhibits(result):
     )
 
 
+@pytest.mark.slow
 def test_result_files_reproduce_the_report_without_the_saved_runs(ran, files):
     loaded = load_results(ran.study, files)
     assert exhibits(loaded) == exhibits(ran)
@@ -95,6 +96,7 @@ def test_a_damaged_or_missing_result_file_is_named_in_the_error(ran, files, name
         load_results(ran.study, files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hours", "warns"), [(0.9, False), (3, True)])
 def test_a_long_study_prints_its_estimated_time_before_it_runs(
     tmp_path, monkeypatch, capsys, hours, warns
@@ -107,6 +109,7 @@ def test_a_long_study_prints_its_estimated_time_before_it_runs(
     assert (expected in capsys.readouterr().err) == warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", publish.published_names())
 def test_committed_verdicts_and_pages_follow_from_the_committed_results(name):
     """After editing claims or text, run `python -m website.studies NAME`."""

@@ -66,6 +66,7 @@ def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
     assert run_study(write(STUDY.replace("0.001", "0.002")), out).computed == 3
 
 
+@pytest.mark.slow
 def test_a_run_that_stops_at_its_target_counts_as_reaching_it(write, tmp_path):
     text = """
 question: Q
@@ -87,6 +88,7 @@ claims:
         assert (table.time < table.seconds).all()
 
 
+@pytest.mark.slow
 def test_a_later_part_scales_the_tuned_learning_rate_of_an_earlier_part_and_is_plotted(
     write, tmp_path
 ):

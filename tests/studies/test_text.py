@@ -42,6 +42,7 @@ def text_of(study):
     return text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", study_names())
 def test_study_text_contains_no_default_value_after_every_variable_is_changed(name):
     for scale in ("quick", "laptop", "paper"):

@@ -14,7 +14,7 @@ KNOWN_SKIPS = (
     r"a processor that rounds once",
     r"this Python keeps the exit status of a child",
 )
-SLOW_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.slow\b", re.MULTILINE)
+SLOW_MODULE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
 
 def pytest_addoption(parser):

@@ -19,7 +19,10 @@ from tests.support.namespaces import (
     skip_reason,
 )
 
-pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())),
+]
 
 ECHO = """
 import socket, sys

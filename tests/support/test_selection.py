@@ -25,6 +25,7 @@ def test_an_unknown_skip_fails_only_on_request(pytester, run):
     run("--known-skips-only", "--continue-on-collection-errors").assertoutcome(skipped=1, failed=2)
 
 
+@pytest.mark.slow
 def test_a_slow_module_is_not_imported_by_the_quick_tests(pytester, run):
     pytester.makepyfile(
         test_quick="def test_quick(): ...",

@@ -66,6 +66,7 @@ def refusal(capsys, *options):
 # Cells
 
 
+@pytest.mark.slow
 def test_every_combination_of_settings_is_a_separate_run():
     over = {"cluster.workers": [1, 3], "optimizer.lr": [0.01, 0.02], "seed": [0, 1]}
     rows = sweep(BASE, over, "out")
@@ -86,6 +87,7 @@ def test_every_combination_of_settings_is_a_separate_run():
     assert len({row.loss for row in rows}) == 8
 
 
+@pytest.mark.slow
 def test_sweep_command_parses_classes_mappings_lists_and_null_as_values(capsys):
     cells = {
         "method": "AsyncSGD,LocalSGD(local_steps=4),SlowMo(inner=LocalSGD(local_steps=2),beta=0)",
@@ -184,6 +186,7 @@ def test_grid_accepts_method_and_optimizer_objects_as_swept_values():
 # Interrupting and resuming
 
 
+@pytest.mark.slow
 def test_parallel_jobs_give_the_same_table_as_a_single_job():
     assert main(["sweep", *SMALL, *OVER, "--out", "one", "--jobs", "1"]) == 0
     assert main(["sweep", *SMALL, *OVER, "--out", "two", "--jobs", "2"]) == 0
@@ -229,6 +232,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> list[bytes]:
     return tables(out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
 def test_a_killed_or_interrupted_sweep_resumes_and_gives_the_same_table(how, whole):
     process = Command("sweep", *SIX, "out", "--jobs", "2")
@@ -266,6 +270,7 @@ def test_a_learning_rate_that_conflicts_with_a_swept_optimizer_is_rejected(capsy
     assert told in refusal(capsys, *SMALL, *over)
 
 
+@pytest.mark.slow
 def test_another_sweep_in_the_same_directory_is_refused(capsys):
     over = ["--over", "seed=0,1", "--jobs", "1", "--out", "out"]
     assert main(["sweep", *SMALL, *over]) == 0
@@ -298,6 +303,7 @@ def without_locks(file, operation):
     raise OSError(errno.ENOSYS, "Function not implemented")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flock", [locked, over_nfs, without_locks])
 def test_a_second_process_is_locked_out_if_the_file_system_supports_locks(
     flock, monkeypatch, capsys
@@ -328,6 +334,7 @@ def test_resuming_after_editing_the_method_file_is_rejected(capsys):
     assert tables("out") == before
 
 
+@pytest.mark.slow
 def test_a_saved_cell_is_rejected_after_its_cluster_file_is_edited(capsys):
     for name, latency in (("lan", 0.0001), ("wan", 0.05)):
         Path(f"{name}.yaml").write_text(f"workers: 2\nlatency: {latency}\n")
@@ -346,6 +353,7 @@ def test_a_saved_cell_is_rejected_after_its_cluster_file_is_edited(capsys):
     assert tables("out") != before
 
 
+@pytest.mark.slow
 def test_resuming_with_the_settings_in_another_order_is_rejected(capsys):
     one, other = ["--over", "seed=0,1"], ["--over", "optimizer.lr=0.1,0.2"]
     assert main(["sweep", *SMALL, *one, *other, "--out", "out", "--jobs", "1"]) == 0
@@ -422,6 +430,7 @@ def test_pivot_averages_seeds_and_makes_a_table_for_each_remaining_setting():
     assert math.isnan(seeds.groups["0", "0.1"].spread)
 
 
+@pytest.mark.slow
 def test_the_pivot_table_shows_means_standard_deviations_and_diverged_cells(capsys):
     options = ["--method", "AsyncSGD", "--budget.samples", "1600", "--cluster.workers", "2"]
     over = ["--over", "optimizer.lr=0.1,1e30", "--over", "cluster.workers=1,2"]
@@ -441,6 +450,7 @@ def test_the_pivot_table_shows_means_standard_deviations_and_diverged_cells(caps
     assert "| 2 | 0.1 |" in text
 
 
+@pytest.mark.slow
 def test_sweeping_a_hyperparameter_on_test_data_prints_a_warning(capsys):
     def said(over, *options):
         out = "-".join(["out", *options])

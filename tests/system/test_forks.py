@@ -24,6 +24,8 @@ from offbeat.testing import small_experiment
 from tests.support.hosts import wait_until
 from tests.support.runtime import run_processes
 
+pytestmark = pytest.mark.slow
+
 SERVED = """
 import os
 from offbeat.system.forks import start_fork_server

@@ -34,6 +34,7 @@ def as_by_a_closed_terminal(job: Command) -> None:
     job.send(signal.SIGHUP)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "terminate"),
     [
@@ -58,6 +59,7 @@ def test_terminated_run_saves_its_results_and_checkpoint(
     assert 0 < last.samples <= run.metrics[-1].samples
 
 
+@pytest.mark.slow
 def test_run_that_ignores_sighup_completes_after_its_terminal_closes(tmp_path: Path):
     ours, theirs = os.openpty()
     termios.tcsetwinsize(theirs, (24, 80))  # Without a size, tqdm draws no bar.

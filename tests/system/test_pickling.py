@@ -11,6 +11,8 @@ import pytest
 
 from offbeat.system.pickling import Pickler
 
+pytestmark = pytest.mark.slow
+
 
 def test_notebook_definitions_work_in_child_processes(tmp_path):
     code = Path(__file__).with_name("notebook_session.py").read_text()

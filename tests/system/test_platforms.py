@@ -11,6 +11,8 @@ import typeshed_client
 
 from offbeat import load_run
 
+pytestmark = pytest.mark.slow
+
 EMULATION = Path(__file__).with_name("emulation")
 MODULES = (
     *("ctypes", "errno", "fcntl", "mmap", "os", "resource", "select", "signal", "socket", "sys"),

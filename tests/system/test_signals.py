@@ -204,6 +204,7 @@ def shower(out: Path, every: float) -> None:
     torch.save((weight, caught), out / f"{every}-{rank}.pt")
 
 
+@pytest.mark.slow
 def test_frequent_signals_do_not_change_the_trained_weights(tmp_path: Path):
     for every in (0.0, 0.0003):
         for ended in run_ranks(shower, 2, tmp_path, every):

@@ -136,6 +136,7 @@ def test_one_worker_is_bitwise_identical_to_a_plain_loop_with_update_bn(method):
     assert exponential[0] != last.loss, "a moving average would have been another model"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", {method.family: method for method in METHODS.values()}.values())
 def test_every_method_family_trains_batch_norm_reproducibly_and_saves_it(
     method: type[Method], tmp_path: Path
@@ -159,6 +160,7 @@ def test_every_method_family_trains_batch_norm_reproducibly_and_saves_it(
     assert judged(unestimated, PROBLEM.data().test)[0] != last.loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [AsyncSGD(), ADPSGD(), AllReduceSGD()])
 def test_real_runs_train_batch_norm_and_save_reestimated_statistics(method, tmp_path: Path):
     run = offbeat.run(
@@ -233,6 +235,7 @@ def test_every_gradient_backend_normalizes_by_minibatch_statistics():
         torch.testing.assert_close(torch.cat([g.reshape(-1) for g in plain]), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evaluator", ["pool", "vmap"])
 def test_batch_norm_runs_agree_across_gradient_backends(evaluator):
     problem = problem_of(undropped)

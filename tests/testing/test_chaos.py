@@ -46,6 +46,8 @@ from tests.support.leaks import Resources
 from tests.support.real_runs import ARITHMETIC_VARIANTS, is_stopped
 from tests.support.runtime import run_processes
 
+pytestmark = pytest.mark.slow
+
 SURVIVORS = [
     name
     for name, m in METHODS.items()

@@ -16,6 +16,8 @@ from offbeat.methods import (
 )
 from offbeat.testing.traffic import models_sent
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("method", "workers", "models"),

@@ -244,6 +244,7 @@ def test_contraction_is_unchanged_when_a_period_repeats_one_topology():
     assert contraction(twice, 10) == pytest.approx(contraction(Ring(), 10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "size", "moment"),
     [

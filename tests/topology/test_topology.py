@@ -153,6 +153,7 @@ def test_rounds_repeat_after_a_period(family, size, round):
             )
 
 
+@pytest.mark.slow
 @every_family
 @settings(max_examples=30)
 @given(size=SIZES)
@@ -357,6 +358,7 @@ def total(peers: Neighbors) -> float:
     return peers.self_weight + sum(peers.out.values())
 
 
+@pytest.mark.slow
 @every_family
 @settings(max_examples=30)
 @given(size=SIZES, round=ROUNDS, data=st.data())

@@ -284,6 +284,7 @@ def test_first_of_two_outgoing_frames_arrives_early_over_a_real_link(apart: list
     assert [host.frames(0) for host in others] == [[FRAME] * rounds] * 2
 
 
+@pytest.mark.slow
 def test_first_of_two_incoming_frames_arrives_early_over_a_real_link(apart: list[Host]):
     """Both take 0.32 s. The first takes two thirds of that, as the second may fill its buffer."""
     target, *senders = apart

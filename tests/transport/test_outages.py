@@ -17,7 +17,10 @@ from tests.support.machines import Machines
 from tests.support.namespaces import Network, NetworkHost, left_over, skip_reason
 from tests.support.outage_job import STEPS
 
-pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())),
+]
 
 JOB = Path(__file__).parents[1] / "support" / "outage_job.py"
 OUTAGE = 2.0

@@ -56,6 +56,7 @@ def save(simulation, directory):
         runs_of(simulation, SavingOnce(directory, 0.04, is_optional=True).drive)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SIMULATIONS)
 def test_checkpoint_in_format_1_resumes_like_an_uninterrupted_run(released, name):
     expected = runs_of(SIMULATIONS[name]())

@@ -66,6 +66,7 @@ class Langevin(torch.optim.SGD):
         super().step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "experiment",
     {
@@ -99,6 +100,7 @@ def test_a_resumed_run_equals_one_without_checkpoints(experiment):
     assert is_same_run(run, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "delay"), [(LocalSGD(local_steps=2), 0), (AsyncSGD(), 1)])
 def test_replicas_resume_after_one_has_diverged(method, delay):
     group = [tiny(method, lr=lr, delay=delay, evaluator="auto") for lr in (0.05, 1e200, 0.01)]
@@ -156,6 +158,7 @@ def test_killed_run_keeps_its_metrics_and_resumes_only_with_the_same_settings(ki
         resumed(killed, longer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["simulator.safetensors", "../history"])
 def test_a_damaged_checkpoint_falls_back_to_the_one_before(killed, file):
     path = killed / "checkpoints" / str(checkpoints(killed)[-1]) / file
@@ -330,6 +333,7 @@ def make() -> Supervised:
 """
 
 
+@pytest.mark.slow
 def test_the_command_resumes_after_sigkill_and_sigterm(tmp_path, monkeypatch, capsys):
     def ended_by(number, *arguments):
         environment = os.environ | {"SEND_SIGNAL": str(int(number))}

@@ -66,6 +66,7 @@ def last_gradient(run, rank):
 # Methods that tolerate node failure
 
 
+@pytest.mark.slow
 @surviving
 @pytest.mark.parametrize("kind", ["crash", "leave"])
 def test_the_others_continue_when_a_worker_departs(method, kind):
@@ -211,6 +212,7 @@ def test_push_sum_weights_are_split_among_the_remaining_workers():
 # Methods that do not tolerate node failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("collectives", "kind"), [("priced", "crash"), ("priced", "leave"), ("messages", "crash")]
 )
@@ -240,6 +242,7 @@ def test_a_collective_without_one_of_its_members_ends_the_run_and_names_it(
     assert len(run.metrics) >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [name for name, method in METHODS.items() if not method().survives_loss]
 )

@@ -41,6 +41,7 @@ def treat_as_large(monkeypatch):
     return patch
 
 
+@pytest.mark.slow
 def test_peak_memory_is_close_to_the_training_state(treat_as_large):
     """Parameters, gradients and Adam's moments, plus DiLoCo's outer parameters and momentum."""
     treat_as_large()
@@ -61,6 +62,7 @@ def test_peak_memory_is_close_to_the_training_state(treat_as_large):
         assert 7 < max(itertools.accumulate(changes)) / size <= limit, method
 
 
+@pytest.mark.slow
 def test_memory_optimizations_for_large_models_do_not_change_results(treat_as_large):
     def clipping(parameters):
         optimizer = torch.optim.SGD(parameters := list(parameters), lr=0.1)

@@ -221,6 +221,7 @@ def test_changing_parameters_between_forward_and_backward_does_not_affect_the_gr
 # Gradient backends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [AsyncSGD(), AllReduceSGD(), ADPSGD()])
 def test_serial_vmap_and_pool_backends_agree(method):
     serial, vmap, pool = (
@@ -232,6 +233,7 @@ def test_serial_vmap_and_pool_backends_agree(method):
     assert fingerprint(pool) == fingerprint(serial)
 
 
+@pytest.mark.slow
 def test_vmap_agrees_with_serial_for_any_number_of_workers():
     for workers in (1, 2, 3, 5, 17, 33):
         serial, vmap = (

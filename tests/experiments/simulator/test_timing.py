@@ -199,6 +199,7 @@ def test_bucketed_overlap_follows_its_closed_form(bandwidth, slow):
     assert seconds == close(slow + exposed)
 
 
+@pytest.mark.slow
 def test_overlap_puts_all_reduce_ahead_of_gossip_on_a_fast_network():
     settings = {"workers": 64, "parameters": "1B", "bandwidth": "100Gbit/s"}
     assert step_seconds(m.AllReduceSGD(), **settings) == close(1.63)
@@ -241,6 +242,7 @@ WORK = GIGABYTE | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "period", "extra"),
     [

@@ -92,6 +92,7 @@ LINES = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(plan=PLANS, lines=LINES)
 def test_no_link_is_idle_while_a_transfer_could_use_it(plan, lines):
@@ -126,6 +127,7 @@ def test_no_link_is_idle_while_a_transfer_could_use_it(plan, lines):
             assert start >= end - 2e-9, "two transfers at one side"
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(plan=PLANS)
 def test_between_two_nodes_messages_stay_in_order(plan):

@@ -50,6 +50,7 @@ def train(method, workers, steps, dtype=torch.bfloat16, runtime=offbeat.simulate
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "dtype", "steps", "evaluator"),
     [
@@ -65,6 +66,7 @@ def test_simulated_16_bit_model_does_not_drift(method, dtype, steps, evaluator):
     assert torch.equal(run.vector.to(dtype), flat(network(dtype)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", methods.METHODS)
 def test_every_method_in_bfloat16_is_close_to_its_float32_run(name):
     method, workers = methods.METHODS[name](), 1 if name == "SGD" else 4
@@ -135,5 +137,6 @@ def train_and_resume(out):
         torch.testing.assert_close(loop(method, 0, state=narrow)[1], expected, atol=0.03, rtol=0)
 
 
+@pytest.mark.slow
 def test_distribute_does_not_drift_in_16_bits_and_resumes_from_either_precision(tmp_path):
     assert_fine(run_ranks(train_and_resume, 3, tmp_path))

@@ -64,6 +64,7 @@ def test_one_worker_matches_a_plain_loop_for_each_optimizer_factory(factory, del
     torch.testing.assert_close(run.vector, parameters_to_vector(model.parameters()))
 
 
+@pytest.mark.slow
 def test_several_delayed_optimizers_resume_on_sharded_servers(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     settings = (

@@ -244,6 +244,7 @@ def small_chunks(monkeypatch):
     monkeypatch.setattr(evaluation, "MAX_BATCH", BATCH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "loss", "backend"), CASES)
 def test_one_worker_equals_a_plain_loop(model, loss, backend):
     if (model, backend) in REFUSED:

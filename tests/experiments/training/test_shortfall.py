@@ -67,6 +67,7 @@ def test_a_missed_target_is_reported():
     assert simulate(AllReduceSGD(), epochs=5, train_loss=2.25).shortfall is None
 
 
+@pytest.mark.slow
 def test_tables_captions_and_legends_mark_runs_that_fell_short():
     experiment = simulate(FedAvg(), workers=50, samples=1600).experiment
     result = compare([FedAvg(), AsyncSGD()], experiment, tune="none", seeds=[0, 1])
@@ -79,6 +80,7 @@ def test_tables_captions_and_legends_mark_runs_that_fell_short():
     assert [series.label for series in panel.series] == ["FedAvg (never updated)", "AsyncSGD"]
 
 
+@pytest.mark.slow
 def test_settings_without_effect_get_a_notice(tmp_path, capsys):
     table = tmp_path / "sites.csv"
     table.write_text("site,x,y\n" + "".join(f"s{k % 4},{k % 7},{k % 2}\n" for k in range(200)))

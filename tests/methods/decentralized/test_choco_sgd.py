@@ -192,6 +192,7 @@ class BareGossip(Method):
         node.mix(add=self.gamma * drift)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", LOSSY, ids=str)
 def test_choco_sgd_reaches_consensus_where_naive_compressed_gossip_does_not(compressor):
     starts = spread()
@@ -204,6 +205,7 @@ def test_choco_sgd_reaches_consensus_where_naive_compressed_gossip_does_not(comp
     assert apart(BareGossip(compressor=compressor)) > 0.1
 
 
+@pytest.mark.slow
 def test_choco_sgd_matches_uncompressed_gossip_on_heterogeneous_data():
     # Each worker's 16 samples have a different optimum, and form one minibatch.
     problem = Quadratic(noise=1.0, batch_size=16)

@@ -110,6 +110,7 @@ DIFFERENT = Quadratic(noise=1.0, batch_size=16)
 """Each of four workers uses the full gradient of its 16 samples, which have their own optimum."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [Ring(), OnePeerExponential()], ids=lambda t: type(t).__name__)
 def test_tracking_reaches_the_optimum_of_heterogeneous_losses_where_d_psgd_stays_biased(
     topology,
@@ -128,6 +129,7 @@ def test_tracking_reaches_the_optimum_of_heterogeneous_losses_where_d_psgd_stays
 # Behavior that the paper does not cover
 
 
+@pytest.mark.slow
 def test_tracking_with_momentum_still_reaches_the_optimum():
     settings = {"problem": DIFFERENT, "steps": 250, "lr": 0.05, "momentum": 0.6}
     run = simulated(small_experiment(GradientTracking(), **settings))
@@ -152,6 +154,7 @@ def test_a_mixing_matrix_that_is_not_doubly_stochastic_is_rejected():
         small_experiment(GradientTracking(topology=Star()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0.0951, 0.1, 0.1033, 0.107])
 @pytest.mark.parametrize("kind", ["crash", "leave"])
 def test_losing_a_worker_at_any_time_ends_the_run(at, kind):
@@ -163,6 +166,7 @@ def test_losing_a_worker_at_any_time_ends_the_run(at, kind):
     assert "worker 1 is gone, and GradientTracking does not tolerate node failure" in run.error
 
 
+@pytest.mark.slow
 def test_the_result_does_not_depend_on_timing():
     vectors = []
     for seed in range(3):

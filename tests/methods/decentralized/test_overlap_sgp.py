@@ -87,6 +87,7 @@ class InLockstep(StochasticGradientPush):
         push_sum.kept = 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [OnePeerExponential(), IRREGULAR])
 @pytest.mark.parametrize("seed", range(3))
 def test_zero_overlap_is_bitwise_identical_to_sgp(topology, seed):
@@ -134,6 +135,7 @@ def test_overlap_sgp_matches_its_matrix_form_with_delayed_shares(overlap, latenc
     assert (missing > 0.5) == (delay > 0), "what is under way is part of the sum"
 
 
+@pytest.mark.slow
 def test_overlap_hides_the_time_of_the_shares():
     # A share of 25 ms is hidden by three rounds of 10 ms; two hide 20 ms in every three rounds.
     in_step, hidden = 40 * 0.01 + 39 * 0.025, 40 * 0.01
@@ -171,6 +173,7 @@ def test_no_share_is_more_than_tau_rounds_late_despite_a_slow_worker(overlap):
 # Conservation of mass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [1, 3])
 def test_mass_is_conserved_under_random_schedules_with_faults(overlap):
     check_ledger(push(overlap), LEDGER, workers=5, schedules=5, first=100 * overlap)
@@ -231,6 +234,7 @@ def test_surviving_workers_keep_training_after_two_crashes():
     assert run.metrics[-1].loss < run.metrics[0].loss / 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [2, 6])
 def test_shares_in_flight_at_the_end_pass_the_unread_message_check(overlap):
     check_messages(push(overlap), workers=5)
@@ -256,6 +260,7 @@ def test_slow_momentum_includes_shares_in_flight_in_its_average(overlap):
     assert not simulation.in_flight
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("buffers", ["reset", "keep"])
 @pytest.mark.parametrize(
     ("overlap", "latency", "delay"),

@@ -95,6 +95,7 @@ def test_relayed_counts_grow_by_one_hop_per_round():
     assert counts == [{1: 3}, {0: 1, 2: 3}, {1: 2, 3: 3}, {2: 3, 4: 2}, {3: 3, 5: 1}, {4: 3}]
 
 
+@pytest.mark.slow
 def test_relay_sgd_reaches_the_optimum_of_heterogeneous_losses_unlike_d_psgd():
     problem = Quadratic(noise=1.0, batch_size=16)
 

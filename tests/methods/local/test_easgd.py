@@ -53,6 +53,7 @@ def test_easgd_matches_its_pseudocode(local_steps, servers, momentum):
         close(simulation.nodes[rank].parameters, x[rank])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 def test_exchanges_conserve_the_sum_of_workers_and_center(servers):
     method = ElasticAveragingSGD(local_steps=2, servers=servers)

@@ -61,6 +61,7 @@ def parameters_of(nodes) -> Tensor:
     return torch.stack([node.parameters for node in nodes])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("steps", [1, 5, 10, STEPS])
 def test_workers_match_pytorch_model_averagers_under_ddp(torch_s, steps, momentum):

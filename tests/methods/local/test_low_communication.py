@@ -46,6 +46,7 @@ def bytes_sent(method, workers=8):
     return run.trace.messages["bytes"].sum() / workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "bound"), [(Half(), 0.55), (E3M0(), 0.15)], ids=str)
 @pytest.mark.parametrize(
     "method", [DiLoCo(local_steps=2), StreamingDiLoCo(local_steps=2, overlap=0)], ids=type
@@ -131,6 +132,7 @@ def test_desloc_rejects_a_state_that_the_optimizer_lacks():
     assert "names exp_av, but the optimizer's states are: exp_avg, exp_avg_sq" in run.error
 
 
+@pytest.mark.slow
 def test_plan_predicts_the_traffic_of_desloc_sparta_and_sparseloco_for_a_large_model():
     cluster = Cluster(workers=2, compute=Constant(seconds=1), shapes=((1024, 1024),) * 4)
     desloc = DESLOC(local_steps=2, state_steps={"exp_avg": 4, "exp_avg_sq": 8})

@@ -88,6 +88,7 @@ def without_learning(method, workers, outer_steps):
     return torch.stack([node.parameters for node in simulation.nodes])
 
 
+@pytest.mark.slow
 def test_without_learning_workers_preserve_their_mean_and_converge_to_it():
     method, mean = NoLoCo(local_steps=1), STARTS.mean(dim=0)
     for outer_steps, distance in ((3, 10), (200, 1e-9)):
@@ -104,6 +105,7 @@ class FixedPairs(RandomMatching):
         return super().partners(size, 0)
 
 
+@pytest.mark.slow
 def test_fixed_partners_do_not_reach_consensus():
     x = without_learning(NoLoCo(local_steps=1, topology=FixedPairs()), 6, 200)
     assert (x - STARTS.mean(dim=0)).norm() > 0.5

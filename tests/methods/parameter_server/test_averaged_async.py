@@ -75,6 +75,7 @@ def test_averaging_does_not_change_the_iterates_of_asynchronous_sgd(servers):
     assert fingerprint(late) == fingerprint(runs[1])
 
 
+@pytest.mark.slow
 def test_one_averaged_pass_is_about_as_good_as_three_of_asynchronous_sgd():
     problem = LeastSquares(
         dimension=20, samples=4000, condition=10.0, noise=1.0, batch_size=4, double=True

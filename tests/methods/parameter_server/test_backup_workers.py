@@ -51,6 +51,7 @@ def test_a_step_uses_the_first_gradients_and_does_not_wait_for_the_rest(backups)
     assert len(contributions(run)) == pytest.approx(1 / step, abs=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backups", [0, 1, 2, 4])
 def test_backup_sync_sgd_matches_its_formula(backups):
     cluster = Cluster(workers=5, compute=Pareto(shape=1.2), latency=2e-3, slow={4: 3.0})

@@ -151,6 +151,7 @@ def by_hand(experiment, sources, *, count, weight, local=1, total=False):
     return x, applied[: len(applied) - len(gathered)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "expected"),
     [
@@ -200,6 +201,7 @@ def test_each_gathering_method_matches_its_formula(method, expected):
     assert x.abs().max() > 0.03
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("one", "other"),
     [
@@ -243,6 +245,7 @@ def test_staleness_weights_also_shrink_the_steps_of_adam():
 # Staleness and counting
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("splitting", [1, 2, 4, 12])
 def test_the_staleness_of_softsync_is_about_n(splitting):
     # Zhang et al.: the mean is n, and staleness rarely exceeds 2 n.
@@ -418,6 +421,7 @@ def seconds_until_solved(method, lr, slowness, seconds=None):
     return rows[above[-1] + 1].seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "lr"),
     [
@@ -442,6 +446,7 @@ def test_the_time_of_minibatch_sgd_is_proportional_to_the_slowest_worker():
     assert [t / taken[0] for t in taken] == pytest.approx(SLOWNESS)
 
 
+@pytest.mark.slow
 def test_asynchronous_sgd_at_the_ringmaster_learning_rate_is_set_back_by_a_straggler():
     # The straggler's first gradient is from the start, and its step alone exceeds the target error.
     lr = 1 / (4 * GRADIENTS)
@@ -451,6 +456,7 @@ def test_asynchronous_sgd_at_the_ringmaster_learning_rate_is_set_back_by_a_strag
     assert 100 <= seconds_until_solved(AsyncSGD(), lr, 100) <= 100 + equal
 
 
+@pytest.mark.slow
 def test_asynchronous_sgd_at_its_safe_learning_rate_scales_with_the_root_of_the_delay():
     # Koloskova et al.: lr = 1 / (4 L sqrt(tau_max tau_C)), and so a time of O(sqrt(tau_max)).
     def lr(slowness):

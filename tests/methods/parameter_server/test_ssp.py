@@ -37,6 +37,7 @@ def leads(run, workers):
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(
     st.integers(0, 4),

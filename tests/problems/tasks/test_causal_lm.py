@@ -13,6 +13,8 @@ from offbeat.problems import CausalLM
 from offbeat.problems.tasks import causal_lm
 from tests.problems.tasks.training import assert_matches_plain_loop
 
+pytestmark = pytest.mark.slow
+
 TOKENS = torch.arange(1000) ** 2 % 13
 
 

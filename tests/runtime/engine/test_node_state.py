@@ -286,6 +286,7 @@ def digits(method: Method, workers: int = 3, samples: int = 1600) -> Experiment:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_synchronous_methods_resume_bitwise_identically_on_real_hosts(name: str, tmp_path: Path):
     experiment = digits(METHODS[name](**SETTINGS.get(name, {})))
@@ -311,6 +312,7 @@ def test_synchronous_methods_resume_bitwise_identically_on_real_hosts(name: str,
         assert team.capture() == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in METHODS if name != "Hogwild"])
 def test_any_method_can_be_paused_anywhere_and_its_run_still_replays(name: str, tmp_path: Path):
     experiment, journals = digits(METHODS[name]()), tmp_path / "journals"

@@ -62,6 +62,7 @@ def experiment(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "workers"),
     [
@@ -85,6 +86,7 @@ def test_error_names_the_group_member_that_crashed():
     assert "node 1 (worker) was killed by SIGKILL" in str(run.error)
 
 
+@pytest.mark.slow
 def test_replacement_process_rejoins_the_gloo_group(tmp_path: Path):
     crash = Fault(kind="crash", rank=1, at=0.1)
     planned = experiment(AllReduceSGD(), 3, "gloo", samples=600, faults=(crash,))

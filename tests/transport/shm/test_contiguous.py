@@ -142,6 +142,7 @@ def test_concatenated_tensor_keeps_its_pieces_alive():
     assert torch.equal(whole, torch.arange(80_000.0))
 
 
+@pytest.mark.slow
 def test_cached_region_keeps_its_buffer_alive():
     class Name:
         pass

@@ -250,6 +250,7 @@ def test_forked_child_gets_a_private_copy_of_referenced_frames():
         theirs.close()
 
 
+@pytest.mark.slow
 def test_writes_to_a_received_frame_during_a_fork_are_not_lost():
     writer, reader = both_ends()
     assert writer.write([torch.zeros(COPIED // 4)], 0)
@@ -483,6 +484,7 @@ def test_sender_that_is_out_of_file_descriptors_uses_the_socket(hosts, monkeypat
     assert numbers(b, 0) == [*range(6)]
 
 
+@pytest.mark.slow
 def test_frames_use_the_socket_without_the_c_extension(tmp_path: Path) -> None:
     script = """
 import importlib.util, sys, threading
@@ -564,6 +566,7 @@ def test_peer_that_offers_a_queue_without_a_descriptor_is_dropped(run) -> None:
     assert "without its file descriptor" in str(run[0].errors[0])
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(st.integers(0, 2**32 - 1), st.integers(1, 64), st.booleans())
 def test_corrupted_queue_yields_a_bounded_frame_or_an_error(

@@ -289,6 +289,7 @@ class Means(Method):
         assert all(map(torch.equal, means, (-mean for mean in seen)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 3])
 def test_all_reduce_matches_the_simulator_bitwise_and_preserves_its_inputs(workers: int) -> None:
     same = experiment(Means(), workers=workers, steps=8, threads=1)

@@ -30,6 +30,8 @@ from tests.support.runtime import (
     run_processes,
 )
 
+pytestmark = pytest.mark.slow
+
 STEPS = 64
 
 

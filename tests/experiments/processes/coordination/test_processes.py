@@ -90,6 +90,7 @@ def test_a_synchronous_run_equals_the_simulated_one():
     assert torch.equal(run_processes(planned).vector, Simulation(planned).run().vector)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [AsyncSGD(), StochasticGradientPush()])
 def test_the_others_finish_when_a_worker_is_killed(method: Method, tmp_path: Path):
     crash = Fault(kind="crash", rank=1, at=0.05)
@@ -131,6 +132,7 @@ def test_a_synchronous_method_names_the_worker_it_lost(tmp_path: Path):
     assert "worker 1 is gone" in replayed.error
 
 
+@pytest.mark.slow
 def test_the_others_continue_when_a_worker_leaves(tmp_path: Path):
     leave = Fault(kind="leave", rank=1, at=0.05)
     run = run_processes(experiment(AsyncSGD(), 3, samples=8000, faults=(leave,)), tmp_path)
@@ -183,6 +185,7 @@ def test_unpicklable_experiment_raises_a_clear_error():
         offbeat.run(SGD(), problem, cluster=Cluster(workers=2))
 
 
+@pytest.mark.slow
 def test_problem_with_many_tensors_runs_without_leaking_descriptors():
     split = Split(torch.randn(400, 2), torch.randn(400, 2))
     layers = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(150)))
@@ -375,6 +378,7 @@ def assert_stopped_worker_is_named() -> None:
     assert not state.exists() or state.read_text().rpartition(")")[2].split()[0] == "Z"
 
 
+@pytest.mark.slow
 def test_silent_worker_is_killed_if_the_run_can_continue_without_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -395,6 +399,7 @@ def test_silent_worker_is_killed_if_the_run_can_continue_without_it(
     assert_replays(run, tmp_path)
 
 
+@pytest.mark.slow
 def test_two_workers_that_hang_in_succession_are_both_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -423,6 +428,7 @@ def kill_own_server() -> None:
     assert_stopped_worker_is_named()
 
 
+@pytest.mark.slow
 def test_a_silent_process_is_named_and_killed_even_without_its_fork_server():
     """`multiprocessing` then reports that the process has exited, and does not kill it."""
     process = forks.start_fork_server().Process(target=kill_own_server)

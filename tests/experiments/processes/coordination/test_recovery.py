@@ -50,6 +50,8 @@ from tests.support.runtime import (
     run_processes,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["nothing_left_behind"]
 
 

@@ -35,6 +35,8 @@ from tests.support.large_runs import Large, experiment
 from tests.support.real_runs import assert_replays, nothing_left_behind
 from tests.support.runtime import may_share, run_processes
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["nothing_left_behind"]
 
 

@@ -71,6 +71,8 @@ from tests.support.runtime import (
     run_processes,
 )
 
+pytestmark = pytest.mark.slow
+
 SECRET = "0123456789abcdef0123456789abcdef"
 SMALL = ["--budget.samples", "1600", "--workers", "2"]
 TORCHRUN = Path(torch.distributed.__file__).with_name("run.py")
