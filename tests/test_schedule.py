@@ -87,7 +87,7 @@ def test_invalid_schedule_settings_are_refused(made, settings, text):
         made(**settings)
 
 
-def test_steps_multiply_at_each_milestone():
+def test_steps_schedule_multiplies_its_factor_by_gamma_at_each_milestone():
     schedule = Steps(milestones=(10, 20), gamma=0.5)
     assert [schedule.factor(s) for s in (0, 9, 10, 19, 20, 99)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
 
@@ -104,7 +104,7 @@ class Recording(Schedule):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_every_method_reaches_the_same_schedule_position(name):
+def test_every_method_advances_the_schedule_by_the_samples_of_all_workers(name):
     # The position counts applied samples, whether gradients are applied singly or averaged.
     schedule = Recording()
     method = METHODS[name]()

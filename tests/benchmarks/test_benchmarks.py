@@ -282,7 +282,7 @@ def run_with(accuracies: list[float]) -> Run:
     return run
 
 
-def test_goal_is_99_percent_of_the_final_all_reduce_accuracy():
+def test_time_to_goal_is_measured_to_99_percent_of_the_final_all_reduce_accuracy():
     goals = load("common.goals")
     found = goals.times(
         {
@@ -379,7 +379,9 @@ def test_timing_blocks_with_slow_local_steps_or_high_core_latency_are_excluded()
     assert blocks.quiet([far, life]) == calm
 
 
-def test_block_overhead_is_relative_to_the_surrounding_local_steps(monkeypatch: pytest.MonkeyPatch):
+def test_timing_block_overhead_subtracts_the_local_step_times_before_and_after(
+    monkeypatch: pytest.MonkeyPatch,
+):
     blocks = load("common.blocks")
     monkeypatch.setattr(blocks, "transfer", lambda: 50.0)
     # Two processes, and a machine that gets slower.
@@ -480,7 +482,7 @@ def test_simulator_quick_mode_reports_every_row(
     assert simulator.ROWS["workers"].verdict(1.4) == "at most 1.5: met"
 
 
-def test_round_times_and_crossover_bandwidths_are_printed(
+def test_simulated_rounds_benchmark_prints_round_times_and_crossover_bandwidths(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     crossings = load("accuracy.simulated_rounds")

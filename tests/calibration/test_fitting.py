@@ -46,7 +46,7 @@ def test_fit_compute_recovers_mean_spread_and_stragglers():
 
 @pytest.mark.parametrize("machines", [[[0, 1, 2]], [[0], [1]], [[k] for k in range(7)]])
 @pytest.mark.parametrize("link", [(1e-5, 1e10), (0.08, 1e6)])
-def test_equal_links_give_a_uniform_cluster(fitted, machines, link):
+def test_fit_network_gives_a_uniform_cluster_for_equal_links(fitted, machines, link):
     cluster, _ = fitted(machines, lambda a, b: link)
     assert cluster.uniform
     assert (cluster.latency, cluster.bandwidth) == link
@@ -57,7 +57,7 @@ def test_a_slow_upload_is_attributed_to_its_machine(fitted):
     assert (cluster.bandwidth, cluster.access) == (1e8, {3: Access(up=1e6)})
 
 
-def test_machines_with_several_workers_become_sites(fitted):
+def test_fit_network_makes_sites_of_machines_with_several_workers(fitted):
     cluster, _ = fitted([[0, 2], [1, 3]], lambda a, b: (1e-4, 1e8) if (a - b) % 2 else (1e-5, 1e10))
     assert [site.nodes for site in cluster.sites] == [(1, 3)]
     assert (cluster.latency, cluster.bandwidth) == (1e-5, 1e10)
@@ -65,7 +65,7 @@ def test_machines_with_several_workers_become_sites(fitted):
 
 
 @pytest.mark.parametrize("each", [1, 4])
-def test_distant_regions_become_sites(fitted, each):
+def test_fit_network_makes_sites_of_distant_regions(fitted, each):
     def link(a, b):
         a, b = a // each, b // each
         return (1e-6, 1e11) if a == b else (1e-4, 1e9) if a // 3 == b // 3 else (0.0301, 1e7)

@@ -62,7 +62,7 @@ def test_fit_run_notes_when_the_trace_cannot_determine_latency_or_bandwidth():
         traced([])
 
 
-def test_cluster_fitted_to_a_released_run_reproduces_its_gradient_times():
+def test_cluster_fitted_to_a_run_of_the_first_release_reproduces_its_gradient_times():
     assert main(["calibrate", "real"]) == 0
     options = ["--config", "real/experiment.yaml", "--config=cluster.yaml", "--out=again"]
     assert main(["simulate", *options]) == 0

@@ -382,7 +382,7 @@ def test_ctrl_c_during_a_simulation_saves_partial_results(mine, capsys):
     assert 0 < int(last.split(",")[1]) < 640
 
 
-def test_replay_verifies_a_real_run_bitwise(here, capsys):
+def test_replay_verifies_a_finished_real_run_and_detects_a_changed_parameter(here, capsys):
     options = ["--method", "AsyncSGD", "--workers", "2", "--problem", "LeastSquares"]
     assert main(["run", *options, "--budget.samples", "800", "--out", "real"]) == 0
     assert "run as processes: 2 workers + 1 server" in capsys.readouterr().out

@@ -148,7 +148,7 @@ def test_compare_takes_its_method_and_seed_from_a_config_file(call):
     assert (row["method"], row["seed"]) == ("LocalSGD(local_steps=2)", "5")
 
 
-def test_remote_machines_receive_all_but_the_coordinator_options(tmp_path):
+def test_options_forwarded_to_remote_machines_omit_nodes_checkpoint_and_plots(tmp_path):
     path = tmp_path / "c.yaml"
     path.write_text("nodes: hosts\ncheckpoint: 5\ntls: certificates\nseed: 3")
     parser = training_parser("run")

@@ -22,7 +22,9 @@ class Unrepeatable(LocalSGD):
         return super().model(nodes) + 0.01 * next(RUNS)
 
 
-def test_doctor_prints_versions_and_names_the_methods_that_differ(monkeypatch, capsys):
+def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
+    monkeypatch, capsys
+):
     methods = {"LocalSGD": LocalSGD, "Unrepeatable": Unrepeatable}
     monkeypatch.setattr("offbeat.cli.commands.doctor.METHODS", methods)
     monkeypatch.setitem(vars(JOINABLES), "name", "_renamed")
@@ -38,7 +40,9 @@ def test_doctor_prints_versions_and_names_the_methods_that_differ(monkeypatch, c
     assert "Unrepeatable: the parameters on cpu differ from the CPU's by" in output
 
 
-def test_doctor_reports_each_job_and_rejects_a_single_rank(monkeypatch, capsys):
+def test_doctor_reports_its_launch_and_distribute_checks_and_rejects_a_single_rank(
+    monkeypatch, capsys
+):
     def check_job(method, device_type, ranks, *, launches, limit):
         assert (device_type, ranks) == ("cpu", 3)
         assert launches or method != "DeMo", "training hangs"

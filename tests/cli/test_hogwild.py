@@ -67,7 +67,7 @@ def test_simulated_workers_report_and_plot_collisions(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_delays_are_compared_and_watch_records_collisions(tmp_path):
+def test_several_delays_are_run_and_plotted_and_watch_records_collisions(tmp_path):
     out = tmp_path / "out"
     asked = ["--delay", 1e-6, 1e-5, "--scheme", "serial", "hogwild", "round-robin", "--watch"]
     assert hogwild(SMALL, *asked, "--epochs", 1, "--out", out) == 0

@@ -129,7 +129,7 @@ def test_resuming_writes_the_missing_results_of_a_finished_run(copied: Path, cap
     assert load_run(copied).metrics[-1].samples >= results.metrics[-1].samples
 
 
-def test_a_run_is_finished_when_less_than_a_batch_of_budget_remains(copied: Path, capsys):
+def test_resuming_with_less_than_a_batch_of_budget_left_changes_nothing(copied: Path, capsys):
     done = latest_checkpoint(copied)[0].samples
     before = contents(copied)
     budget = ["--budget.seconds", "100", "--budget.samples", str(done + 1)]

@@ -97,7 +97,9 @@ def test_config_diff_shortens_class_paths_but_not_other_dotted_values():
         ("analyze run --measures trace,bal", "must be one of"),
     ],
 )
-def test_a_csv_path_as_the_problem_or_an_unknown_measure_gets_advice(command, advice, capsys):
+def test_a_csv_path_as_the_problem_or_an_unknown_measure_is_rejected_with_advice(
+    command, advice, capsys
+):
     assert main(command.split()) == 2
     assert advice in capsys.readouterr().err
 

@@ -297,7 +297,7 @@ def test_cluster_is_not_uniform_once_any_link_setting_is_given(field):
     assert not Cluster(workers=4, **{field: EVERYTHING[field]}, **backbone).uniform
 
 
-def test_unlisted_nodes_form_one_additional_site():
+def test_nodes_listed_in_no_site_form_one_additional_site():
     cluster = Cluster(workers=6, sites=(EAST, WEST), backbone=WAN)
     assert [cluster.site_of(node) for node in range(7)] == [0, 0, 1, 1, 2, 2, 2]
 
@@ -309,7 +309,7 @@ def plan(*faults):
     return tuple(Fault(kind=kind, rank=rank, at=at) for kind, rank, at in faults)
 
 
-def test_node_may_leave_and_rejoin_several_times():
+def test_a_node_may_rejoin_repeatedly_and_begins_absent_only_if_it_first_joins():
     faults = plan(
         ("join", 1, 3.0), ("leave", 1, 2.0), ("crash", 1, 5.0), ("join", 2, 1.0), ("join", 1, 6.0)
     )

@@ -96,7 +96,7 @@ def test_simulation_on_each_preset_runs_to_completion(name, method):
 
 
 @pytest.mark.parametrize("name", sorted(set(NAMES) - {"spot-instances"}))
-def test_collectives_work_on_every_preset_that_keeps_its_workers(name):
+def test_all_reduce_sgd_finishes_on_every_preset_without_departing_workers(name):
     experiment = small_experiment(AllReduceSGD(), cluster=preset(name), steps=20)
     run = Simulation(experiment).run()
     assert (run.error, run.stop) == (None, "samples")

@@ -110,7 +110,7 @@ def test_the_command_line_reports_ambiguous_units_in_nested_settings(option, cap
     assert "is ambiguous, so write" in line
 
 
-def test_call_syntax_quotes_only_quantities():
+def test_call_syntax_reads_quantities_with_units_as_strings_and_keeps_other_values():
     settings = call_to_config("A(a=1e-3, b='x=5ms,', c=[2.5ms, 0xff], d=E3M0, e=Conv2d)")[
         "init_args"
     ]

@@ -98,7 +98,7 @@ def test_a_learning_rate_that_fails_with_one_seed_is_not_chosen():
 
 
 @pytest.mark.slow
-def test_rates_are_chosen_on_validation_data_and_judged_on_test_data():
+def test_learning_rates_are_tuned_on_validation_data_and_final_runs_use_test_data():
     result = compare({"all": AllReduceSGD()}, BRIEF, rates=(0.3, 0.03, 0.1), seeds=(1, 2))
     (entry,) = result.entries
     assert result.rates == (0.03, 0.1, 0.3)
@@ -149,7 +149,7 @@ def test_a_learning_rate_at_the_edge_of_the_grid_is_marked_unless_the_grid_is_ex
 
 
 @pytest.mark.slow
-def test_other_tuned_settings_are_not_extended_and_appear_in_tables_and_reports(tmp_path):
+def test_only_the_learning_rate_grid_is_extended_and_tables_show_all_tuned_settings(tmp_path):
     brief = dataclasses.replace(BASE, budget=Budget(samples=192))
     methods, over = {"a": AllReduceSGD()}, {"optimizer.momentum": [0.5, 0.9]}
     search = {"rates": (0.01, 0.02), "over": over, "extend": 1, "seeds": (0, 1)}

@@ -84,7 +84,7 @@ def test_automatic_target_is_reached_by_every_run_that_improved():
     assert math.isnan(Target.parse("loss").resolve([failed]).value)
 
 
-def test_a_spike_does_not_reach_the_target():
+def test_a_brief_dip_reaches_the_loss_target_only_at_the_end_of_a_successful_run():
     run, target = simulate_experiment(BASE), Target.parse("loss=1")
     assert target.first(with_losses(run, [9, 1, 1, 5, 1, 1, 1, 5])).seconds == 4
     assert target.first(ending := with_losses(run, [9, 5, 1])).seconds == 2

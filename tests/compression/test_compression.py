@@ -157,7 +157,7 @@ def len_of(tensor):
 
 @pytest.mark.parametrize("bits", BIT_WIDTHS)
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 9, 1000])
-def test_pack_and_unpack_round_trip(bits, count):
+def test_bit_packing_round_trips_and_uses_the_fewest_bytes(bits, count):
     numbers = torch.randint(2**bits, (count,), generator=torch.Generator().manual_seed(1))
     packed = pack(numbers.to(torch.uint8), bits)
     assert packed.dtype == torch.uint8
@@ -216,7 +216,7 @@ def test_sign_scales_each_tensor_by_its_mean_magnitude():
     assert sent(Sign(), x, layout=layout).tolist() == [1.5, -1.5, 1.5, 1.5, -30, -30, 30]
 
 
-def test_sign_error_matches_its_formula():
+def test_sign_compression_error_matches_its_formula():
     x = vector()
     x[3] = 0.0
     result = sent(Sign(), x)
@@ -273,14 +273,14 @@ def test_biased_qsgd_is_unbiased_qsgd_scaled_down_and_contracts():
     assert mean_square_error(divided, x)[0] <= 1 - 1 / (1 + w)
 
 
-def test_quantized_rounds_to_an_adjacent_level():
+def test_stochastic_quantization_rounds_to_an_adjacent_level():
     x = torch.tensor([[3.0, -4.0, 0.0]])  # Norm 5, so s = 7 gives levels 4.2, -5.6 and 0.
     for uniform, expected in ((0.1, [5, -6, 0]), (0.3, [4, -6, 0]), (0.7, [4, -5, 0])):
         levels = quantize_stochastically(x, torch.tensor([[5.0]]), 7, torch.full((1, 3), uniform))
         assert levels.tolist() == [expected]
 
 
-def test_quantized_never_exceeds_the_top_level():
+def test_stochastic_quantization_never_exceeds_the_top_level():
     # A bfloat16 norm has 8 significant bits, so it may round to less than the row's only element.
     x = torch.rand(1000, 1, generator=torch.Generator().manual_seed(0)) + 0.1
     norm = x.to(torch.bfloat16)

@@ -128,7 +128,7 @@ def test_truncated_lengthened_and_missing_parts_are_refused(sent, data):
 
 
 @given(st.lists(st.binary(max_size=200)))
-def test_random_bytes_raise_message_error(noise):
+def test_unpacking_random_bytes_raises_message_error(noise):
     with pytest.raises(MessageError):
         unpack([bytearray(part) for part in noise])
 
@@ -212,7 +212,7 @@ def test_tensors_with_unsupported_dtype_or_dimensions_are_refused(tensor):
         codec_of(Everything).parts(Everything(tensor, 1, torch.ones(1), 1.0, True))
 
 
-def test_a_message_declared_inside_a_function_finds_its_local_names():
+def test_a_message_declared_in_a_function_resolves_local_type_annotations():
     Number = int
 
     @message

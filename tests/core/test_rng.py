@@ -32,7 +32,9 @@ def shuffled(rng: random.Random) -> list[int]:
 
 
 @pytest.mark.parametrize("draw", [*DRAW.values(), shuffled], ids=[*DRAW, "shuffle"])
-def test_kept_state_is_unchanged_by_every_kind_of_draw(draw: Callable[[random.Random], object]):
+def test_rewindable_random_draws_like_random_without_changing_its_kept_state(
+    draw: Callable[[random.Random], object],
+):
     rng, plain = RewindableRandom("7/3"), random.Random("7/3")
     assert [draw(rng) for _ in range(3)] == [draw(plain) for _ in range(3)]
     rng.keep()
@@ -44,7 +46,7 @@ def test_kept_state_is_unchanged_by_every_kind_of_draw(draw: Callable[[random.Ra
     assert rng.kept == rng.getstate()
 
 
-def test_kept_is_current_state_until_keep_is_called():
+def test_rewindable_random_kept_state_follows_draws_until_keep_is_called():
     rng = RewindableRandom(1)
     assert rng.kept == rng.getstate()
     rng.random()

@@ -97,7 +97,7 @@ def test_mnist_cnn_learns_on_two_ranks(tmp_path: Path):
     assert ended[1].output == ""
 
 
-def test_mnist_cnn_names_the_missing_data_file(tmp_path: Path):
+def test_mnist_cnn_exits_with_an_error_that_names_the_missing_data_file(tmp_path: Path):
     with pytest.raises(SystemExit) as caught:
         run(tmp_path, "mnist_cnn.py", "--data-dir", str(tmp_path))
     assert re.match(r"mnist_cnn\.py: .*train-images-idx3-ubyte", str(caught.value))

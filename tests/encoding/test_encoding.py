@@ -179,7 +179,7 @@ def test_tensors_of_every_dtype_and_shape_round_trip(dtype, shape):
     assert same(decode(encode([tensor])), [tensor])
 
 
-def test_large_tensors_travel_in_slices_without_a_copy():
+def test_encode_apart_returns_large_tensors_uncopied_for_transfer_in_slices():
     flat, flags = torch.randn(48), torch.rand(33) < 0.5
     value = [torch.ones(2), flat[:24].view(4, 6).T, flat[24:], flags, flags, torch.tensor(3.0)]
     data, sent = encode_apart([value, Counter([3, 3])], 8)
@@ -213,7 +213,7 @@ def test_dataclasses_messages_and_named_tuples_round_trip():
     assert back.vector is not held.vector
 
 
-def test_no_constructor_runs_and_caches_are_left_out():
+def test_a_dataclass_is_decoded_without_its_constructor_or_cached_properties():
     made = object.__new__(Squared)
     object.__setattr__(made, "number", 3)
     assert made.square == 9
@@ -262,7 +262,7 @@ def test_tensors_with_clashing_names_round_trip():
     assert same(decode(encode(torch.ones(2))), torch.ones(2))
 
 
-def test_equal_values_are_equal_bytes_whatever_the_hash_seed():
+def test_equal_sets_built_in_different_orders_encode_to_equal_bytes():
     one = encode({"s": {"ab", "cd", "ef", "gh"}, "f": frozenset([(1, "x"), (2, "y")])})
     other = encode({"s": {"gh", "ef", "cd", "ab"}, "f": frozenset([(2, "y"), (1, "x")])})
     assert one == other
@@ -296,7 +296,7 @@ def test_check_types_finds_missing_classes_from_the_header_alone():
         check_types(header)
 
 
-def test_the_main_module_has_one_name_in_every_process():
+def test_a_class_from_the_multiprocessing_main_module_is_encoded_as_from_main():
     main = dataclass(type("State", (), {"__module__": "__mp_main__", "__annotations__": {}}))
     assert type_name(main) == "__main__:State"
     assert isinstance(decode(encode(main()), types=[main]), main)

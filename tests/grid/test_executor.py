@@ -140,7 +140,7 @@ def test_corrupt_results_of_a_comparison_are_recomputed():
     assert tables("out") == before
 
 
-def test_a_different_comparison_is_rejected():
+def test_resuming_a_comparison_with_different_settings_is_rejected():
     same = {"methods": {"a": LocalSGD()}, "experiment": BASE, "rates": [0.01], "directory": "out"}
     compare(**same)
     before = tables("out")
@@ -185,7 +185,7 @@ def test_a_sweep_saved_by_the_first_release_resumes(first_release, groups, monke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("budget", [Budget(samples=640), Budget(seconds=0.3)])
-def test_early_stopping_skips_only_hopeless_cells(groups, budget):
+def test_early_stopping_ends_hopeless_cells_and_a_sweep_without_it_reruns_them(groups, budget):
     base = dataclasses.replace(BASE, budget=budget)
     rows = sweep(base, OVER, "out", early_stopping=True)
     assert [is_stopped(row.error) for row in rows[::2]] == [True, False, False, True]
@@ -210,7 +210,7 @@ def test_early_stopping_compares_only_runs_that_differ_in_optimizer_settings():
 
 
 @pytest.mark.slow
-def test_early_stopping_does_not_depend_on_jobs():
+def test_early_stopping_gives_the_same_tables_with_one_or_two_parallel_jobs():
     for jobs in (1, 2):
         compare(METHODS, BASE, rates=RATES, early_stopping=True, jobs=jobs, directory=f"{jobs}")
     assert tables("1") == tables("2")

@@ -16,7 +16,7 @@ def searched(space, **options):
     return search
 
 
-def test_grid_extends_past_its_edge():
+def test_grid_search_extends_past_its_edge_until_it_contains_the_best_value():
     assert searched({"lr": [0.1, 0.2]}).edges == ["lr"]
     for start in ([0.1, 0.2], [6.4, 3.2]):
         search = searched({"lr": start}, extend=9)
@@ -30,7 +30,7 @@ def test_optuna_search_is_repeatable():
     assert search.selected == {"lr": pytest.approx(0.8, abs=0.2), "batch": 1}
 
 
-def test_failures_rank_last_then_missed_targets_then_the_mean():
+def test_scores_sort_by_failures_then_missed_targets_then_the_mean():
     outcomes = [([-1e300, 1], 0), ([5, 5], 0), ([1e300] * 2, 0), ([1, inf], 0), ([2, nan], 0)]
     scores = [Score.of(*outcome) for outcome in (*outcomes, ([0, 0], 1))]
     assert scores == sorted(set(scores)) == sorted(set(scores), key=float)

@@ -205,7 +205,7 @@ def test_the_token_is_passed_on_after_hold_edges(hold):
     assert ring.token[0] == 1
 
 
-def test_one_cluster_equals_plain_hogwild():
+def test_hogwild_plus_plus_with_one_cluster_equals_plain_hogwild():
     settings = Settings(workers=6, epochs=3)
     plain = simulate(SMALL, settings)
     one = simulate(SMALL, dataclasses.replace(settings, scheme="hogwild++", clusters=1))
@@ -266,7 +266,7 @@ def test_hogwild_plus_plus_reaches_the_serial_objective(run, workers):
         assert found.objective == pytest.approx(serial.objective, rel=0.02)
 
 
-def test_the_default_hold_amortizes_the_cost_of_exchanges():
+def test_default_token_hold_matches_worked_examples_and_is_unset_for_plain_hogwild():
     assert default_hold(47_236, 75, 2) == 2520
     assert default_hold(47_236, 75, 4) == 1260
     assert default_hold(100, 20, 2) == 64

@@ -312,7 +312,7 @@ def test_only_nonzero_gradients_are_written():
 
 
 @pytest.mark.parametrize("scheme", LOCKS)
-def test_threads_finish_when_all_gradients_are_zero(scheme):
+def test_threads_finish_and_change_no_parameter_when_all_gradients_are_zero(scheme):
     graph = circulant(500, 16, np.arange(4))
     samples = Samples(hypergraph=graph, values=np.ones(2000), labels=np.ones(500))
     instance = linear_instance(samples, loss=HINGE)
@@ -339,7 +339,7 @@ def test_a_cut_edge_with_equal_labels_leaves_them_unchanged():
     assert not np.array_equal(x, before)
 
 
-def test_dense_costs_collide_where_sparse_ones_do_not():
+def test_a_dense_problem_has_over_ten_times_the_collision_rate_of_a_sparse_one():
     # With a delay, every thread is always computing a gradient. On a busy machine the threads take
     # turns, and collide only when one is preempted.
     settings = Settings(watch=True, epochs=3, delay=50e-6, workers=4)
@@ -367,7 +367,7 @@ def test_thousands_of_threads_are_refused():
         train(SparseSVM(rows=100, nonzeros=5), Settings(workers=1025))
 
 
-def test_the_delay_is_applied_after_every_gradient():
+def test_training_takes_at_least_the_configured_delay_per_gradient():
     problem = SparseSVM(rows=200, nonzeros=5)
     found = train(problem, Settings(scheme="serial", workers=1, epochs=1, delay=1e-4))
     assert found.seconds >= 200 * 1e-4

@@ -60,7 +60,7 @@ def test_every_name_in_the_capability_lists_exists():
     assert {name for names in lists.values() for name in names} <= METHODS.keys()
 
 
-def test_a_subclass_inherits_offloading_but_no_fast_path():
+def test_a_diloco_subclass_inherits_offloading_but_no_fast_path():
     @dataclass(frozen=True, kw_only=True)
     class DiLoCo(methods.DiLoCo): ...
 

@@ -145,7 +145,7 @@ def test_messages_have_the_compressed_size():
         assert len(messages) == 3 * 4 * 3
 
 
-def test_stronger_compression_takes_less_time():
+def test_stronger_compression_shortens_the_simulated_run_on_a_slow_link():
     cluster = Cluster(workers=4, latency=0.0, bandwidth=1e6)
     seconds = [
         simulated(

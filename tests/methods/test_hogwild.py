@@ -92,7 +92,7 @@ def hosted(experiment, setup, rank, shared):
 # Simulated
 
 
-def test_simulated_workers_hold_one_vector():
+def test_simulated_workers_share_one_parameter_vector():
     simulation = Simulation(small_experiment(Hogwild(), workers=4))
     run = simulation.run()
     assert len({node.parameters.data_ptr() for node in simulation.nodes}) == 1
@@ -185,7 +185,7 @@ def test_hogwild_runs_cannot_be_replayed(tmp_path: Path):
         replay_run(digits(Hogwild(), 2), tmp_path)
 
 
-def test_only_main_memory_can_be_shared():
+def test_mapped_parameters_reject_tensors_that_are_not_on_the_cpu():
     with pytest.raises(ValueError, match=r"are on device meta; use device cpu$"):
         MappedParameters(torch.empty(3, device="meta"), 2)
 
@@ -329,7 +329,7 @@ def test_processes_resume_from_one_shared_vector_and_step_count(tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_a_process_joins_late():
+def test_a_process_that_joins_late_trains_from_the_current_shared_version():
     join = Fault(kind="join", rank=1, at=0.1)
     run = run_experiment(digits(Hogwild(), 3, samples=64_000, faults=(join,)))
     assert run.error is None

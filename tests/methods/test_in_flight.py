@@ -45,7 +45,7 @@ def test_gossip_preserves_the_mean_in_the_final_model(method, budget):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
-def test_no_method_leaves_part_of_the_model_in_flight(name):
+def test_at_learning_rate_zero_every_method_ends_with_its_initial_model_despite_latency(name):
     method = METHODS[name]()
     cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=0.013)
     for budget in BUDGETS:

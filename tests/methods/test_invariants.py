@@ -310,7 +310,7 @@ def test_the_invariant_check_detects_a_runtime_that_drops_messages(monkeypatch):
         check_ledger(PUSH, PUSH_LEDGER, workers=5, schedules=3)
 
 
-def test_an_invariant_that_ignores_messages_in_flight_is_violated():
+def test_the_invariant_check_fails_for_a_ledger_that_ignores_messages_in_flight():
     nothing = Ledger(held=lambda node: node.parameters, carried=lambda message: None)
     simulation = audited(StochasticGradientPush(topology=IRREGULAR), nothing, Cluster(workers=5))
     with pytest.raises(AssertionError, match=r"after \d+ ns: live"):

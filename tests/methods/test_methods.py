@@ -186,7 +186,7 @@ def test_streaming_diloco_overlap_hides_the_all_reduce_time():
     assert seconds(0) == pytest.approx(0.4 + 7 * 0.024, abs=2e-3)
 
 
-def test_slow_momentum_keeps_or_resets_the_inner_optimizer_state():
+def test_slow_momentum_gives_different_models_with_kept_and_reset_optimizer_state():
     runs = {
         buffers: simulated(
             small_experiment(SlowMo(period=4, buffers=buffers), momentum=0.9, lr=0.02)
@@ -227,7 +227,7 @@ def test_delay_compensation_backs_up_what_each_worker_was_sent():
         assert torch.equal(backup, node.parameters)
 
 
-def test_delay_compensation_forgets_what_a_worker_had_before_it_left():
+def test_delay_compensation_does_not_use_a_backup_from_before_a_worker_rejoined():
     # Only one worker is present at a time, so nothing is stale and the strength has no effect.
     moves = [("leave", 1, 0.1), ("join", 0, 0.2), ("leave", 0, 0.3), ("join", 1, 0.4)]
     faults = tuple(Fault(kind=kind, rank=rank, at=at) for kind, rank, at in moves)

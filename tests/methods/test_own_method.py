@@ -34,7 +34,7 @@ class Counting(LocalSGD):
         node.record("loss", 7)
 
 
-def test_recorded_values_are_averaged_over_nodes_in_simulations_and_real_runs(tmp_path):
+def test_node_record_metrics_are_averaged_over_nodes_in_simulations_and_real_runs(tmp_path):
     for run in (
         offbeat.simulate(Counting(), **SHORT),
         offbeat.run(Counting(), **SHORT, directory=tmp_path),
@@ -157,7 +157,7 @@ def test_synonyms_of_the_complete_graph_get_a_suggestion(name, capsys):
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_a_run_says_if_all_seeds_share_one_initialization(is_shared):
+def test_a_run_gets_a_note_if_its_model_factory_always_returns_the_same_model(is_shared):
     model = torch.nn.Linear(2, 1)
     data = torch.utils.data.TensorDataset(torch.ones(40, 2), torch.ones(40, 1))
     problem = offbeat.problems.Supervised(

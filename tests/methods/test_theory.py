@@ -426,7 +426,7 @@ def test_slow_momentum_divides_by_the_learning_rate_of_the_last_inner_step(sched
     close(run.vector, start)
 
 
-def test_slow_momentum_does_not_depend_on_the_unit_of_the_learning_rate():
+def test_slow_momentum_buffer_is_scaled_by_the_current_learning_rate():
     start, end = torch.randn(2, 5, dtype=torch.double)
     u = torch.zeros(5, dtype=torch.double)
     x, u = slow_momentum(start, end, u, lr=0.1, alpha=1.0, beta=0.5)

@@ -127,7 +127,7 @@ def test_steps_match_the_published_formulas(name: str, adapt: str):
         torch.testing.assert_close(params[position].detach(), expected, rtol=0, atol=1e-10)
 
 
-def test_one_step_matches_values_computed_by_hand():
+def test_one_lars_and_one_lamb_step_match_worked_examples():
     w = nn.Parameter(torch.tensor([[3.0, 4.0]]))
     w.grad = torch.tensor([[0.0, 2.0]])
     optimizer = LARS([w], lr=1.0, momentum=0.5, weight_decay=0.6, trust_coefficient=0.1)

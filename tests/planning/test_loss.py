@@ -37,7 +37,7 @@ def test_local_steps_and_compression_raise_only_the_pessimistic_loss_gap():
     assert first.gap_range[1] < second.gap_range[1] < third.gap_range[1]
 
 
-def test_the_steps_factor_closes_the_gap_in_the_scaling_law():
+def test_steps_factor_is_the_extra_training_that_offsets_a_loss_gap_in_the_scaling_law():
     def law(tokens):
         return 1.69 + 406.4 / 1e9**0.34 + 410.7 / tokens**0.28
 

@@ -99,7 +99,7 @@ def test_winner_map_picks_diloco_on_slow_links_and_balances_batches_for_straggle
         assert balanced == ({"AllReduceSGD", "DiLoCo"} if cell.straggler > 1 else set())
 
 
-def test_the_worker_that_hosts_the_server_does_not_inflate_throughput():
+def test_async_sgd_step_time_is_bound_by_server_bandwidth_despite_a_colocated_worker():
     row = plan([m.AsyncSGD()], cluster=replace(CLUSTER, bandwidth=4e7)).best
     assert row.prediction.step_seconds == pytest.approx(N * 100)
     assert row.bottleneck == "server bandwidth"

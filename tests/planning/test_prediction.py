@@ -81,7 +81,7 @@ def test_a_straggler_sets_the_pace_of_synchronous_methods_only():
         m.StreamingDiLoCo(local_steps=10, fragments=3, overlap=2),
     ],
 )
-def test_merging_local_steps_preserves_the_step_time(method, monkeypatch):
+def test_simulating_local_steps_as_one_gives_the_same_predicted_step_time(method, monkeypatch):
     cluster = replace(
         CLUSTER,
         compute=Lognormal(seconds=0.3, sigma=0.01),

@@ -135,7 +135,7 @@ def test_tuned_method_has_the_fewest_local_steps_and_least_compression_that_suff
 
 
 @pytest.mark.parametrize(("slow", "shares"), [({0: 4.0}, True), ({}, False)])
-def test_the_command_shares_batches_if_the_prediction_assumes_it(slow, shares):
+def test_the_recommended_command_has_share_batches_only_if_the_prediction_assumes_it(slow, shares):
     cluster = Cluster(workers=4, bandwidth="100Gbit/s", parameters="1M", slow=slow)
     result = plan([m.ADPSGD()], cluster=cluster, step_seconds=1)
     assert ("--share-batches" in result.command) == shares

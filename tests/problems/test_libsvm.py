@@ -27,7 +27,7 @@ def written(tmp_path, content, name="f"):
 @pytest.mark.parametrize(
     ("name", "packing"), [("f", bytes), ("f.gz", gzip.compress), ("f.bz2", bz2.compress)]
 )
-def test_samples_are_pairs_of_index_and_value(tmp_path, name, packing):
+def test_packed_samples_are_padded_pairs_of_feature_index_and_value(tmp_path, name, packing):
     rows = read_svmlight(written(tmp_path, packing(LINES.encode()), name))
     assert rows.labels == (-1, 1)
     assert rows.features == 4

@@ -35,7 +35,7 @@ def test_iid_shards_are_random_but_repeat_with_the_seed():
     assert first.tolist() != list(range(100))
 
 
-def test_shards_and_batch_order_match_recorded_values():
+def test_shards_and_batch_order_for_fixed_seeds_match_known_values():
     assert [part.tolist() for part in shard(IID(), torch.zeros(8), 3)] == [
         [2, 4, 3],
         [6, 5, 0],

@@ -292,6 +292,6 @@ def test_supervised_regression_has_no_accuracy():
         (torch.zeros(2, 10), torch.tensor([3.0, 12.0]), None),
     ],
 )
-def test_class_beyond_finds_targets_without_a_logit(outputs, targets, beyond):
+def test_first_invalid_class_finds_targets_without_a_logit(outputs, targets, beyond):
     found = first_invalid_class(outputs, targets)
     assert (found and found[1]) == beyond

@@ -61,7 +61,7 @@ def test_state_of_the_union_corpus_has_the_expected_text_and_checksum(monkeypatc
         CharacterText(corpus="sotu", text="book.txt")
 
 
-def test_evaluated_selects_evenly_spaced_sequences(tmp_path):
+def test_the_evaluated_setting_keeps_evenly_spaced_test_and_validation_sequences(tmp_path):
     text = "abcdefghij" * 40
     path = written(tmp_path, text)
     few = CharacterText(text=path, length=3, evaluated=4).data()

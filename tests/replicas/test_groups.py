@@ -27,7 +27,7 @@ def subclass(base, **members):
     return type("Custom", (base,), members)
 
 
-def test_only_learning_rate_momentum_and_weight_decay_may_differ():
+def test_grouped_experiments_differ_only_in_learning_rate_momentum_and_weight_decay():
     def slow(factor):
         return Cluster(workers=3, slow={0: factor})
 
@@ -127,7 +127,7 @@ class Noisy(torch.optim.SGD):
         super().step()
 
 
-def test_conformance_suite_rejects_false_declarations():
+def test_conformance_suite_rejects_false_declarations_of_replica_support():
     with pytest.raises(AssertionError, match="Clipped declares supports_replicas, but"):
         check_method(Clipped())
     for base in methods.SparseAsyncSGD, methods.RingAllReduceSGD:
@@ -169,7 +169,7 @@ def test_unrelated_experiments_run_separately():
     assert fingerprint(simulate_group([first, second])[1]) == fingerprint(Simulation(second).run())
 
 
-def test_early_stopping_matches_single_runs_and_saves_gradients(monkeypatch):
+def test_early_stopped_replicas_match_single_runs_and_compute_no_more_gradients(monkeypatch):
     def rule(limits, index, metrics):
         return len(metrics) == limits[index]
 

@@ -150,7 +150,7 @@ def test_every_section_is_present_and_fits_the_window(opened, width, scheme):
     assert (ground == "rgb(255, 255, 255)") == (scheme == "light")
 
 
-def test_the_table_shows_the_learning_rate_and_final_metrics_of_each_run(shown, runs):
+def test_the_summary_table_shows_the_learning_rate_and_final_metrics_of_each_run(shown, runs):
     rows = shown.locator("table.summary tbody tr")
     found = {
         row.locator("th").inner_text().strip(): row.locator("td").all_inner_texts()
@@ -290,7 +290,7 @@ def test_the_chosen_run_is_shown_with_its_faults_and_staleness(opened):
     assert hint.inner_text() == "Staleness was 0 throughout."
 
 
-def test_staleness_is_counted_by_worker(shown, runs):
+def test_the_staleness_plot_counts_every_gradient_and_has_a_row_per_worker(shown, runs):
     bars, by_node = shown.evaluate(
         "document.querySelector('[data-plot=staleness]').data.map(t => t.customdata)"
     )
@@ -444,7 +444,7 @@ def test_the_same_runs_give_the_same_file(runs, page_file, tmp_path):
     assert again.read_bytes() == page_file.read_bytes()
 
 
-def test_binned_spreads_each_amount_evenly_over_the_bins_of_its_interval():
+def test_bin_totals_spreads_each_amount_evenly_over_the_bins_of_its_interval():
     edges = np.array([0.0, 1.0, 2.0, 3.0])
     found = bin_totals(np.array([0.5, 2.5]), np.array([2.0, 2.5]), np.array([3.0, 7.0]), edges)
     assert found == pytest.approx([1.0, 2.0, 7.0])

@@ -16,7 +16,7 @@ def run():
     return simulate(AsyncSGD(), cluster=Cluster(workers=2), budget=Budget(samples=160))
 
 
-def test_run_as_data_frame_plot_and_repr(run):
+def test_a_run_shows_its_metrics_as_a_dataframe_a_plot_and_html(run):
     frame = run.to_dataframe()
     assert frame["loss"].tolist() == [row.loss for row in run.metrics]
     _, line = run.plot(["loss", "train_loss"], x="epoch", ax=Figure().subplots()).lines
@@ -29,7 +29,9 @@ def test_run_as_data_frame_plot_and_repr(run):
     assert f"<td>test loss</td>{first}{last}" in run._repr_html_()
 
 
-def test_comparison_as_data_frame_plot_repr_and_report(run, tmp_path, capsys):
+def test_a_comparison_shows_its_results_as_a_dataframe_a_plot_html_and_a_report(
+    run, tmp_path, capsys
+):
     methods = {"sync": AllReduceSGD(), "async": AsyncSGD()}
     result = compare(
         methods, run.experiment, rates=(0.1,), seeds=(0, 1), target="loss", progress=True

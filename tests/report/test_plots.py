@@ -49,7 +49,9 @@ def test_the_accuracy_plot_has_a_curve_per_method(asynchronous, synchronous, tmp
     assert 0.5 < share(path, "white") < 0.99
 
 
-def test_timelines_show_more_waiting_for_a_synchronous_method(asynchronous, synchronous, tmp_path):
+def test_timelines_show_more_waiting_for_a_synchronous_than_an_asynchronous_method(
+    asynchronous, synchronous, tmp_path
+):
     shares = {}
     for name, run in (("async", asynchronous), ("sync", synchronous)):
         (tmp_path / name).mkdir()

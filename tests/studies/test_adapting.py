@@ -218,7 +218,7 @@ def test_a_missing_package_selects_the_fallback_problem_and_says_so(tmp_path):
     assert not with_fallback(load_study(path)).overrides
 
 
-def test_variables_that_describe_the_data_follow_the_problem():
+def test_the_train_size_variable_of_a_study_is_taken_from_a_custom_problem():
     study = for_own_problem(
         load_study(
             "local",

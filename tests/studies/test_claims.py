@@ -75,7 +75,7 @@ def test_a_claim_holds_and_then_does_not_hold_when_its_two_samples_are_swapped()
         ([inf] * 3, [inf] * 3, UNSURE),
     ],
 )
-def test_verdict_of_a_comparison_paired_by_seed(first, second, verdict):
+def test_a_lower_than_b_and_b_higher_than_a_both_get_the_expected_verdict(first, second, verdict):
     assert finding([first, second]).verdict is verdict
     assert finding([second, first], "higher").verdict is verdict
 
@@ -100,7 +100,7 @@ def test_verdict_of_a_comparison_paired_by_seed(first, second, verdict):
         ("decreasing", {"along": "delay"}, NO),
     ],
 )
-def test_verdict_for_each_relation_margin_and_factor(relation, keys, verdict):
+def test_each_relation_margin_and_factor_gives_the_expected_verdict(relation, keys, verdict):
     assert finding([[1, 1, 1], [1.9, 2, 2.1], [3, 3, 3]], relation, **keys).verdict is verdict
 
 
@@ -165,7 +165,7 @@ def test_false_positive_rate_is_at_most_about_five_percent(missed):
     assert np.mean([held_rate(seeds, 0, missed, 300) for seeds in (3, 5, 10)]) < 0.062
 
 
-def test_more_seeds_strengthen_a_real_effect_despite_missed_targets():
+def test_a_true_claim_holds_more_often_with_more_seeds_despite_missed_targets():
     rates = [held_rate(seeds, 100, missed=0.1, trials=150) for seeds in (3, 5, 15, 30)]
     assert rates == sorted(rates)
     assert (rates[1] > 0.85, rates[-1]) == (True, 1)
@@ -197,7 +197,9 @@ def test_the_suggested_number_of_seeds_has_the_promised_power():
         ("corr(across('loss', 'delay'), [1, 0])", -1, nan),
     ],
 )
-def test_measure_expressions_on_finished_diverged_and_failed_runs(expression, finished, diverged):
+def test_measure_expressions_evaluate_finished_and_diverged_runs_and_are_nan_if_failed(
+    expression, finished, diverged
+):
     rows = [(0, 3, 0.1), (2, 1, 0.9), (4, 2, 0.8)]
     run = Record(history=[{"seconds": s, "loss": x, "accuracy": a} for s, x, a in rows])
     data = measured([run, DIVERGED, FAILED], [8, 5, 7])

@@ -212,7 +212,7 @@ def test_varied_settings_cannot_be_overridden(write):
         check_study(load_study("stragglers", overrides={"cluster.slow": {0: 2}}))
 
 
-def test_data_directory_applies_only_to_problems_with_files(write):
+def test_a_data_dir_override_reaches_mnist_and_skips_problems_without_files(write):
     text = STUDY.replace("optimizer.lr: 0.001", "problem: MNIST, problem.hidden: null")
     study = load_study(write(text), overrides={"problem.data_dir": "nowhere"})
     with pytest.raises(StudyError, match=r"nowhere.*train-images"):

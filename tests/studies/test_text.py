@@ -60,7 +60,7 @@ def test_study_text_contains_no_default_value_after_every_variable_is_changed(na
         text_of(with_parts(study, [part]))
 
 
-def test_text_follows_the_problem_variables_and_parts():
+def test_study_text_reflects_the_chosen_problem_variables_and_parts():
     study = with_variables(templates("regularization", "quick"), {"target": "0.4", "epochs": 8})
     study = with_parts(study.model_copy(update={"overrides": {"problem": "a/b.py:cnn"}}), ["real"])
     text = text_of(study)

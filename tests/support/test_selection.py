@@ -19,7 +19,7 @@ def run(pytester):
     return lambda *options: pytester.inline_run("-p", "tests.support.selection", *options)
 
 
-def test_an_unknown_skip_fails_only_on_request(pytester, run):
+def test_a_skip_for_an_unknown_reason_fails_only_with_known_skips_only(pytester, run):
     pytester.makepyfile(test_one=SKIPPING, test_two="import pytest; pytest.importorskip('absent')")
     run().assertoutcome(skipped=3)
     run("--known-skips-only", "--continue-on-collection-errors").assertoutcome(skipped=1, failed=2)

@@ -578,7 +578,7 @@ def test_bad_input_gives_a_single_error_before_anything_runs(capsys, options, to
     assert told in refusal(capsys, *SMALL, *options, "--out", "out")
 
 
-def test_a_sweep_needs_a_directory(capsys):
+def test_a_sweep_without_out_or_over_is_rejected(capsys):
     assert "add --out DIR" in refusal(capsys, *SMALL, "--over", "seed=0")
     assert refusal(capsys, *SMALL).endswith("add --over FIELD=VALUES and --out DIR")
 

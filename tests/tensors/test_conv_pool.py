@@ -85,7 +85,7 @@ def test_values_that_are_not_finite_propagate_as_in_pytorch(value):
         torch.testing.assert_close(found, expected, equal_nan=True)
 
 
-def test_differences_of_huge_values_do_not_overflow():
+def test_fused_convolution_does_not_overflow_on_inputs_near_the_float32_limit():
     x, w = torch.tensor([3e38, -3e38]).repeat(1, 1, 4, 2), torch.zeros(1, 1, 2, 2)
     w[0, 0, 0, 0] = 0.25
     assert conv_relu_pool(x, w).item() == pytest.approx(7.5e37)
@@ -162,7 +162,7 @@ def test_fused_convolution_matches_pytorch_in_unusual_uses(use):
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 
 
-def test_only_cpu_memory_reaches_the_kernels():
+def test_only_dense_cpu_tensors_qualify_for_the_fused_kernels():
     x = torch.ones(2, 2)
     assert conv_pool._are_plain(x)
     assert not any(map(conv_pool._are_plain, [x.to("meta"), x.to_sparse(), x.to_mkldnn()]))

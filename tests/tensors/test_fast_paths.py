@@ -37,7 +37,9 @@ CASES = [
 
 
 @pytest.mark.parametrize(("kind", "settings"), CASES)
-def test_the_functional_step_is_bitwise_identical(kind: Any, settings: dict[str, Any]) -> None:
+def test_functional_step_is_bitwise_identical_to_the_optimizer_step(
+    kind: Any, settings: dict[str, Any]
+) -> None:
     ours, theirs = (
         [nn.Parameter(torch.linspace(-1, 1, 37)), nn.Parameter(torch.ones(2, 3))] for _ in range(2)
     )
@@ -156,7 +158,7 @@ def test_a_step_patched_on_the_optimizer_class_is_called(
     assert not has_unmodified_step(kind([nn.Parameter(torch.ones(1))], lr=0.1))
 
 
-def test_pytorch_optimizers_count_as_untouched_until_patched(
+def test_has_unmodified_step_is_true_for_pytorch_optimizers_until_they_are_patched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     x = [nn.Parameter(torch.ones(2, 2))]

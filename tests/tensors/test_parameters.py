@@ -108,7 +108,7 @@ def test_flat_optimizer_steps_match_a_plain_optimizer_on_the_module(make):
         assert torch.equal(vector, flat(module))
 
 
-def test_parameter_groups_see_names_and_shapes():
+def test_flat_optimizer_applies_the_settings_of_groups_chosen_by_parameter_name():
     def no_decay_on_biases(named):
         named = list(named)
         return torch.optim.SGD(

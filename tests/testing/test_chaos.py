@@ -88,7 +88,7 @@ def test_malformed_kill_point_is_refused(text: str):
         Saboteur.parse(text)
 
 
-def test_an_unknown_kind_and_a_number_below_one_are_refused():
+def test_kill_point_with_an_invalid_kind_number_or_rank_is_refused():
     with pytest.raises(ValueError, match=r"'2:nap:1': unknown await kind 'nap'; it must be one"):
         Saboteur.parse("2:nap:1")
     with pytest.raises(ValueError, match="number is 0; it must be at least 1"):
@@ -107,7 +107,7 @@ class Sabotaged(Simulation):
 
 
 @pytest.mark.parametrize("kind", ["gradient", "recv", "round", "task"])
-def test_injector_fires_once_at_the_chosen_await(kind: str):
+def test_saboteur_strikes_once_at_the_chosen_await(kind: str):
     struck: list[str] = []
     simulation = Sabotaged(small_experiment(ADPSGD(), workers=3, steps=10))
     rounds = iter(range(1, 1000))
@@ -136,7 +136,7 @@ def run_to_the_kill(survived: Path) -> None:
     survived.touch()
 
 
-def test_injector_kills_its_process_with_sigkill(tmp_path: Path):
+def test_saboteur_kills_its_process_with_sigkill(tmp_path: Path):
     process = forks.start_fork_server().Process(
         target=run_to_the_kill, args=(tmp_path / "survived",)
     )

@@ -142,7 +142,7 @@ def test_in_and_out_neighbors_agree(family, size, round):
 @every_family
 @settings(max_examples=30)
 @given(size=SIZES, round=ROUNDS)
-def test_rounds_repeat_after_a_period(family, size, round):
+def test_neighbors_repeat_after_the_period_of_the_topology(family, size, round):
     size = fit(family, size)
     topology = FAMILIES[family](size)
     period = topology.period(size)
@@ -220,7 +220,7 @@ def test_one_peer_exponential_hop_matches_the_paper(size, round, data):
 
 
 @given(size=SIZES, round=ROUNDS, seed=st.integers(0, 2**40))
-def test_matching_pairs_even_with_odd_and_leaves_at_most_one_out(size, round, seed):
+def test_bipartite_matching_pairs_even_with_odd_ranks_and_leaves_at_most_one_out(size, round, seed):
     topology = BipartiteMatching(seed=seed)
     alone = 0
     for rank in range(size):

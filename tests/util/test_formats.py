@@ -32,7 +32,7 @@ NEWER = r"has format version 99, but offbeat \S+ reads only up to version \d; up
         ("a.journal", "offbeat journal 99\0", are_legacy),
     ],
 )
-def test_a_newer_format_is_refused(name, content, read, tmp_path):
+def test_a_stored_file_with_a_newer_format_version_is_refused(name, content, read, tmp_path):
     (tmp_path / name).write_text(content)
     with pytest.raises((ValueError, JournalError), match=NEWER):
         read(tmp_path)

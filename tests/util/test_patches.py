@@ -38,7 +38,7 @@ def test_patches_nest_and_end_in_any_order(kind, order):
     assert "call" not in vars(kind)
 
 
-def test_users_of_one_hook_share_a_patch_until_the_last_one_leaves(kind):
+def test_wrapping_twice_with_one_hook_applies_it_once_until_both_wraps_end(kind):
     hook = adding("a")
     with wrap(kind, "call", hook, "test"):
         with pytest.raises(KeyError), wrap(kind, "call", hook, "test"):
@@ -59,7 +59,7 @@ def test_removing_our_patch_keeps_a_later_patch_of_another_library(kind):
     assert kind.call is theirs
 
 
-def test_values_and_descriptors_of_one_object_are_restored(kind):
+def test_replace_restores_the_attributes_and_class_of_an_instance(kind):
     one, other = kind(), type("Other", (kind,), {})
     one.value = 1
     with replace(one, "value", 2, "test"), replace(one, "__class__", other, "test"):

@@ -136,7 +136,7 @@ def test_overlap_sgp_matches_its_matrix_form_with_delayed_shares(overlap, latenc
 
 
 @pytest.mark.slow
-def test_overlap_hides_the_time_of_the_shares():
+def test_overlap_hides_the_message_latency_behind_gradient_computation():
     # A share of 25 ms is hidden by three rounds of 10 ms; two hide 20 ms in every three rounds.
     in_step, hidden = 40 * 0.01 + 39 * 0.025, 40 * 0.01
     assert timed(push(0), 0.025) == pytest.approx(in_step, abs=1e-6)

@@ -53,7 +53,9 @@ def test_the_first_outer_step_of_a_full_quorum_matches_diloco():
         ({"quorum": 3}, [4, 8, 9]),
     ],
 )
-def test_quorum_and_grace_window_select_the_contributions(settings, weights, merges):
+def test_quorum_and_grace_window_determine_which_workers_enter_the_first_merge(
+    settings, weights, merges
+):
     method = DecoupledDiLoCo(local_steps=4, fragments=1, **settings)
     run = simulated(experiment(method, 0.1, slow={1: 1.1, 2: 2.3}))
     assert merges[0] == weights

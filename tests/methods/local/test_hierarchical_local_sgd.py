@@ -64,7 +64,7 @@ def parameters_of(nodes) -> Tensor:
 @pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("steps", [1, 5, 10, STEPS])
-def test_workers_match_pytorch_model_averagers_under_ddp(torch_s, steps, momentum):
+def test_local_sgd_variants_match_pytorch_model_averagers_under_ddp(torch_s, steps, momentum):
     for method in PLANS:
         if not (momentum and isinstance(method, PostLocalSGD)):  # See the next test.
             ours = parameters_of(nodes_after(method, steps, momentum))

@@ -106,7 +106,7 @@ def test_backup_sync_sgd_with_one_worker_equals_rennala():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_bound_on_staleness_holds_at_any_speeds(seed):
+def test_every_step_uses_n_minus_backups_fresh_gradients_at_any_worker_speeds(seed):
     cluster = Cluster(workers=6, compute=Pareto(shape=1.2), latency=2e-3)
     method = BackupSyncSGD(backups=2)
     run = simulated(small_experiment(method, workers=6, cluster=cluster, seed=seed))
@@ -124,7 +124,7 @@ def run_with(*faults, workers=4, backups=1, seconds=0.5, **settings):
     )
 
 
-def test_backups_replace_crashed_workers_until_steps_use_fewer_gradients():
+def test_steps_use_fewer_gradients_once_more_workers_crash_than_there_are_backups():
     crashes = [Fault(kind="crash", rank=rank, at=0.1 * (rank + 1)) for rank in range(3)]
     run = run_with(*crashes)
     steps = run.trace.steps

@@ -78,7 +78,7 @@ def test_downpour_matches_its_pseudocode(fetch_every, push_every, fetch, servers
 
 
 @pytest.mark.parametrize("fetch_every", [1, 3])
-def test_a_fetch_slower_than_the_gradient_is_waited_for(fetch_every):
+def test_downpour_matches_its_pseudocode_when_a_fetch_is_slower_than_a_gradient(fetch_every):
     # With one worker, the fetched parameters do not depend on the timing.
     cluster = Cluster(workers=1, compute=Constant(seconds=0.01), latency=0.02)
     method = Downpour(fetch_every=fetch_every, push_every=2, local_lr=0.03)
@@ -88,7 +88,7 @@ def test_a_fetch_slower_than_the_gradient_is_waited_for(fetch_every):
     close(run.vector, expected)
 
 
-def test_only_the_server_uses_adagrad():
+def test_downpour_with_adagrad_matches_its_pseudocode_and_workers_have_no_optimizer():
     gamma, squares = 0.5, torch.zeros(8, dtype=torch.double)
 
     def adagrad(x, total):

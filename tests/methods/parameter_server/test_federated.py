@@ -109,7 +109,7 @@ def test_scaffold_matches_option_two_of_its_paper(fraction, cohort):
     close(run.vector, theta)
 
 
-def test_scaffold_forgets_a_departed_client():
+def test_scaffold_drops_the_control_variate_of_a_crashed_client():
     cluster = Cluster(workers=4, faults=(Fault(kind="crash", rank=1, at=0.1),))
     simulation = Simulation(small_experiment(SCAFFOLD(local_steps=2), cluster=cluster, steps=30))
     simulation.run()
@@ -215,7 +215,7 @@ def test_idle_clients_add_almost_no_function_calls_to_a_simulation(method):
     assert many < 1.1 * few
 
 
-def test_the_cost_of_a_round_is_linear_in_its_clients():
+def test_function_calls_of_a_simulated_fedavg_round_grow_linearly_with_its_clients():
     few, many = (calls(crowd(FedAvg(local_steps=1), n, n)) for n in (32, 128))
     assert many < 4.4 * few
 

@@ -247,7 +247,7 @@ def test_staleness_weights_also_shrink_the_steps_of_adam():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("splitting", [1, 2, 4, 12])
-def test_the_staleness_of_softsync_is_about_n(splitting):
+def test_the_mean_staleness_of_softsync_is_about_its_splitting_parameter(splitting):
     # Zhang et al.: the mean is n, and staleness rarely exceeds 2 n.
     run = simulated(
         small_experiment(
@@ -326,7 +326,7 @@ def test_rennala_without_noise_is_gradient_descent_at_any_speeds(gradients):
     close(run.vector, alone.vector)
 
 
-def test_rennala_of_n_gradients_at_equal_speeds_is_synchronous_sgd():
+def test_rennala_at_equal_speeds_is_synchronous_sgd_for_one_step_or_full_batches():
     n, steps = 4, 10
     first, synchronous = (
         simulated(small_experiment(method, workers=n, cluster=free(n), steps=1, lr=0.3))
@@ -457,7 +457,7 @@ def test_asynchronous_sgd_at_the_ringmaster_learning_rate_is_set_back_by_a_strag
 
 
 @pytest.mark.slow
-def test_asynchronous_sgd_at_its_safe_learning_rate_scales_with_the_root_of_the_delay():
+def test_async_sgd_time_at_a_safe_learning_rate_grows_as_the_root_of_the_delay():
     # Koloskova et al.: lr = 1 / (4 L sqrt(tau_max tau_C)), and so a time of O(sqrt(tau_max)).
     def lr(slowness):
         return 1 / (4 * math.sqrt((WORKERS - 1) * slowness * WORKERS))

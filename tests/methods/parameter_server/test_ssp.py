@@ -156,7 +156,7 @@ def test_the_last_surviving_worker_keeps_training():
     assert ends(run, 1).max() > 0.48
 
 
-def test_a_late_joiner_limits_the_others_only_after_it_joins():
+def test_a_slow_late_joiner_holds_back_the_others_only_after_it_joins():
     run = run_with(Fault(kind="join", rank=2, at=0.205), slow={2: 10.0}, seconds=1.0)
     before = [(ends(run, worker) < 0.2).sum() for worker in (0, 1)]
     assert min(before) >= 18, "nobody waits for who is not there"

@@ -109,7 +109,7 @@ def test_a_server_left_alone_waits_for_a_late_worker():
     assert (ends > 0.21).sum() > 5
 
 
-def test_returning_gradients_requires_every_worker():
+def test_a_server_that_returns_gradients_tolerates_neither_crashes_nor_late_joins():
     method = SyncSGD(returns="gradient")
     assert not method.survives_loss
     assert SyncSGD().survives_loss

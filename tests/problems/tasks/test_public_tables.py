@@ -98,7 +98,7 @@ def test_both_decimal_separators_are_read_unless_a_number_is_ambiguous(table, ca
             problem.data()
 
 
-def test_free_text_gets_a_notice(table, capsys):
+def test_a_free_text_column_gets_a_notice_or_an_error_if_it_is_the_only_feature(table, capsys):
     rows = [f"{'ham' if k % 5 else 'spam'},call me at {k},c{k % 30}" for k in range(100)]
     path = table(["type,text,city", *rows, *rows[:10]])
     CSV(path=path, target="type").data()
