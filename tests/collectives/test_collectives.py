@@ -431,7 +431,7 @@ class Scaling(AllReduceSGD):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 3])
-def test_each_worker_may_modify_the_mean_of_a_large_vector(workers, tmp_path):
+def test_workers_may_modify_a_large_all_reduce_result_in_place_in_a_real_run(workers, tmp_path):
     planned = small_experiment(
         Scaling(), workers=workers, steps=3, problem=Digits(hidden=8192), evaluator="serial"
     )

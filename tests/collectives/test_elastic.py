@@ -231,7 +231,7 @@ def test_invalid_elastic_settings_are_rejected(method, message):
         Simulation(experiment(method, ("join", 1, 0.05)))
 
 
-def test_a_serialized_quorum_continues_a_reduction():
+def test_quorum_serialized_during_a_reduction_commits_it_after_decoding():
     quorum = Quorum(2, 1, (0, 1))
     for rank, kind in ((0, "enter"), (1, "enter"), (0, "done")):
         assert quorum.handle(rank, Request(kind, (7, 0))) == []

@@ -32,7 +32,7 @@ def cli(line):
     return main(line.split())
 
 
-def test_a_run_keeps_its_data():
+def test_run_with_data_version_1_keeps_its_split_and_encoding_when_repeated():
     # Version 1 is saved exactly as 0.2.0 saved it.
     assert cli("simulate --method SGD --config settings.yaml --data_version 1 --out old") == 0
     assert "version" not in Path("old/experiment.yaml").read_text()
@@ -47,7 +47,7 @@ def test_a_run_keeps_its_data():
     assert cli("simulate --config old/experiment.yaml --data_version 2 --out new") == 2
 
 
-def test_a_problem_made_by_a_function_keeps_its_data():
+def test_problem_function_uses_the_old_encoding_if_the_config_has_no_data_version():
     Path("versioned.py").write_text(
         "from offbeat.problems import CSV, Problem\n"
         "def make() -> Problem:\n    return CSV(path='t.csv', dayfirst=True)\n"
@@ -70,7 +70,7 @@ def test_a_problem_made_by_a_function_keeps_its_data():
         ("study study.yaml", "cells/*"),
     ],
 )
-def test_a_grid_is_completed_with_its_own_data(command, runs):
+def test_missing_cell_of_a_grid_with_data_version_1_reruns_with_the_same_result(command, runs):
     study = {"question": "Q?", "seeds": 2, "settings": SETTINGS | {"method": "SGD"}}
     Path("study.yaml").write_text(json.dumps(study | {"parts": {"main": {}}}))
     Path("out").mkdir()
@@ -98,7 +98,7 @@ def write_table_that_version_3_reads_differently():
         ("study study.yaml", "cells/*"),
     ],
 )
-def test_a_grid_of_version_2_is_completed_with_its_own_data(command, runs):
+def test_missing_cell_of_a_grid_with_data_version_2_reruns_with_that_version(command, runs):
     write_table_that_version_3_reads_differently()
     study = {"question": "Q?", "seeds": 2, "settings": SETTINGS | {"method": "SGD"}}
     Path("study.yaml").write_text(json.dumps(study | {"parts": {"main": {}}}))
@@ -115,7 +115,7 @@ def test_a_grid_of_version_2_is_completed_with_its_own_data(command, runs):
     assert data.train.inputs[:, :3].sum(1).eq(1).all()
 
 
-def test_a_program_resumes_with_the_version_that_it_started_with():
+def test_simulate_experiment_resumes_with_the_saved_data_version():
     write_table_that_version_3_reads_differently()
     assert cli("simulate --method SGD --config settings.yaml --out new") == 0
     new = offbeat.load_run("new").experiment
@@ -134,7 +134,7 @@ def test_a_program_resumes_with_the_version_that_it_started_with():
     assert torch.equal(resumed.vector, simulate_experiment(replace(old, **longer)).vector)
 
 
-def test_a_built_in_study_resumes_with_the_design_that_it_was_saved_with(tmp_path):
+def test_built_in_study_with_an_empty_marker_file_resumes_at_quick_scale(tmp_path):
     study = load_study("one-pass")
     assert at_saved_scale(study, tmp_path) is study
     (tmp_path / ".study").write_text("format: 1\ndata_version: 2\n")

@@ -48,7 +48,7 @@ def assert_same_table(path, old, rtol=0.01):
     ("name", "lost", "table"),
     [("comparison", "LocalSGD*", "comparison.csv"), ("sweep", "cells/*", "sweep.csv")],
 )
-def test_a_grid_runs_only_its_missing_cell(name, lost, table):
+def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table):
     # A grid resumes only with the same libraries, so pretend that these wrote it.
     manifest = Path(name, f"{name}.yaml")
     text = manifest.read_text()
@@ -65,7 +65,7 @@ def test_a_grid_runs_only_its_missing_cell(name, lost, table):
     assert_same_table(Path(name, table), old)
 
 
-def test_a_study_file_gives_its_results_in_its_directory():
+def test_study_saved_by_a_release_gives_the_same_results_when_rerun_in_place():
     old = pd.read_csv("study/results.csv")
     repeat("study", "study")
     assert_same_table("study/results.csv", old)
@@ -79,7 +79,7 @@ def test_a_run_with_a_crash_and_a_rejoin_replays_and_resumes():
     assert offbeat.load_run("elastic").metrics[-1].samples > before.samples
 
 
-def test_a_model_of_a_table_predicts_and_is_analyzed():
+def test_csv_model_saved_by_a_release_gives_the_same_predictions_and_analysis():
     run = offbeat.load_run("table")
     problem = run.experiment.problem
     (model := problem.model()).load_state_dict(run.state_dict)
@@ -90,7 +90,7 @@ def test_a_model_of_a_table_predicts_and_is_analyzed():
 
 
 @written_by("0.2.0")
-def test_cluster_files_keep_their_units():
+def test_cluster_files_of_a_release_still_simulate_and_give_a_similar_plan():
     repeat("plan", "again")
     old = pd.read_csv("plan/plan.csv")
     assert_same_table("again/plan.csv", old[["method", "bytes_per_step"]], rtol=0.25)
@@ -138,7 +138,7 @@ def test_a_checkpoint_of_a_launched_script_resumes():
 
 
 @written_by("0.4.0")
-def test_a_recorded_job_is_reported():
+def test_run_directory_of_a_script_saved_by_a_release_loads_and_gives_a_report():
     assert len(offbeat.load_run("job").metrics) == len(pd.read_csv("job/metrics.csv")) > 0
     command("report job --out job.html")
     assert "AsyncSGD" in Path("job.html").read_text()

@@ -14,7 +14,7 @@ from offbeat.transport.shm import queues
 from offbeat.util.moved import MOVES, current_path
 
 
-def test_an_old_path_is_the_same_module_object():
+def test_importing_an_old_module_path_returns_the_moved_module():
     assert importlib.import_module("offbeat.runs") is runs
     assert runs.__spec__.name == "offbeat.experiments.runs"
 
@@ -30,7 +30,7 @@ def test_pickles_with_old_paths_load():
     assert pickle.loads(b"coffbeat.experiment\nBudget\n.") is offbeat.Budget
 
 
-def test_modules_move_with_their_folder():
+def test_submodules_of_a_moved_package_import_under_their_old_paths():
     assert current_path("offbeat.runtime.loop.step.nodes") == "offbeat.distributed.step.nodes"
     assert current_path("offbeat.runtime.looped") == "offbeat.runtime.looped"
     from offbeat.runtime.loop import gradient_log  # It had moved within the folder before.
@@ -40,12 +40,12 @@ def test_modules_move_with_their_folder():
         importlib.import_module("offbeat.runtime.loop.missing")
 
 
-def test_every_row_leads_to_a_module():
+def test_every_old_path_in_the_table_of_moved_modules_maps_to_an_existing_module():
     for old in MOVES:
         assert importlib.util.find_spec(current_path(old)), old
 
 
-def test_no_alias_hides_a_module():
+def test_no_old_module_path_still_exists_as_a_source_file():
     source = Path(offbeat.__file__).parents[1]
     for old in MOVES:
         path = source.joinpath(*old.split("."))

@@ -30,7 +30,7 @@ def test_every_release_in_the_changelog_has_stored_files():
     assert {*released} - {offbeat.__version__} <= {*RELEASES}
 
 
-def test_every_module_path_imports():
+def test_every_module_path_of_release_0_1_0_still_imports():
     for path in (FOLDER / "0.1.0/modules.txt").read_text().split():
         # Importing this one configures the process as a fork server.
         if path != "offbeat.runtime.fork_server":
@@ -76,24 +76,24 @@ def test_studies_and_presets_keep_their_names(capsys):
             assert not set(interface.get("listed", {}).get(line, ())) - listed
 
 
-def test_a_saved_experiment_repeats(stored):
+def test_experiment_saved_by_a_release_gives_the_same_model_when_rerun(stored):
     command("simulate --config simulated/experiment.yaml --out again")
     assert_close(model_of("again"), model_of("simulated"))
 
 
-def test_a_real_run_replays(stored):
+def test_real_run_saved_by_a_release_replays_to_the_same_model(stored):
     assert_close(offbeat.replay(Path("real")).vector, model_of("real"))
 
 
 @pytest.mark.slow
-def test_a_checkpoint_resumes(stored):
+def test_checkpoint_saved_by_a_release_resumes_like_an_uninterrupted_run(stored):
     command("simulate --config checkpointed/experiment.yaml --budget.samples 6400 --out whole")
     command("run --resume checkpointed --budget.samples 6400")
     assert_close(model_of("checkpointed"), model_of("whole"))
 
 
 @pytest.mark.slow
-def test_saved_results_are_reported(stored):
+def test_report_command_reads_the_results_saved_by_a_release(stored):
     for folder in ("comparison", "sweep", "real"):
         command(f"report {folder} --out {folder}.html")
         assert "AsyncSGD" in Path(f"{folder}.html").read_text()

@@ -66,7 +66,7 @@ def differ(out: Path) -> None:
         assert str(raised.value) == DIFFERENT[case], case
 
 
-def test_mismatch_between_ranks_is_reported_on_all_ranks(tmp_path: Path):
+def test_different_models_methods_or_optimizers_are_reported_on_all_ranks(tmp_path: Path):
     assert_fine(run_ranks(differ, 2, tmp_path))
 
 
@@ -128,7 +128,7 @@ def expanded(out: Path) -> None:
     assert torch.equal(model.scale, torch.tensor([[1.0] * 3, [2.0] * 3]))
 
 
-def test_expanded_buffers_are_broadcast(tmp_path: Path):
+def test_model_with_a_buffer_made_by_expand_trains_and_gets_the_values_of_rank_0(tmp_path: Path):
     assert_fine(run_ranks(expanded, 2, tmp_path))
 
 

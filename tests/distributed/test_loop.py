@@ -243,7 +243,7 @@ def gradients_returned(out: Path, steps: list[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [[5, 5], [5, 7], [7, 5]])
-def test_servers_that_need_every_worker_accept_uneven_inputs(steps: list[int], tmp_path: Path):
+def test_sync_sgd_with_two_servers_accepts_uneven_step_counts(steps: list[int], tmp_path: Path):
     assert_fine(run_ranks(gradients_returned, 2, tmp_path, steps))
     told = [json.loads((tmp_path / f"said-{rank}.json").read_text()) for rank in range(2)]
     assert told == [[], []]

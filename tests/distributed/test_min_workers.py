@@ -421,7 +421,7 @@ def test_min_workers_keeps_fault_free_results_and_survives_overflows_nans_and_a_
     launcher.expect(0, *(launcher.start(r, method, train_through_faults) for r in range(3)))
 
 
-def test_older_peer_state_is_loaded_only_into_non_finite_objects():
+def test_handover_repairs_only_non_finite_registered_objects_from_a_peer():
     _, inner = build()
     scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.5)
     objects = {"scheduler": scheduler, "poisoned": nn.Linear(2, 1), "finite": nn.Linear(2, 1)}

@@ -150,7 +150,7 @@ def test_run_directory_has_worker_losses_and_consensus_distance(recorded):
     assert any((recorded[0] / "diloco" / "tensorboard").iterdir())
 
 
-def test_a_second_job_in_the_same_directory_keeps_the_first_record_under_earlier(recorded):
+def test_a_second_job_in_the_same_directory_moves_the_first_to_the_earlier_folder(recorded):
     first, second = (load_run(recorded[0] / "async" / path) for path in ("earlier/1", "."))
     assert (first.metrics[-1].steps, second.metrics[-1].steps) == (2 * STEPS, 6)
     slow = first.trace.steps[first.trace.steps["node"] == 1]
@@ -168,7 +168,9 @@ def test_loading_different_checkpoints_on_two_ranks_prints_a_warning(recorded):
 
 
 @pytest.mark.slow
-def test_cli_commands_read_a_recorded_job_or_explain_why_they_cannot(recorded, tmp_path, capsys):
+def test_cli_commands_read_the_run_directory_of_a_script_or_explain_why_they_cannot(
+    recorded, tmp_path, capsys
+):
     folders = [str(recorded[0] / name) for name in ("all-reduce", "diloco")]
     assert main(["report", *folders, "--out", str(tmp_path / "report.html")]) == 0
     page = (tmp_path / "report.html").read_text()
@@ -307,7 +309,7 @@ def test_history_merges_rows_and_caps_the_trace_of_a_long_job(tmp_path: Path, mo
     assert not (tmp_path / "model.safetensors").exists()
 
 
-def test_a_record_of_an_earlier_version_loads_with_or_without_its_empty_model(tmp_path):
+def test_old_run_directory_loads_with_or_without_its_empty_model_file(tmp_path):
     sgd = torch.optim.SGD(nn.Linear(1, 1).half().parameters(), 0.1)
     script_run(methods.LocalSGD(), sgd, 1, has_resumed=False).save(tmp_path)
     assert load_run(tmp_path).vector.dtype == torch.half
@@ -319,7 +321,7 @@ def test_a_record_of_an_earlier_version_loads_with_or_without_its_empty_model(tm
     assert load_run(tmp_path).vector.dtype == torch.half
 
 
-def test_a_resumed_loop_continues_its_record(tmp_path):
+def test_a_resumed_loop_appends_to_the_metrics_in_its_run_directory(tmp_path):
     model, saved = torch.nn.Linear(2, 1), None
     for _ in range(2):
         sgd = torch.optim.SGD(model.parameters(), 0.1)

@@ -669,7 +669,7 @@ def begun(model: nn.Module):
     return distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), method=SGD())
 
 
-def test_recorded_job_rejects_parameter_changes_and_direct_steps(tmp_path):
+def test_job_recorded_for_replay_rejects_new_or_converted_parameters_and_inner_steps(tmp_path):
     model = small()
     model[0].requires_grad_(False)
     user = torch.optim.SGD(model.parameters(), lr=0.1)

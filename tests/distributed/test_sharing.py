@@ -467,5 +467,5 @@ def workers_of_two_ranks(out):
     dist.destroy_process_group()
 
 
-def test_ranks_of_one_worker_claim_shared_batches_together(tmp_path):
+def test_ranks_of_one_worker_get_equally_many_distinct_shared_batches(tmp_path):
     assert_fine(run_ranks(workers_of_two_ranks, 4, tmp_path))

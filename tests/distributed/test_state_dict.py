@@ -197,7 +197,7 @@ def test_distributed_optimizer_cannot_be_copied_or_pickled(copied: Callable[[obj
         steps(model, optimizer, scheduler, 0, 0, 1)
 
 
-def test_state_dict_is_a_copy_and_a_recorded_job_cannot_load_one(tmp_path: Path):
+def test_state_dict_is_a_copy_and_a_job_recorded_for_replay_cannot_load_one(tmp_path: Path):
     model, optimizer, scheduler = job(SGD(), 0, 0)
     with optimizer:
         steps(model, optimizer, scheduler, 0, 0, 3)

@@ -54,7 +54,7 @@ def test_constructing_an_experiment_needs_neither_data_nor_device(monkeypatch):
 
 
 @pytest.mark.parametrize(("runner", "workers"), [(offbeat.simulate, 1), (offbeat.run, 2)])
-def test_full_batch_is_gradient_descent(runner, workers):
+def test_full_batch_run_matches_plain_gradient_descent(runner, workers):
     problem = LeastSquares(samples=1102, noise=1.0, double=True)
     settings = {"cluster": Cluster(workers=workers), "budget": Budget(epochs=7)}
     run = runner(AllReduceSGD(), problem, full_batch=True, **settings)
@@ -66,7 +66,9 @@ def test_full_batch_is_gradient_descent(runner, workers):
     assert run.metrics[-1].distance_to_optimum == pytest.approx(x.dist(problem.optimum()).item())
 
 
-def test_columns_match_the_final_model_and_survive_saving(tmp_path, monkeypatch):
+def test_metrics_of_the_last_evaluation_match_the_final_model_and_survive_saving(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(Digits, "derived_metrics", lambda _, m: {"twice": 2 * m["loss"]})
     run = simulate(Digits(), Budget(epochs=1), evaluate_train=10_000, directory=tmp_path)
     torch.manual_seed(0)

@@ -167,7 +167,9 @@ def test_a_model_that_does_not_fit_the_disk_is_named(run: Run, tmp_path: Path):
 
 
 @pytest.mark.parametrize("release", ["0.2.0", "current"])
-def test_a_run_loads_after_git_or_a_spreadsheet_saved_it(release: str, run: Run, tmp_path: Path):
+def test_a_run_loads_after_its_line_endings_or_csv_dialect_change(
+    release: str, run: Run, tmp_path: Path
+):
     run.save(tmp_path)
     summary = json.loads((tmp_path / "run.json").read_text())
     if release == "0.2.0":

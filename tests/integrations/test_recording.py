@@ -115,7 +115,7 @@ def failing_recorders(out):
     assert load_run(out / "unlogged").metrics[-1].steps == 40
 
 
-def test_recorder_errors_do_not_end_the_job_and_its_own_wandb_runs_are_untouched(tmp_path):
+def test_recorder_errors_do_not_end_the_job_and_wandb_runs_of_the_script_are_untouched(tmp_path):
     assert_fine(ended := run_ranks(failing_recorders, 2, tmp_path))
     fine, _, failed = ended[0].output.partition("failures:")
     assert (fine.count("recorded the job"), fine.count("incomplete")) == (2, 0)

@@ -42,7 +42,7 @@ def seen(tmp_path):
 
 
 @pytest.mark.slow
-def test_launch_and_torchrun_start_a_script_alike(seen):
+def test_script_sees_the_same_environment_under_launch_and_torchrun(seen):
     options, script = ["--standalone", "--nproc-per-node=1"], ["project/train.py", "--spawn", "-m"]
     expected = seen(sys.executable, "-m", "torch.distributed.run", *options, *script)
     assert len(expected) == 3

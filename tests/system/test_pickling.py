@@ -38,7 +38,7 @@ def test_notebook_definitions_work_in_child_processes(tmp_path):
 
 
 @pytest.mark.parametrize(("file", "by_value"), [("train.py", []), (None, ["Model"])])
-def test_definitions_in_a_script_are_sent_by_name(monkeypatch, file, by_value):
+def test_class_in_main_is_pickled_by_value_only_if_main_has_no_file(monkeypatch, file, by_value):
     main = ModuleType("__main__")
     main.__file__, main.Model = file, type("Model", (), {"__module__": "__main__"})
     monkeypatch.setitem(sys.modules, "__main__", main)

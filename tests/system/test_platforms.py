@@ -26,7 +26,7 @@ def names(module, platform):
 
 
 @pytest.mark.parametrize(("platform", "system"), [("darwin", "macOS"), ("win32", "Windows")])
-def test_the_simulator_works_and_real_runs_require_linux(platform, system, tmp_path):
+def test_simulator_works_on_other_platforms_but_real_runs_require_linux(platform, system, tmp_path):
     missing = {module: [*names(module, "linux") - names(module, platform)] for module in MODULES}
     assert "epoll" in missing["select"]
     assert ("SIGHUP" in missing["signal"]) == (system == "Windows")

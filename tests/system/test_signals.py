@@ -61,7 +61,7 @@ def test_handlers_run_after_the_block_but_on_signal_runs_immediately(handled: li
     assert signal.getsignal(signal.SIGUSR1) is own
 
 
-def test_a_handler_that_raises_does_so_after_the_block(handled: list[int]):
+def test_exception_from_a_deferred_signal_handler_is_raised_after_the_block(handled: list[int]):
     def give_up(number, frame):
         raise Alarm
 
@@ -110,7 +110,7 @@ def test_handler_installed_by_another_handler_gets_the_next_signal(handled: list
     assert called == ["first", "second"]
 
 
-def test_a_child_forked_in_the_block_has_its_own_handlers(handled: list[int]):
+def test_child_forked_while_signals_are_deferred_runs_its_handlers_immediately(handled: list[int]):
     signal.signal(signal.SIGUSR1, lambda number, frame: os._exit(42))
     with DeferredSignals(lambda: None):
         child = os.fork()

@@ -105,7 +105,7 @@ def send(
         shared.tick(clock.now)
 
 
-def test_first_frame_arrives_early_on_a_saturated_link(clock: Clock):
+def test_two_frames_on_a_saturated_link_are_sent_one_after_the_other(clock: Clock):
     shared, both = LinkScheduler(), [Connection(12e6, every=1.0) for _ in range(2)]
     send(clock, shared, both, line=12e6, seconds=4)
     send(clock, shared, both, line=12e6, seconds=20)
@@ -264,7 +264,7 @@ def first_comes_early(share: Callable[[int], float]) -> int:
     return len(shares)
 
 
-def test_first_of_two_outgoing_frames_arrives_early_over_a_real_link(apart: list[Host]):
+def test_two_outgoing_frames_on_a_real_link_finish_one_after_the_other(apart: list[Host]):
     a, *others = apart
 
     def share(count: int) -> float:
@@ -285,7 +285,7 @@ def test_first_of_two_outgoing_frames_arrives_early_over_a_real_link(apart: list
 
 
 @pytest.mark.slow
-def test_first_of_two_incoming_frames_arrives_early_over_a_real_link(apart: list[Host]):
+def test_two_incoming_frames_on_a_real_link_finish_one_after_the_other(apart: list[Host]):
     """Both take 0.32 s. The first takes two thirds of that, as the second may fill its buffer."""
     target, *senders = apart
 

@@ -114,7 +114,7 @@ def test_all_frames_from_one_read_are_delivered(hosts, tcp: bool) -> None:
     assert b.frames(0) == sent
 
 
-def test_parts_can_have_any_item_size_and_shape(hosts) -> None:
+def test_send_accepts_memoryviews_of_any_item_size_and_shape(hosts) -> None:
     a, b = hosts(2, socket_buffer_bytes=4096)
     matrix = memoryview(random.Random(5).randbytes(800_000)).cast("d", (100, 1000))
     assert a.transport.send(1, matrix, memoryview((ctypes.c_double * 0)()))
@@ -763,7 +763,7 @@ class TestLiveness:
     def tracker(self, line: list[int]) -> liveness.Liveness:
         return liveness.Liveness(socket.socket.__new__(socket.socket), 100.0, 30.0)
 
-    def test_silence_counts_from_the_last_byte(self, tracker) -> None:
+    def test_liveness_tracker_measures_silence_from_the_last_received_byte(self, tracker) -> None:
         assert tracker.silence(107.0) == 7
         tracker.last_received = 106.0
         assert tracker.silence(107.0) == 1
@@ -771,7 +771,7 @@ class TestLiveness:
         assert tracker.silence(107.0) == 0
         assert tracker.timeout == 30
 
-    def test_timeout_depends_on_bytes_in_flight_and_bandwidth(self, tracker, line) -> None:
+    def test_liveness_timeout_depends_on_bytes_in_flight_and_bandwidth(self, tracker, line) -> None:
         tracker.wrote(10_000, 100.0)
         line[0] = 9_000
         tracker.measure(101.0)

@@ -65,7 +65,7 @@ def test_balancing_changes_the_time_but_not_the_model(method):
     ("method", "settings"),
     [(m.AllReduceSGD(), {"slow": {}, "compute": Pareto()}), (m.ADPSGD(), {})],
 )
-def test_random_stalls_and_asynchronous_methods_gain_nothing(method, settings):
+def test_balancing_saves_no_time_with_random_stalls_or_an_asynchronous_method(method, settings):
     plain, balanced = (
         simulated(experiment(method, balance_batches=on, **settings)) for on in (False, True)
     )
@@ -73,7 +73,7 @@ def test_random_stalls_and_asynchronous_methods_gain_nothing(method, settings):
     assert sum("has no effect" in note for note in balanced.notes) == (not method.synchronous)
 
 
-def test_a_real_run_injects_the_balanced_times():
+def test_delay_injector_uses_the_compute_times_of_balanced_batches():
     injector = DelayInjector(replace(experiment(m.AllReduceSGD()), inject=True))
     assert [injector.injected(rank) / 1e9 for rank in range(4)] == pytest.approx([16 / 13] * 4)
 

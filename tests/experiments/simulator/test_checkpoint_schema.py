@@ -84,7 +84,7 @@ def test_schema_covers_all_simulator_state_and_stores_no_private_names(name, tmp
         assert not [word for word in words if isinstance(word, str) and word.startswith("_")]
 
 
-def test_every_field_of_a_record_and_every_callback_is_declared():
+def test_schema_declares_every_field_of_stored_classes_and_every_scheduled_callback():
     for cls, fields in schema.FIELDS.items():
         if cls in schema.CLASSES.values():
             own = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "__slots__", ["rank"])

@@ -282,7 +282,7 @@ def test_run_ends_without_an_error_when_all_workers_crash():
     assert "node 3 departed; the remaining nodes continued" in run.notes
 
 
-def test_a_server_without_workers_is_a_deadlock():
+def test_server_is_reported_as_deadlocked_after_all_workers_crash():
     _, run = simulate(AsyncSGD(), *(fault("crash", rank, at=0.1) for rank in range(4)))
     assert "node 4 (server) is waiting for recv(Push)" in run.error
 
@@ -408,7 +408,7 @@ def test_recv_from_any_source_survives_a_departure():
 # Joining
 
 
-def test_late_worker_does_not_increase_the_maximum_staleness():
+def test_staleness_stays_bounded_when_a_worker_joins_late():
     cluster = Cluster(workers=4, compute=EQUAL, faults=(fault("join", 3, at=0.2003),))
     simulation = Simulation(
         small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(seconds=0.5), lr=0.01)

@@ -178,7 +178,7 @@ def test_finiteness_check_accepts_large_values_and_rejects_inf_and_nan():
         require_finite(job(torch.zeros(2), float("nan")), 3, 7, 0.5)
 
 
-def test_large_gradients_are_checked_one_slice_per_step():
+def test_finiteness_check_covers_one_slice_of_a_large_gradient_per_step():
     shapes = ((2 * MIN_SLICE_ELEMENTS, 3), (5,), (MAX_SLICES, MIN_SLICE_ELEMENTS))
     layout = Layout(("a", "b", "c"), shapes)
     for size in (MIN_SLICE_ELEMENTS + 1, layout.size):
@@ -316,7 +316,7 @@ def test_missing_device_is_named_in_the_error(carry_out):
     assert not multiprocessing.active_children()
 
 
-def test_final_model_is_on_the_requested_device():
+def test_simulation_with_device_cpu_returns_a_cpu_model():
     named = simulate(SGD(), cluster=Cluster(workers=1), budget=Budget(samples=160), device="cpu")
     assert named.vector.device.type == "cpu"
     assert named.error is None

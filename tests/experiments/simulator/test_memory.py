@@ -113,7 +113,7 @@ def test_a_large_model_resumes_from_spooled_checkpoints(treat_as_large, monkeypa
     check_resume(AllReduceSGD(), workers=2)
 
 
-def test_a_very_large_model_is_computed_serially(monkeypatch):
+def test_auto_evaluator_is_serial_for_a_very_large_model(monkeypatch):
     experiment = small_experiment(AsyncSGD(), problem=WIDE, evaluator="auto")
     assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "pool"
     monkeypatch.setattr(experiment_setup, "MAX_POOL_MODEL_BYTES", 1 << 20)

@@ -360,7 +360,7 @@ def test_messages_queued_at_a_server_are_lost_when_it_crashes():
 
 
 @pytest.mark.parametrize("latency", [0, 3, 100, 10_000])
-def test_a_long_ring_matches_its_transfers_one_by_one(latency):
+def test_ring_finish_times_of_90_nodes_match_simulating_each_transfer(latency):
     n = 90
     ready = [rank**3 % 997 for rank in range(n)]
     sizes = [8 + 4 * (chunk < 31) for chunk in range(n)]

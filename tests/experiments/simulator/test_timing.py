@@ -92,7 +92,7 @@ def test_small_model_with_cluster_shapes_is_timed_exactly_like_the_full_model(me
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_collectives_follow_their_closed_forms(algorithm):
+def test_all_reduce_time_of_a_7b_model_matches_the_cost_formula(algorithm):
     settings = {"parameters": "7B", "dtype": "bfloat16", "latency": "10ms", "workers": 16}
     run = simulate(m.AllReduceSGD(), steps=1, all_reduce=algorithm, **settings)
     assert run.metrics[-1].seconds == close(1 + cost(algorithm, 16, 14e9, 0.01, 1e9))
@@ -123,7 +123,7 @@ def test_message_size_of_a_custom_compressor_scales_with_the_model():
     assert set(run.trace.messages["bytes"]) == {72 + 0.5e9 + 4}
 
 
-def test_power_sgd_sends_the_factors_of_a_transformer():
+def test_power_sgd_step_time_follows_the_low_rank_factors_of_a_transformer():
     layers, width, rank = 32, 4096, 4
     settings = {"trained": ((20, 20),), "parameters": 12 * layers * width**2, "bandwidth": "1MB/s"}
     seconds = step_seconds(m.PowerSGD(rank=rank), **settings)
@@ -132,7 +132,7 @@ def test_power_sgd_sends_the_factors_of_a_transformer():
         assert sum(map(math.prod, transformer_shapes(parameters))) == parameters
 
 
-def test_barriers_and_scalars_do_not_scale():
+def test_bytes_of_barriers_and_scalar_all_reduces_do_not_grow_with_the_timed_model():
     class Logging(Method):
         async def step(self, node):
             gradient = await node.gradient()
@@ -165,7 +165,7 @@ def test_collectives_on_unequal_links_agree_with_message_passing(algorithm, link
     assert modelled.seconds - 1 == pytest.approx(passed.seconds - 1, rel=0.05)
 
 
-def test_nccl_crosses_a_backbone_like_a_ring():
+def test_nccl_all_reduce_across_two_sites_takes_as_long_as_the_ring():
     ring, nccl = (
         step_seconds(m.AllReduceSGD(), all_reduce=name, **GIGABYTE, **TWO_SITES)
         for name in ("ring", "nccl")
@@ -274,7 +274,7 @@ def test_optimizer_seconds_scale_from_cluster_shapes_to_cluster_parameters():
     assert step_seconds(m.SGD(), workers=1, **settings) == close(1.5)
 
 
-def test_transfers_cost_compute_time_only_during_a_gradient():
+def test_transfer_seconds_slow_a_worker_only_while_it_computes_a_gradient():
     settings = GIGABYTE | {"transfer_seconds": 0.05, "bandwidth": "10GB/s"}
     assert step_seconds(m.StochasticGradientPush(), **settings) == close(1.1)
     assert step_seconds(m.StochasticGradientPush(overlap=1), **settings) == close(1.05)
@@ -298,7 +298,7 @@ def test_work_and_gradients_of_a_node_never_overlap(method):
 
 
 @pytest.mark.parametrize(("kind", "at", "sent"), [("crash", "1050ms", 0), ("leave", "500ms", 1)])
-def test_a_held_message_is_lost_in_a_crash_but_sent_before_leaving(kind, at, sent):
+def test_message_awaiting_local_work_is_lost_in_a_crash_but_sent_before_leaving(kind, at, sent):
     faults = (Fault(kind=kind, rank=1, at=at),)
     messages = simulate(m.StochasticGradientPush(overlap=1), faults=faults, **WORK).trace.messages
     assert (messages["source"] == 1).sum() == sent

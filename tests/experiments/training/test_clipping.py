@@ -116,7 +116,7 @@ def test_clipped_real_run_equals_its_replay_and_its_simulation(method, clip_mean
     assert 0 < run.vector.norm() < 0.05
 
 
-def test_clipped_runs_share_neither_a_simulation_nor_an_optimizer_step():
+def test_clip_norm_prevents_batched_simulation_and_clip_mean_parameter_sharing():
     planned = small_experiment(AllReduceSGD(), workers=2, evaluator="auto")
     assert can_share([planned] * 2)
     assert not can_share([replace(planned, clip_norm=1.0)] * 2)

@@ -71,7 +71,7 @@ def test_gradient_backends_match_autograd(name, count):
 
 
 @pytest.mark.parametrize("name", ["serial", "vmap", "pool"])
-def test_a_dropped_job_does_not_disturb_the_others(name):
+def test_dropping_a_gradient_request_leaves_the_other_requests_answerable(name):
     evaluator, (first, dropped, late, last) = evaluators()[name], jobs(4)
     for job in (first, dropped, late, last):
         evaluator.ask(job)
@@ -139,7 +139,7 @@ def test_flat_optimizer_steps_are_bitwise_identical_to_torch(factory):
     assert torch.equal(vector, layout.flatten([p.detach() for p in module.parameters()]))
 
 
-def test_an_optimizer_with_step_hooks_keeps_them():
+def test_parameter_optimizer_runs_the_step_hooks_of_the_inner_optimizer():
     class Counting(torch.optim.SGD):
         def __init__(self, parameters):
             super().__init__(parameters, lr=0.1)

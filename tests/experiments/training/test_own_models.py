@@ -92,7 +92,7 @@ class Failing(nn.Module):
         return self.layer(inputs).mean((2, 3))
 
 
-def test_an_error_in_a_pool_of_threads_ends_the_run():
+def test_model_error_in_the_pool_evaluator_is_raised_to_the_caller():
     with pytest.raises(RuntimeError, match="out of order"):
         trained(problem(Failing, IMAGES), evaluator="pool")
 
@@ -220,7 +220,7 @@ def test_closure_over_a_module_works_only_if_the_factory_creates_new_modules():
 # Outputs and targets
 
 
-def test_one_output_for_two_classes_has_no_accuracy():
+def test_accuracy_is_nan_for_a_binary_classifier_with_one_output():
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
         return F.binary_cross_entropy_with_logits(outputs[:, 0], targets.float())
 

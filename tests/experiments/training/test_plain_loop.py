@@ -341,7 +341,7 @@ class DifferentUnderVmap(nn.Linear):
         return super().forward(inputs) * (1 if isinstance(self.weight, nn.Parameter) else 2)
 
 
-def test_vmap_is_checked_against_autograd():
+def test_vmap_gradients_that_differ_from_autograd_are_an_error():
     experiment = experiment_of(partial(DifferentUnderVmap, 4, 4), evaluator="vmap")
     assert "differ from those computed one at a time" in Simulation(experiment).run().error
     with pytest.raises(ValueError, match="gradients under vmap differ from autograd's"):
@@ -394,7 +394,7 @@ def own_weights(outputs, targets):
     )
 
 
-def test_a_loss_that_is_not_a_known_mean_is_noted_once(monkeypatch):
+def test_loss_that_depends_on_the_batch_size_gets_one_note(monkeypatch):
     experiment = experiment_of(mlp, own_weights, full_batch=True)
     run = Simulation(experiment).run()
     (note,) = run.notes
@@ -405,7 +405,7 @@ def test_a_loss_that_is_not_a_known_mean_is_noted_once(monkeypatch):
     assert note.startswith("full_batch: the gradient depends on its chunks of 9 samples: loss is")
 
 
-def test_a_metric_that_is_not_a_mean_is_noted():
+def test_metric_that_depends_on_the_batch_size_gets_a_note():
     experiment = experiment_of(mlp)
     problem = dataclasses.replace(experiment.problem, metrics={"top": lambda o, t: o.max()})
     (note,) = Simulation(dataclasses.replace(experiment, problem=problem)).run().notes

@@ -82,7 +82,7 @@ def assert_matches_serial(make_layer, *, concurrent):
         lambda: noisy,
     ],
 )
-def test_threads_sample_the_same_values_as_a_serial_run(make_layer):
+def test_random_layers_in_concurrent_threads_match_a_serial_run(make_layer):
     assert_matches_serial(make_layer, concurrent=True)
 
 

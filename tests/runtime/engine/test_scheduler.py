@@ -488,7 +488,7 @@ def test_exception_in_an_unawaited_task_ends_the_run(script):
     assert "on node 0 (fails) raised KeyError: 'lost'" in error_of(script(worker, workers=1))
 
 
-def test_roles_are_closed_when_the_run_is_over(script):
+def test_finally_blocks_of_roles_run_when_the_run_ends(script):
     closed = []
 
     async def worker(node):

@@ -119,7 +119,9 @@ def test_training_loop_over_gloo_matches_the_ring_and_replays(tmp_path: Path):
     ("all_reduce", "told"),
     [("nccl", "nccl requires cuda tensors, but the parameters are on cpu; use gloo")],
 )
-def test_a_backend_for_another_device_is_refused(all_reduce: AllReduce, told: str):
+def test_all_reduce_backend_that_does_not_match_the_device_is_refused(
+    all_reduce: AllReduce, told: str
+):
     with pytest.raises(ValueError, match=told):
         run_processes(experiment(AllReduceSGD(), 2, all_reduce))
     model = nn.Linear(2, 2)

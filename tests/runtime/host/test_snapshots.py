@@ -63,7 +63,7 @@ def test_single_role_computes_gradients_without_copying_the_parameters(begun):
     assert node.parameters.eq(-0.2).all()
 
 
-def test_gradient_point_that_only_its_role_can_change_is_not_copied(begun):
+def test_gradient_at_a_tensor_private_to_its_role_does_not_copy_the_tensor(begun):
     method = Elsewhere()
     host, _, _ = begun(method)
     assert host.serve_request()[1].snapshot is method.point

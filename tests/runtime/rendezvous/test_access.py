@@ -151,7 +151,9 @@ def test_security_mismatch_with_the_store_fails_immediately_with_the_reason(
         find_store(60, settings[client])("job")
 
 
-def test_a_rank_waits_for_a_store_that_closes_its_connections(serve, monkeypatch, capsys):
+def test_find_store_retries_if_the_connection_closes_before_the_handshake(
+    serve, monkeypatch, capsys
+):
     serve(Access())
     with pytest.raises(RunError, match=r"behind a port forwarder, or it has no secret, but this"):
         find_store(0.3, PRIVATE)("job")

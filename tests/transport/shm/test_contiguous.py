@@ -50,7 +50,7 @@ def test_mapped_tensor_equals_the_concatenated_pieces(sizes, width):
     pool.close()
 
 
-def test_whole_pages_are_not_copied():
+def test_concatenated_tensor_shares_whole_pages_with_its_pieces():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [5 * PAGE, 5 * PAGE + 100])
     whole = concatenate(mapper, pool, pieces)

@@ -79,7 +79,7 @@ def test_the_run_is_not_quiescent_until_a_departure_is_detected(replaced: bool):
     assert members.is_quiescent()
 
 
-def test_a_process_with_results_or_a_partial_message_is_not_silent():
+def test_heartbeat_timeout_exempts_a_process_with_results_or_a_partial_message():
     members = mocked(ADPSGD()).members
     first, second = members.all
     first.last_heartbeat = second.last_heartbeat = time.monotonic() - 50
@@ -180,7 +180,7 @@ def test_a_pause_is_abandoned_if_a_worker_stays_blocked():
 
 
 @pytest.mark.parametrize(("pause_id", "restored"), [(None, False), (7, True)])
-def test_a_process_told_to_proceed_is_not_restored_until_it_reports(pause_id, restored: bool):
+def test_restore_is_sent_only_if_the_processes_report_the_expected_pause(pause_id, restored: bool):
     coordinator = mocked(ADPSGD())
     report(coordinator, pausing=7, paused={0, 1})
     coordinator.state.restore = PendingRestore(

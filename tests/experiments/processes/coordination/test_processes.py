@@ -101,7 +101,7 @@ def test_the_others_finish_when_a_worker_is_killed(method: Method, tmp_path: Pat
     assert_replays(run, tmp_path)
 
 
-def test_a_killed_server_ends_every_process_and_is_named(tmp_path: Path):
+def test_a_killed_server_ends_the_run_with_an_error_that_names_it(tmp_path: Path):
     crash = Fault(kind="crash", rank=2, at=0.05)
     with no_timeout_expires():
         run = run_processes(experiment(AsyncSGD(), samples=160_000, faults=(crash,)), tmp_path)
@@ -118,7 +118,7 @@ def assert_speaks_of_one_model(run: Run) -> None:
     assert ExperimentSetup(run.experiment).evaluate(run.vector)["loss"] == run.metrics[-1].loss
 
 
-def test_a_synchronous_method_names_the_worker_it_lost(tmp_path: Path):
+def test_a_killed_worker_ends_a_synchronous_run_with_an_error_that_names_it(tmp_path: Path):
     crash = Fault(kind="crash", rank=1, at=0.05)
     planned = experiment(AllReduceSGD(), 3, samples=160_000, faults=(crash,))
     run = run_processes(planned, tmp_path)

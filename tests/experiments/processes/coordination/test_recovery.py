@@ -161,7 +161,7 @@ def test_a_checkpoint_of_another_method_is_refused(tmp_path: Path):
         run_processes(experiment(LocalSGD()), tmp_path, resume=checkpoint)
 
 
-def test_a_killed_server_is_restarted(tmp_path: Path):
+def test_killed_synchronous_server_rolls_the_run_back_and_the_result_is_unchanged(tmp_path: Path):
     crash = Fault(kind="crash", rank=2, at=0.06)
     run = run_processes(
         experiment(SyncSGD(), samples=9600, faults=(crash,)), tmp_path, checkpoint_every=0.02
@@ -208,7 +208,7 @@ def test_a_worker_joins_when_all_others_are_gone(method: Method, at: float, tmp_
     assert_replays(run, tmp_path)
 
 
-def test_a_run_ends_when_no_worker_is_left(tmp_path: Path):
+def test_a_run_fails_when_all_its_workers_are_killed(tmp_path: Path):
     crashes = tuple(Fault(kind="crash", rank=rank, at=0.1) for rank in (0, 1))
     run = run_processes(experiment(AsyncSGD(), samples=160_000, faults=crashes), tmp_path)
     assert run.error is not None

@@ -43,7 +43,7 @@ __all__ = ["nothing_left_behind"]
 # When parameters are shared
 
 
-def test_large_models_of_replicated_methods_are_shared():
+def test_large_model_of_a_replicated_method_is_eligible_for_parameter_sharing():
     assert may_share(ExperimentSetup(experiment()))
 
 

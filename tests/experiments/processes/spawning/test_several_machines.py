@@ -170,7 +170,7 @@ def test_socket_names_of_new_processes_cannot_be_guessed_from_their_parent(monke
         agent.result(timeout=60)
 
 
-def test_no_machine_waits_while_the_coordinator_evaluates(tmp_path: Path):
+def test_workers_keep_getting_budget_tokens_while_the_coordinator_evaluates(tmp_path: Path):
     reached: queue.SimpleQueue[str] = queue.SimpleQueue()
     planned = experiment(ADPSGD(), samples=100 * 16, evaluate_every=50 * 16, inject=True)
     cluster = replace(planned.cluster, compute=Constant(seconds=0.01))
@@ -246,7 +246,9 @@ def test_interrupt_under_torchrun_stops_all_ranks_and_saves_a_checkpoint(tmp_pat
     assert last.samples == run.metrics[-1].samples
 
 
-def test_torchrun_restart_resumes_although_only_one_agent_counts_it(port: int, tmp_path: Path):
+def test_torchrun_resumes_from_a_checkpoint_after_the_rank_of_one_agent_is_killed(
+    port: int, tmp_path: Path
+):
     agent = ["--nnodes", "2", "--max-restarts", "1"]
     agent += ["--nproc-per-node", "1", "--rdzv-backend", "c10d"]
     agent += ["--rdzv-endpoint", f"127.0.0.1:{port}", "-m", "offbeat", "run", "--method", "ADPSGD"]

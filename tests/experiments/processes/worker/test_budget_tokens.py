@@ -52,7 +52,7 @@ def test_each_token_of_a_limited_budget_is_taken_once() -> None:
     tokens.close()
 
 
-def test_unlimited_counter_keeps_the_tokens_of_killed_processes() -> None:
+def test_unlimited_budget_still_counts_the_tokens_taken_by_killed_processes() -> None:
     tokens = BudgetTokens(math.inf, taken=7)
     for _ in range(2):
         with processes(tokens, 2, most=5000) as taken:

@@ -124,7 +124,7 @@ def test_gradient_slower_than_its_injected_time_is_counted_as_late():
     assert mine.delay_counts == {0: DelayCounts(late=1, gradients=2)}
 
 
-def test_pad_returns_when_the_injector_ends():
+def test_ending_the_injector_interrupts_a_delay_in_progress():
     mine = delays()
     mine.injected(0)
     waiting = threading.Thread(target=mine.pad, args=(0, 0, 3600 * 10**9), daemon=True)
