@@ -23,7 +23,7 @@ from tests.support.loop_cases import (
 from tests.support.runtime import Left
 
 case = Cases()
-test_two_ranks = case.as_test(2)
+test_second_block_continues_the_method_on_two_ranks = case.as_test(2)
 
 
 def in_blocks(rank, method, *blocks):

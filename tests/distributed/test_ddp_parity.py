@@ -37,7 +37,7 @@ from tests.support.loop_cases import (
 )
 from tests.support.runtime import buffers
 
-test_two_ranks = case.as_test(2)
+test_ddp_scripts_give_the_same_result_under_distribute = case.as_test(2)
 
 
 @case
@@ -86,7 +86,7 @@ def a_wrapper_that_the_garbage_collector_has_frozen_is_disabled(rank):
 
 
 @case
-def unused_parameters(rank):
+def unused_parameters_match_ddp(rank):
     ddp = {"find_unused_parameters": True}
     against_ddp(rank, Experts, adamw, ddp=ddp)
     against_ddp(rank, lambda: Experts(8000), adamw, ddp=ddp)
@@ -95,7 +95,7 @@ def unused_parameters(rank):
 
 
 @case
-def memory_format_and_storage(rank):
+def parameters_keep_their_strides_and_their_own_storage(rank):
     def check(model):
         for p, original in zip(model.parameters(), convolutional().parameters(), strict=True):
             assert (p.stride(), p.untyped_storage().nbytes()) == (original.stride(), p.nbytes)
@@ -135,7 +135,7 @@ def buffers_agree(rank):
 
 
 @case
-def mixed_dtypes(rank):
+def mixed_dtypes_match_ddp(rank):
     against_ddp(rank, Mixed, adamw)
     against_ddp(rank, Mixed, sgd, clipped, sync_gradients=True)
 
@@ -146,7 +146,7 @@ def muon_and_adamw(model):
 
 
 @case
-def several_optimizers(rank):
+def several_optimizers_match_ddp(rank):
     against_ddp(rank, mlp, muon_and_adamw)
     against_ddp(rank, mlp, muon_and_adamw, method=methods.SyncSGD(servers=2))
     expected, model = DDP(mlp()), mlp()
@@ -159,7 +159,7 @@ def several_optimizers(rank):
 
 
 @case
-def sparse_gradients(rank):
+def sparse_gradients_match_ddp(rank):
     for make in (sparse_adam, sgd, lambda m: torch.optim.Adagrad(m.parameters())):
         against_ddp(rank, Embedded, make)
     against_ddp(rank, Embedded, sparse_adam, sync_gradients=True)
@@ -180,7 +180,7 @@ def mixed_dtypes_sparse_gradients_and_several_optimizers_resume(rank):
 
 
 @case
-def uneven_epochs(rank):
+def ranks_agree_after_uneven_epochs(rank):
     for method in (
         methods.AllReduceSGD(),
         methods.DiLoCo(local_steps=2),

@@ -17,7 +17,7 @@ from tests.support.runtime import consensus, nodes, transfer
 pytestmark = pytest.mark.slow
 
 case = Cases()
-test_three_ranks = case.as_test(3)
+test_sending_a_large_model_in_pieces_changes_no_result = case.as_test(3)
 
 
 def trained(rank, method):

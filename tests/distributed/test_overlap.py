@@ -33,7 +33,8 @@ from tests.support.runtime import reducer, startup
 
 DDP = nn.parallel.DistributedDataParallel
 two, three = Cases(), Cases()
-test_two_ranks, test_three_ranks = two.as_test(2), three.as_test(3)
+test_overlapped_communication_matches_ddp_on_two_ranks = two.as_test(2)
+test_overlapped_communication_matches_ddp_on_three_ranks = three.as_test(3)
 against_ddp = functools.partial(parity.against_ddp, sync_gradients=True)
 overlapped = functools.partial(distribute, sync_gradients=True)
 
@@ -112,7 +113,7 @@ def other_methods_communicate_between_steps(rank):
 
 @two
 @remote
-def ordinary_scripts(rank):
+def ordinary_scripts_match_ddp(rank):
     parity.clipping_the_mean(rank)
     parity.accumulation_with_a_scaler(rank)
     parity.uneven_inputs(rank)
@@ -124,13 +125,13 @@ def ordinary_scripts(rank):
 @two
 @three
 @remote
-def unused_parameters(rank):
+def unused_parameters_match_ddp(rank):
     against_ddp(rank, parity.Experts, adamw, ddp={"find_unused_parameters": True})
 
 
 @three
 @remote
-def gloo(rank):
+def gloo_backend_matches_ddp(rank):
     def loop(model, optimizer, rank):
         parity.clipped(model, optimizer, rank, range(2))
 
@@ -177,7 +178,7 @@ def overlap_is_suggested_once(rank):
 
 @two
 @remote
-def hooks_that_edit_gradients(rank):
+def hooks_that_edit_gradients_match_ddp(rank):
     def clamp(parameter):
         parameter.grad.data.clamp_(-0.01, 0.01)
 
@@ -205,7 +206,7 @@ class Repeated(nn.Sequential):
 
 @three
 @remote
-def reentrant_checkpointing_changes_a_bucket_that_was_sent(rank):
+def reentrant_checkpointing_that_changes_a_sent_bucket_matches_ddp(rank):
     expected = DDP(Repeated(nn.Module.__call__))
     train(expected, sgd(expected), rank)
     model = Repeated(functools.partial(checkpoint, use_reentrant=True))
@@ -236,7 +237,7 @@ def one_rank_skips_batches_whose_backward_fails(rank):
 
 @three
 @remote
-def nested_blocks_with_uneven_inputs(rank):
+def nested_blocks_with_uneven_inputs_match_ddp(rank):
     expected, model = (nn.Sequential(mlp(outputs=16), mlp()) for _ in range(2))
     with (wrapper := DDP(expected)).join():
         train(wrapper, sgd(expected), rank, range(2 * rank))

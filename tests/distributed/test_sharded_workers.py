@@ -40,7 +40,7 @@ pytestmark = pytest.mark.slow
 
 DDP = nn.parallel.DistributedDataParallel
 case = Cases()
-test_four_ranks = case.as_test(4)
+test_workers_of_two_ranks_match_workers_of_one_rank = case.as_test(4)
 
 
 def tensor_parallel():

@@ -14,7 +14,7 @@ from tests.support.loop_cases import Cases, backward, distribute, mlp, sgd
 from tests.support.runtime import broadcast_buffers, transfer, wait
 
 case = Cases()
-test_two_ranks = case.as_test(2)
+test_large_values_and_buffers_are_transferred_between_two_ranks = case.as_test(2)
 
 
 def values():
