@@ -155,6 +155,7 @@ def _differences(
     """
     names = dict.fromkeys(name for flat in flats for name in flat)
     names = [n for n in names if not any(is_within(n, field) for field in (*NOT_IN_NAMES, *hidden))]
+    # Values are comparable if they have the same key. A run's row has (name, key, value) triples.
     values_seen: dict[object, set[str]] = defaultdict(set)
     rows: list[list[tuple[str, object, str]]] = []
     for flat, category in zip(flats, categories, strict=True):
@@ -172,15 +173,22 @@ def _differences(
     ]
     for flat, varied in zip(flats, differences, strict=True):
         shared = [name for name in names if name not in varied and name != LR_SETTING]
-        for owner in (name for name, text in varied.items() if _is_class_label(text)):
-            changed = [
-                f"{name.rpartition('.')[2]}={label(flat[name])}"
-                for name in shared
-                if name.rpartition(".")[0] == owner and _is_non_default_number(flat, name)
-            ]
-            if changed:
-                varied[owner] += f"({', '.join(changed)})"
+        _append_shared_arguments(varied, flat, shared)
     return differences
+
+
+def _append_shared_arguments(
+    varied: dict[str, str], flat: Mapping[str, Any], shared: Sequence[str]
+) -> None:
+    """Extend each class name in `varied` by its non-default numbers among the `shared` settings."""
+    for owner in (name for name, text in varied.items() if _is_class_label(text)):
+        changed = [
+            f"{name.rpartition('.')[2]}={label(flat[name])}"
+            for name in shared
+            if name.rpartition(".")[0] == owner and _is_non_default_number(flat, name)
+        ]
+        if changed:
+            varied[owner] += f"({', '.join(changed)})"
 
 
 def _is_non_default_number(flat: Mapping[str, Any], name: str) -> bool:

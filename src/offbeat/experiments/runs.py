@@ -315,11 +315,34 @@ def load_run(directory: Path | str) -> Run:
         pop_format_version("run", record, "it")
         names, shapes = record["layout"]["names"], record["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
-        sizes = record["bytes"]
+        sizes = record["bytes"]  # The size of each file when saved, or None for a script's job.
         outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
     with _reading(folder / "experiment.yaml", sizes) as path:
         description = describe_saved(read_settings(path), record.get("description"))
         experiment = SavedExperiment(path, description)
+    metrics = _load_metrics(folder, record, sizes)
+    if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
+        raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
+    with _reading(folder / "trace.npz", sizes) as path:
+        trace = Trace.load(path)
+    vector, buffers = _load_model(folder, record, sizes, layout, is_script=description.is_script)
+    return Run(
+        experiment=experiment,
+        metrics=metrics,
+        trace=trace,
+        vector=vector,
+        layout=layout,
+        buffers=buffers,
+        fused_conv=record.get("fused_conv") is True,
+        summary=str(record.get("summary") or ""),
+        **outcome,
+    )
+
+
+def _load_metrics(
+    folder: Path, record: Mapping[str, Any], sizes: Mapping[str, int] | None
+) -> list[Metrics]:
+    """Read metrics.csv, and check against run.json (`record`) that it is not truncated."""
     with _reading(folder / "metrics.csv") as path:
         # A spreadsheet may have changed this file's size, so check it only if it looks truncated.
         if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in record):
@@ -327,13 +350,21 @@ def load_run(directory: Path | str) -> Run:
         metrics = read_metrics(path)
         if len(metrics) < (count := record.get("evaluations", 0)):
             raise ValueError(f"it has {len(metrics):,} rows, but had {count:,} when saved")
-    if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
-        raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
-    with _reading(folder / "trace.npz", sizes) as path:
-        trace = Trace.load(path)
+    return metrics
+
+
+def _load_model(
+    folder: Path,
+    record: Mapping[str, Any],
+    sizes: Mapping[str, int] | None,
+    layout: Layout,
+    *,
+    is_script: bool,
+) -> tuple[Tensor, dict[str, Tensor]]:
+    """Return the flat parameters and the buffers. `record` holds the contents of run.json."""
     state: dict[str, Tensor] = {}
     model_path = folder / "model.safetensors"
-    if description.is_script and ("dtype" in record or not model_path.exists()):
+    if is_script and ("dtype" in record or not model_path.exists()):
         # A script's job has no model. Its empty vector only records the dtype.
         with _reading(folder / "run.json"):
             dtype = vars(torch)[str(record.get("dtype", "float32")).removeprefix("torch.")]
@@ -341,21 +372,11 @@ def load_run(directory: Path | str) -> Run:
     else:
         with _reading(model_path, sizes) as path:
             state = load_file(path)
-            if description.is_script:  # Earlier versions stored the dtype as an empty tensor.
+            if is_script:  # Earlier versions stored the dtype as an empty tensor.
                 vector = state.pop("none")
             else:
                 vector = layout.flatten([state.pop(name) for name in layout.names])
-    return Run(
-        experiment=experiment,
-        metrics=metrics,
-        trace=trace,
-        vector=vector,
-        layout=layout,
-        buffers=state,
-        fused_conv=record.get("fused_conv") is True,
-        summary=str(record.get("summary") or ""),
-        **outcome,
-    )
+    return vector, state
 
 
 def require_finished(folder: Path) -> None:

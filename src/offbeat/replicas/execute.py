@@ -88,6 +88,7 @@ class _Stoppable(Simulation):
         self._rule = rule
 
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+        """Consult the rule after each of `Simulation`'s evaluations, except for the final one."""
         rows_before = len(self.metrics)
         super()._evaluate(now, final=final)
         is_new = not final and len(self.metrics) > rows_before

@@ -123,7 +123,10 @@ class ReplicaEvaluator(Evaluator):
 
 
 class ReplicaGradients(Gradients):
-    """Passes each gradient and its losses to `inspect`, which takes over the divergence check."""
+    """Passes each gradient and its losses to `inspect`, which takes over the divergence check.
+
+    `Simulation` calls `take` when a gradient is due, and checkpoints call `save` and `load`.
+    """
 
     def __init__(
         self,

@@ -55,6 +55,9 @@ class ReplicaSimulation(Simulation):
 
     The run of a replica that diverges or is stopped ends at that moment. Its coordinates stay in
     the stacked vectors, where elementwise methods never mix them with those of other replicas.
+
+    `Simulation.run` can return only one run, so the overrides of `_evaluate` and `_result` leave it
+    by raising `_AllEnded`. `run_all` then builds each replica's run from `_endings`.
     """
 
     def __init__(
@@ -134,6 +137,7 @@ class ReplicaSimulation(Simulation):
         return self._reductions.start(node, as_flat_tensor(values), group, tag)
 
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+        """Evaluate the running replicas when `Simulation` asks, and apply the stop rule."""
         for replica in self._measure(self._running, now, final=final):
             self._next_evaluation = self.computed * self._batch + self._interval
             rule = self._should_stop

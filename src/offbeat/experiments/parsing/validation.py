@@ -90,9 +90,8 @@ def validate_setting(
         if "class_path" not in value and "class_path" not in (old or {}):
             return _as_arguments(value, hint, name, old or {}, default)
     # Other types are left to jsonargparse. A dotted name still changes only its part of `old`.
-    if isinstance(
-        value, _Dotted
-    ):  # Wrap both under a dummy key, since `merge_settings` takes mappings.
+    if isinstance(value, _Dotted):
+        # Wrap both under a dummy key, since `merge_settings` takes mappings.
         return merge_settings({"": _parse_text(old, name)}, {"": value})[""]
     return copy.deepcopy(value)
 

@@ -3,6 +3,9 @@
 With `min_workers`, workers commit each all-reduce through a coordinator, so that they agree on
 which workers took part. A worker sends a `Request`, and the `Quorum` state machine answers with a
 `Verdict` that lists the current workers. This module adds latency and network partitions.
+
+`Quorum.members` take part in all-reduces, and those also in `loading` have yet to receive the
+training state from a peer. Workers in `waiting` have asked to join, and are not members yet.
 """
 
 from __future__ import annotations
@@ -84,8 +87,9 @@ class Coordinator:
         self._reply(self.quorum.remove(rank))
 
     def _reply(self, replies: list[tuple[int, Verdict]]) -> None:
+        """Send each verdict to its worker. Probes are answered here, on the worker's behalf."""
         for rank, verdict in replies:
-            if verdict.tag == PROBE:
+            if verdict.tag == PROBE:  # The quorum asks a worker which of its links are broken.
                 self._send(rank, partial(self._report, rank, verdict.epoch))
             else:
                 self._send(rank, partial(self._deliver, self._connected[rank], verdict))

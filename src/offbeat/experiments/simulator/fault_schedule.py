@@ -201,24 +201,29 @@ class FaultSchedule:
         except ModelLost:
             return
         self._reconnect(rank)
-        workers = [node for node in nodes if not node.is_server]
-        servers = [node for node in nodes if node.is_server]
-        first_round = 1 + max((other.round for other in workers), default=-1)
         node = simulation._place(rank, start)
-        node.round = first_round
-        node.requests = self._requests.get(rank, 0)
-        node.samples = max((other.samples for other in workers), default=0)
-        node.departed |= self.departed
-        node.first_round.update(nodes[0].first_round)
-        if servers:
-            node.versions = [server.version for server in servers]
-        elif workers:  # Copy the versions of the worker that is furthest ahead.
-            node.versions = list(max((other.versions for other in workers), key=min))
+        self._copy_progress(node, nodes)
+        first_round = node.round
         # With a synchronous method, allow one gradient for each round that remains.
         if self._whole_quota is not None:
             self.quota[rank] = node.requests + self._whole_quota - first_round
+        # Tell every node that this worker is present from that round on.
         for other in [*nodes, node]:
             other.first_round[rank] = first_round
             other.departed.discard(rank)
         self.departed.discard(rank)
         simulation.scheduler.begin(node)
+
+    def _copy_progress(self, node: Node, peers: list[Node]) -> None:
+        """Set a joining worker's round, counters and known departures from the live nodes."""
+        workers = [peer for peer in peers if not peer.is_server]
+        servers = [peer for peer in peers if peer.is_server]
+        node.round = 1 + max((other.round for other in workers), default=-1)
+        node.requests = self._requests.get(node.rank, 0)  # Continue its sequence of minibatches.
+        node.samples = max((other.samples for other in workers), default=0)
+        node.departed |= self.departed
+        node.first_round.update(peers[0].first_round)
+        if servers:
+            node.versions = [server.version for server in servers]
+        elif workers:  # Copy the versions of the worker that is furthest ahead.
+            node.versions = list(max((other.versions for other in workers), key=min))

@@ -51,6 +51,7 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
 def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states: float) -> float:
     """Return a low estimate of host memory, for an optimizer with `states` values per parameter."""
     method, gradients = setup.experiment.method, setup.experiment.gradients
+    # Workers that are `built` hold a model. `active` ones also compute gradients at the same time.
     built = len(setup.workers)
     active = min(method.active_workers(built), gradients)
     if on_demand:

@@ -119,6 +119,7 @@ class Simulation(Executor):
         """Why the run is ending, such as "samples" or "error", or None while it continues."""
         self.on_departure: Callable[[Node], None] = _ignore
         self.inputs: Inputs | None = None
+        """The recorder while a checkpoint is taken, or the replay while one is loaded."""
         self._progress = progress
         self._initial = initial
         self._granted = 0
@@ -130,10 +131,13 @@ class Simulation(Executor):
         self._allowed = experiment.gradients
         """The number of gradients that the budget allows."""
         self._waiting_since: dict[int, int] = {}
+        """The time at which each waiting node began to wait, by rank."""
         self._all_reduce = ALGORITHMS[cluster.all_reduce]
         # The analytical cost of a collective is exact only if all links are the same.
         self._priced = cluster.collectives == "priced" and cluster.uniform
         self.costs = self._make_costs() if cluster.timed else None
+        """Accounts for the time of work other than gradients, if the cluster models it."""
+        # `post` delivers messages, and `meetings` completes collectives without any messages.
         self.post, self.meetings = self._make_post_and_collectives()
         self.post.build = self._build if self._on_demand else None
         self.fault_schedule = FaultSchedule(self, cluster, experiment.quota)
@@ -378,6 +382,7 @@ class Simulation(Executor):
         return self._granted >= self._allowed
 
     def _result(self, error: str | None) -> Run:
+        """Evaluate the final model, check it for divergence and return the run."""
         self._evaluate(self._last_change, final=True)
         if error is None and (error := divergence_error(self.metrics)) is not None:
             self.stop = "error"
@@ -506,6 +511,7 @@ class Simulation(Executor):
     def all_reduce(
         self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
     ) -> Awaitable[Tensor]:
+        """Average `values` with timed buckets, with a cost model, or else with real messages."""
         flat = as_flat_tensor(values).detach()
         if not self._is_stable(node):
             flat = flat.clone()

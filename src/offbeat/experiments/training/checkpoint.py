@@ -74,7 +74,7 @@ class Extent(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Checkpoint:
-    """The state of a run with every worker between two rounds.
+    """The state of a run, with each node as it was between two rounds.
 
     Args:
         experiment: The experiment's configuration, as stored in YAML.
@@ -83,14 +83,14 @@ class Checkpoint:
         tickets: Budget tokens used, which is the number of gradients computed by all workers.
         steps: Gradients applied so far, by all nodes.
         bytes: Bytes sent so far.
-        metrics: The evaluations so far.
+        metrics: The evaluations so far. A simulation stores only the last one here.
         nodes: The ranks of the live nodes.
         every: The run's checkpoint interval in seconds, or None if checkpointing is off.
         versions: The package versions and architecture, which affect numerical results.
         path: The checkpoint's directory, or None if it is only in memory.
         states: Node states, by rank, that override those in the directory.
-        history: The part of a simulation's history file that holds all but its last evaluation.
-            None for a real run.
+        history: The part of a simulation's history file that holds its trace and evaluations so
+            far. None for a real run.
         inputs: Checksums of a simulation's files, code and data.
         simulator_format: The version of a simulation's own files.
     """
@@ -188,6 +188,7 @@ def next_pause(statuses: Sequence[Status], method: Method) -> int | dict[int, in
         If the result equals the current pause point, some workers need a message that comes later
         or never; resume the run and retry later.
     """
+    # A worker is `stuck` if it is blocked in the middle of a round, other than by the budget.
     stuck = any(status.stuck for status in statuses)
     if stuck and method.unequal_rounds:
         return {rank: round + 1 for status in statuses for rank, round in status.rounds.items()}

@@ -226,12 +226,29 @@ class ExperimentSetup:
         keeps_small = self.experiment.method.keeps_small_shards or isinstance(partition, ByGroup)
         min_size = 1 if full_batch or keeps_small else size
         if type(partition) is IID and workers <= len(train):
+            # Shuffle all samples as one shard, and cut that into nearly equal parts.
             parts, sizes = even_parts(self._partition_data(partition, 1)[0], workers)
             topped_up = []  # No shard has samples to spare.
         else:
             parts, topped_up = top_up(self._partition_data(partition, workers), min_size)
             sizes = [part.numel() for part in parts]
         notes = [_top_up_note(topped_up, min_size)] if topped_up else []
+        smallest = min(sizes)
+        notes += self._partition_notes(partition, smallest, max(sizes))
+        seed = self.experiment.seed
+
+        def batches(rank: int) -> Batches:
+            worker_batch_size = sizes[rank] if full_batch else max(min_size, min(size, sizes[rank]))
+            return Batches(parts[rank], worker_batch_size, seed, rank)
+
+        if smallest < min_size:
+            # There were too few samples to top up every shard. Let `Batches` raise its error now.
+            batches(next(rank for rank, count in enumerate(sizes) if count < min_size))
+        return LazyList(workers, batches), notes
+
+    def _partition_notes(self, partition: Partition, smallest: int, largest: int) -> list[str]:
+        """Return notes if a partition ignores sample IDs or groups, or its shards differ a lot."""
+        notes: list[str] = []
         is_custom = not type(partition).__module__.startswith("offbeat.")
         if is_custom and self.data.indices is not None and not accepted_identifiers(partition):
             notes.append(
@@ -243,22 +260,12 @@ class ExperimentSetup:
                 f"partition: {type(partition).__name__} ignores the problem's groups; to keep each "
                 "group on one worker, use --partition ByGroup"
             )
-        smallest, largest = min(sizes), max(sizes)
         if largest >= UNEQUAL_RATIO * smallest and not self.experiment.method.weights_by_samples:
             notes.append(
                 f"partition: shards of {smallest:,} to {largest:,} samples count equally, so "
                 "training minimizes the mean of the workers' losses, not the loss over all samples"
             )
-        seed = self.experiment.seed
-
-        def batches(rank: int) -> Batches:
-            worker_batch_size = sizes[rank] if full_batch else max(min_size, min(size, sizes[rank]))
-            return Batches(parts[rank], worker_batch_size, seed, rank)
-
-        if smallest < min_size:
-            # There were too few samples to top up every shard. Let `Batches` raise its error now.
-            batches(next(rank for rank, count in enumerate(sizes) if count < min_size))
-        return LazyList(workers, batches), notes
+        return notes
 
     def _partition_data(self, partition: Partition, workers: int) -> list[Tensor]:
         """Return the indices of each worker's training samples."""

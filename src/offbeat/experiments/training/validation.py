@@ -74,27 +74,19 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
             a buffer or a frozen parameter.
     """
     name = type(problem).__name__
-    for part in ("train", "test"):
-        if not len(getattr(data, part)):
-            raise ValueError(f"{name}: the {part} split is empty")
-    try:
-        require_reestimable(module)
-    except ValueError as error:
-        raise ValueError(f"{name}: {error}") from None
-    loader = BatchLoader(data, str(_device(module)))
-    inputs, _ = loader.read(_minibatch_indices(problem, data.train), seed=0)
-    second_inputs, targets = loader.read(
-        _minibatch_indices(problem, data.train, problem.batch_size), seed=0
-    )
+    _require_data_and_batch_norm(name, module, data)
+    inputs, second_inputs, targets = _two_minibatches(problem, module, data)
     with _preserving_generators(module), GlobalRandomState(0).active():
         states_before, constants_before = _generator_states(module), _copy_constants(module)
         numpy_and_python_states = comparable_random_state()[1:]
+        # The first pass shows whether the model draws from PyTorch's generators.
         with written_parameters(module) as written:
             _checked_forward(problem, module, inputs)
         draws = not all(map(torch.equal, states_before, _generator_states(module)))
         # The first pass may create buffers, such as a mask. They must not change afterwards.
         constants_after_first, numbers = _copy_constants(module), python_numbers(module)
         _require_unchanged(name, constants_before, constants_after_first)
+        # The second pass shows which attributes keep changing, and whether values are read.
         with written_parameters(module) as written_later, ValueReads() as reads:
             outputs = _checked_forward(problem, module, second_inputs)
         _require_unchanged(name, constants_after_first, _copy_constants(module))
@@ -110,11 +102,8 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     trained = trained_parameters(module)
     # The model can branch on tensor values, on attributes that change, or on random numbers.
     branches = reads.has_read_values or bool(untraceable)
-    untraceable += [
-        f"{n or 'the model'} has a gradient hook"
-        for n, part in (*trained, *module.named_modules())
-        if has_gradient_hooks(part)
-    ]
+    untraceable += _describe_gradient_hooks(module)
+    # The parameters that the loss depends on. They may include some that the model does not own.
     used_shapes = {
         id(p): tuple(p.shape) for p in gradient_leaves(loss) if isinstance(p, nn.Parameter)
     }
@@ -128,6 +117,35 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
         branches=branches,
         foreign=[shape for key, shape in used_shapes.items() if key not in model_parameter_ids],
     )
+
+
+def _require_data_and_batch_norm(name: str, module: nn.Module, data: Data) -> None:
+    """Raise ValueError for an empty split, or batch norm whose statistics cannot be estimated."""
+    for part in ("train", "test"):
+        if not len(getattr(data, part)):
+            raise ValueError(f"{name}: the {part} split is empty")
+    try:
+        require_reestimable(module)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
+
+
+def _two_minibatches(problem: Problem, module: nn.Module, data: Data) -> tuple[Any, Any, Any]:
+    """Return the inputs of the first two training minibatches, and the targets of the second."""
+    loader = BatchLoader(data, str(_device(module)))
+    inputs, _ = loader.read(_minibatch_indices(problem, data.train), seed=0)
+    second_inputs, targets = loader.read(
+        _minibatch_indices(problem, data.train, problem.batch_size), seed=0
+    )
+    return inputs, second_inputs, targets
+
+
+def _describe_gradient_hooks(module: nn.Module) -> list[str]:
+    return [
+        f"{name or 'the model'} has a gradient hook"
+        for name, part in (*trained_parameters(module), *module.named_modules())
+        if has_gradient_hooks(part)
+    ]
 
 
 def require_no_self_updates(problem: Problem, module: nn.Module, behavior: Behavior) -> None:

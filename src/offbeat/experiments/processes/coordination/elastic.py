@@ -8,6 +8,9 @@ coordinator tracks as a `Member`. A lost worker is replaced in four steps:
     2. `_start_replacement` starts a new process, locally or through another machine's agent.
     3. `_advance_start` sends that process its peers' addresses once it has built its model.
     4. `_advance_start` starts it once it is connected. It then gets its state from a peer.
+
+`Quorum.members` are the ranks that take part in all-reduces, and `waiting` are those that have
+asked to join. `expelled` are those that the quorum has just removed for their broken connections.
 """
 
 from __future__ import annotations
@@ -148,7 +151,10 @@ class ElasticRecovery(Recovery):
                 self._start_replacement(member)
 
     def _continue_without(self, member: Member) -> None:
-        """Remove a lost worker from the quorum and from its peers, and count the failure."""
+        """Remove a lost worker from the quorum and from its peers, and count the failure.
+
+        `Recovery.remove` calls this override for a worker that has exited or disconnected.
+        """
         self._server.remove(member.host)
         if self._state.is_over:
             return
@@ -198,6 +204,7 @@ class ElasticRecovery(Recovery):
     def _require_quorum(self) -> None:
         """Raise RunError if the training state is lost, or the wait for workers has timed out."""
         quorum, now = self._quorum, time.monotonic()
+        # Lost: no worker holds the training state. Blocked: an all-reduce needs more workers.
         with self._server.lock:
             is_lost, is_blocked, problem = quorum.lost, quorum.blocked, quorum.shortfall()
         # Fail only once all removed processes have departed, so that the notes say how they ended.

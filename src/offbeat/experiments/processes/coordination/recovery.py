@@ -217,14 +217,13 @@ class Recovery:
         self._state.restore.resend()
 
     def _advance_restore(self, restore: PendingRestore) -> None:
-        """Over several calls, wait for the new processes, send the states, and start training."""
+        """Over several calls, wait for the new processes, send the states, and start training.
+
+        The states are first sent once the run is quiescent, which sets `restore.begun`. A later
+        change in membership clears `restore.is_sent`, and they are then sent again.
+        """
         members = self._members
-        timed_out = time.monotonic() > restore.deadline
-        overdue = [m for m in self._new_members() if timed_out and _is_still_starting(m, restore)]
-        for member in self._new_members():
-            if member.failure is not None or member in overdue:
-                reason = member.failure or f"timed out after {restore.timeout:.0f} s"
-                self._handle_failed_start(member, reason)
+        self._handle_failed_starts(restore)
         if any(_is_still_starting(member, restore) for member in self._new_members()):
             return
         if time.monotonic() > restore.deadline:
@@ -250,6 +249,15 @@ class Recovery:
     def _new_members(self) -> list[Member]:
         """Return the processes that become live when the restore completes."""
         return [m for m in self._members.all if m.is_starting and not m.is_joining]
+
+    def _handle_failed_starts(self, restore: PendingRestore) -> None:
+        """Handle each new process that has failed, or is still starting after the deadline."""
+        timed_out = time.monotonic() > restore.deadline
+        overdue = [m for m in self._new_members() if timed_out and _is_still_starting(m, restore)]
+        for member in self._new_members():
+            if member.failure is not None or member in overdue:
+                reason = member.failure or f"timed out after {restore.timeout:.0f} s"
+                self._handle_failed_start(member, reason)
 
     def _handle_failed_start(self, member: Member, reason: str) -> None:
         """Continue without a new process that failed to start, or restart it."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from ....core.method import ModelLost
 from ....core.trace import Trace
+from ....runtime.engine.status import Status
 from ...runs import Run
 from ...training.divergence import divergence_error, rising_loss_notes
 from .member import Member
@@ -26,24 +27,10 @@ def build_run(
     finished = [member for member in members if member.has_results and member.absence is None]
     nodes = [snapshot for member in finished for snapshot in member.snapshots or []]
     statuses = [member.status for member in finished if member.status is not None]
-    trace = Trace()
-    for member in members:
-        if member.trace is not None:
-            trace.merge(member.trace)
-    # End at the last gradient or evaluation, since a resumed run may have computed no gradient.
-    evaluated_at = evaluations.metrics[-1].seconds if evaluations.metrics else 0.0
-    gradient_ends_ns = [
-        int(trace.gradients["end_ns"].max(initial=0)),
-        *(status.latest for status in statuses),
-    ]
-    seconds = max(evaluated_at, max(gradient_ends_ns) / 1e9)
-    more_notes, survivors = list[str](), [node.rank for node in nodes]
-    # If any process truncated its trace, end the merged trace at the earliest such time.
-    trace_ends = [member.trace.until for member in members if member.trace is not None]
-    cuts = [end for end in trace_ends if end is not None]
-    if cuts:
-        trace.cut(min(cuts))
-        more_notes.append(f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size")
+    trace = _merge_traces(members)
+    seconds = _end_seconds(state, trace, statuses)
+    more_notes = _cut_if_truncated(trace, members)
+    survivors = [node.rank for node in nodes]
     try:
         vector = evaluations.measure(seconds, nodes, statuses)
     except ModelLost as lost:  # Fall back to the last model that was evaluated or restored.
@@ -60,13 +47,7 @@ def build_run(
         stop = "error"
     if error is None and (error := divergence_error(evaluations.metrics)) is not None:
         stop = "error"
-    more_notes += [
-        f"worker {rank}: {counts.late:,} of {counts.gradients:,} gradients took longer than the "
-        "injected compute time"
-        for member in members
-        for rank, counts in sorted(member.delay_counts.items())
-        if counts.late
-    ]
+    more_notes += _late_gradient_notes(members)
     run = Run(
         experiment=setup.experiment,
         mode="processes",
@@ -82,3 +63,42 @@ def build_run(
         notes=[*setup.notes, *notes, *more_notes, *rising_loss_notes(evaluations.metrics)],
     )
     return run, survivors
+
+
+def _merge_traces(members: Sequence[Member]) -> Trace:
+    trace = Trace()
+    for member in members:
+        if member.trace is not None:
+            trace.merge(member.trace)
+    return trace
+
+
+def _end_seconds(state: RunState, trace: Trace, statuses: Sequence[Status]) -> float:
+    """Return the time of the last gradient or evaluation. A resumed run may have no gradient."""
+    metrics = state.evaluations.metrics
+    evaluated_at = metrics[-1].seconds if metrics else 0.0
+    gradient_ends_ns = [
+        int(trace.gradients["end_ns"].max(initial=0)),
+        *(status.latest for status in statuses),
+    ]
+    return max(evaluated_at, max(gradient_ends_ns) / 1e9)
+
+
+def _cut_if_truncated(trace: Trace, members: Sequence[Member]) -> list[str]:
+    """If a process truncated its trace, end `trace` at the earliest such time and return a note."""
+    trace_ends = [member.trace.until for member in members if member.trace is not None]
+    cuts = [end for end in trace_ends if end is not None]
+    if not cuts:
+        return []
+    trace.cut(min(cuts))
+    return [f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size"]
+
+
+def _late_gradient_notes(members: Sequence[Member]) -> list[str]:
+    return [
+        f"worker {rank}: {counts.late:,} of {counts.gradients:,} gradients took longer than the "
+        "injected compute time"
+        for member in members
+        for rank, counts in sorted(member.delay_counts.items())
+        if counts.late
+    ]

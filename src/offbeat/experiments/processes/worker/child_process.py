@@ -84,21 +84,7 @@ class Child:
         self._last_status: Status | None = None
         self._events = 0
         """The value of `Host.events` at the previous tick."""
-        self._handlers: dict[type, Callable[[Any], None]] = {
-            control.TakeSnapshots: self._take_snapshots,
-            control.Slow: self._set_slowdown,
-            control.GrantTokens: self._receive_tokens,
-            control.Leave: lambda _: self.host.leave(),
-            control.Pause: lambda message: self.host.pause(message.at_round, message.pause_id),
-            control.Capture: self._capture,
-            control.Proceed: lambda _: self.host.proceed(),
-            control.Restore: self._restore,
-            control.Start: self._begin,
-            control.Stop: lambda _: self._stop(),
-            control.Finish: lambda _: self.host.finish(),
-            control.Close: lambda _: self._may_close.set(),
-            control.Abort: lambda _: exit_immediately(1),
-        }
+        self._handlers = self._command_handlers()
         self.host = Host(
             self.experiment.method,
             self.setup.hosts,
@@ -126,6 +112,24 @@ class Child:
             self._handlers[control.Evict] = lambda message: elastic.evict(
                 message.rank, message.incarnation
             )
+
+    def _command_handlers(self) -> dict[type, Callable[[Any], None]]:
+        """Return the handler for each type of command that may arrive during training."""
+        return {
+            control.TakeSnapshots: self._take_snapshots,
+            control.Slow: self._set_slowdown,
+            control.GrantTokens: self._receive_tokens,
+            control.Leave: lambda _: self.host.leave(),
+            control.Pause: lambda message: self.host.pause(message.at_round, message.pause_id),
+            control.Capture: self._capture,
+            control.Proceed: lambda _: self.host.proceed(),
+            control.Restore: self._restore,
+            control.Start: self._begin,
+            control.Stop: lambda _: self._stop(),
+            control.Finish: lambda _: self.host.finish(),
+            control.Close: lambda _: self._may_close.set(),
+            control.Abort: lambda _: exit_immediately(1),
+        }
 
     def run(self) -> None:
         """Connect to the coordinator and the peers, train, send the results and disconnect."""
@@ -164,12 +168,23 @@ class Child:
 
     def _connect(self, message: control.Connect) -> control.Connect | control.Start:
         """Connect to the peers, create the nodes and return the next command."""
+        if (newer := self._connect_to_peers(message)) is not None:
+            return newer
+        self._create_nodes(message)
+        self.send(control.SetupDone(sequence=message.sequence))
+        return self._await_command(control.Start, control.Connect)
+
+    def _connect_to_peers(self, message: control.Connect) -> control.Connect | None:
+        """Return None once connected, or a newer `Connect` if one arrives after a failed attempt.
+
+        `message.running` lists the peers that are already training, if this process starts late.
+        """
         deadline = time.monotonic() + message.timeout
         while True:
             try:
                 timeout = RETRY_TIMEOUT if message.running else message.timeout
                 self.host.connect(message.addresses, timeout=timeout, there=message.running)
-                break
+                return None
             except ConnectionError as error:
                 if not message.running:  # Only a process that starts late tries again.
                     raise
@@ -184,9 +199,6 @@ class Child:
                 except queue.Empty:
                     if time.monotonic() >= deadline:
                         raise error from None
-        self._create_nodes(message)
-        self.send(control.SetupDone(sequence=message.sequence))
-        return self._await_command(control.Start, control.Connect)
 
     def _rejoin(self, message: control.Rejoin) -> control.Start:
         """Connect to the running workers and add a node that will get its state from one."""
@@ -240,7 +252,7 @@ class Child:
         while (served := host.serve_request()) is not None:
             task, request = served
             if (token := self.tokens.take()) is None:
-                host.park(task)
+                host.park(task)  # The budget is spent, so leave the request unanswered.
                 continue
             began_ns, rank = host.elapsed, task.node.rank
             injected = delays.injected(rank) if inject else None

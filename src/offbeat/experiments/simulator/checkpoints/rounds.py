@@ -88,7 +88,9 @@ class Log:
     surroundings: Surroundings
     round: int
     changes: int
+    """The number of writes to the node's parameters so far."""
     next_task: int
+    """The id that the scheduler will give the node's next task."""
     idle: list[int]
     """The ids of the roles that had already begun to wait for their round's first input."""
     membership: dict[str, Any]
@@ -125,6 +127,9 @@ class Recorder:
 
     A task from an earlier round cannot be replayed. A log that begins while one is running
     records its `Effects` instead, and is complete once the task has been awaited.
+
+    The recorder installs itself as `Simulation.inputs`, so the simulation passes each new task to
+    `watched` and each outside value through `read`. A watched task calls `step` when it resumes.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -191,6 +196,7 @@ class Recorder:
         return task.request
 
     def forget(self, rank: int) -> None:
+        """Stop recording a node whose main role was closed, as when the node departs."""
         self._drop_log(rank)
         self._stop_waiting_for(rank)
 
@@ -298,6 +304,7 @@ class Recorder:
 
 def _is_idle(task: Task) -> bool:
     """Return whether a role awaits its round's first input, so that the round can be restarted."""
+    # A task is `fresh` until it receives, sends or starts anything in its current round.
     return task.is_role and task.fresh and isinstance(task.waiting, Receive | Sleep)
 
 
@@ -311,6 +318,7 @@ class _ObservedCoroutine:
     ) -> None:
         self.recorder, self.node, self.id, self.inner = recorder, node, id, inner
         self.request: Any = None
+        """The object that the task awaited last."""
 
     def advance(self, value: Any, error: BaseException | None) -> None:
         self.request = self.inner.send(value) if error is None else self.inner.throw(error)
@@ -331,6 +339,7 @@ class Replay:
     """Rebuilds nodes in a simulation that has not begun.
 
     Replayed tasks send messages and schedule events again. `state.load` overwrites all of those.
+    During a replay, this object is `Simulation.inputs`, so that `read` returns the logged values.
     """
 
     def __init__(self, simulation: Simulation) -> None:

@@ -17,7 +17,11 @@ from .costs import Costs
 
 
 class TimedPost(Post):
-    """Holds each message until its sender has finished the work that precedes it."""
+    """Holds each message until its sender has finished the work that precedes it.
+
+    `Post` calls the overrides below: `_submit` when a message is sent, `_record` when it arrives or
+    is lost, and `_drop_waiting` when its sender crashes or rejoins.
+    """
 
     def __init__(self, costs: Costs, *args: Any) -> None:
         super().__init__(*args)
