@@ -324,6 +324,7 @@ class MethodTrainer(RankTrainer):
 
     def require_training(self, what: str) -> None:
         if self.phase is not Phase.TRAINING or self.stepper.pending is None:
+            # The worker has no pending gradient request if an exception interrupted a step.
             has_failed = not self.has_ended and self.stepper.pending is None
             raise RunError(f"{what} {REFUSALS[Phase.STOPPED if has_failed else self.phase]}")
 

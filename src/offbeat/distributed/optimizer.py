@@ -382,7 +382,8 @@ class DistributedOptimizer(Optimizer):
     def consensus(self) -> Generator[nn.Module]:
         """Temporarily load the consensus model into the module, for evaluation or export.
 
-        This is a collective: every rank must enter it. All ranks get rank 0's buffers. The local
+        This is a collective: every rank must enter it. All ranks get rank 0's buffers or, if a
+        synchronous method's inputs were uneven, those of the rank that trained longest. The local
         parameters and buffers are restored on exit.
 
         Yields:

@@ -82,20 +82,7 @@ def revise_plan(
     """
     sizes = divide(batch_size, plan.speeds or (1.0,) * len(timings), least, most)
     slowest = max(range(len(timings)), key=lambda rank: timings[rank].median)
-    # After the first change, check that a smaller batch has made the slowest rank faster.
-    if plan.equal_seconds is not None:
-        low_ratio = timings[slowest].low / plan.equal_seconds
-        high_ratio = timings[slowest].high / plan.equal_seconds
-        is_unchanged = low_ratio > 1 / NOISE_FACTOR and high_ratio < NOISE_FACTOR
-        if is_unchanged and sizes[slowest] <= 0.75 * batch_size:
-            raise CannotBalance(
-                f"rank {slowest} is as slow with {sizes[slowest]} samples as with {batch_size}; "
-                "an asynchronous method with shared batches would not wait for it"
-            )
-        if (
-            high_ratio <= 1 / NOISE_FACTOR or low_ratio >= NOISE_FACTOR
-        ):  # The time has changed, so stop checking.
-            plan = replace(plan, equal_seconds=None)
+    plan = _check_first_change(plan, slowest, timings[slowest], sizes[slowest], batch_size)
     measured_speeds = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
     typical_speed = statistics.median_high(measured_speeds)
     # Treat speeds close to the typical one as equal, because such differences are noise.
@@ -116,6 +103,26 @@ def revise_plan(
         return replace(plan, speeds=None, equal_seconds=None)
     equal_seconds = timings[slowest].median if plan.speeds is None else plan.equal_seconds
     return replace(plan, speeds=speeds, equal_seconds=equal_seconds)
+
+
+def _check_first_change(
+    plan: Plan, slowest: int, timing: Timing, size: int, batch_size: int
+) -> Plan:
+    """Raise CannotBalance if a much smaller batch has not changed the slowest rank's step time.
+
+    Return the plan, without `equal_seconds` once that time has clearly changed, to end this check.
+    """
+    if plan.equal_seconds is None:
+        return plan
+    low_ratio, high_ratio = timing.low / plan.equal_seconds, timing.high / plan.equal_seconds
+    is_unchanged = low_ratio > 1 / NOISE_FACTOR and high_ratio < NOISE_FACTOR
+    if is_unchanged and size <= 0.75 * batch_size:
+        raise CannotBalance(
+            f"rank {slowest} is as slow with {size} samples as with {batch_size}; "
+            "an asynchronous method with shared batches would not wait for it"
+        )
+    has_changed = high_ratio <= 1 / NOISE_FACTOR or low_ratio >= NOISE_FACTOR
+    return replace(plan, equal_seconds=None) if has_changed else plan
 
 
 def _min_gain(plan: Plan, timed_steps: int) -> float:

@@ -198,10 +198,7 @@ class Checkpoints:
             if dcp.is_called_by_dcp():
                 return self._save_for_dcp()
             saved = self._header(steps)
-            part = self._vote.require() if exact else None
-            if exact is None:
-                with suppress(RankGone):  # A portable state dict needs no other rank.
-                    part = self._vote.attempt()
+            part = self._take_snapshot(exact=exact)
             if part is not None:
                 part = part if in_consensus else self._add_loop_changes(part)
                 scaled_steps = self.gradients.scaled_steps
@@ -218,6 +215,14 @@ class Checkpoints:
         if applies_mean_gradient(self._method):
             return result  # Such a method has no state of its own to embed.
         return embed_method_state(result, saved, self.trained.named)
+
+    def _take_snapshot(self, *, exact: bool | None) -> Part | None:
+        """Return this rank's part of an exact snapshot, or None if it is unwanted or impossible."""
+        part = self._vote.require() if exact else None
+        if exact is None:
+            with suppress(RankGone):  # A portable state dict needs no other rank.
+                part = self._vote.attempt()
+        return part
 
     def capture_stopped_state(self, steps: int) -> StoppedState:
         """Capture the method state that `state_dict()` needs after training has stopped."""
@@ -366,25 +371,29 @@ class Checkpoints:
 
         With `keeps_weights`, the module's parameters take precedence over the saved ones.
         """
-        rewinder, paused = self.rank_host.rewinder, self.rank_host.quiescence.paused
         restored = self._check_and_restore(state_dict, exact=not keeps_weights)
         with self.collective():
             with self.ending_on_error():
                 is_exact = all_have_parts(self._channel, state_dict, has_part=restored is not None)
             if is_exact and restored is not None:
-                with self.ending_on_error(), paused(_LOAD):
-                    groups = self.optimizer.param_groups
-                    for group, saved in zip(groups, state_dict["param_groups"], strict=True):
-                        group.update(hyperparameters(saved))
-                    rewinder.replace(restored)
-                    self._restore_settings(state_dict["changed"])
-                self.gradients.scaled_steps = state_dict["scaled_steps"]
-                self.restart()
+                self._load_exact(state_dict, restored)
             else:
                 del restored  # Free these nodes before creating new ones.
                 with self.ending_on_error():
                     portable = self._broadcast_portable(state_dict, keeps_weights=keeps_weights)
                     self._load_portable(portable)
+
+    def _load_exact(self, state_dict: Mapping[str, Any], restored: Scheduler) -> None:
+        """Switch to the restored nodes and their hyperparameters while all ranks pause."""
+        rewinder, paused = self.rank_host.rewinder, self.rank_host.quiescence.paused
+        with self.ending_on_error(), paused(_LOAD):
+            groups = self.optimizer.param_groups
+            for group, saved in zip(groups, state_dict["param_groups"], strict=True):
+                group.update(hyperparameters(saved))
+            rewinder.replace(restored)
+            self._restore_settings(state_dict["changed"])
+        self.gradients.scaled_steps = state_dict["scaled_steps"]
+        self.restart()
 
     def _restore_settings(self, changed: list[Mapping[str, Any]]) -> None:
         """Apply the hyperparameters that a scheduler changed between the last step and the save."""

@@ -32,7 +32,7 @@ class WorkerAverager(BackwardAverager):
         communicating: Callable[[], contextlib.AbstractContextManager[None]],
         after_backward: Callable[[], None],
     ) -> None:
-        trained.marks_missing = False
+        trained.marks_missing = False  # The reducer finds the missing gradients instead.
         self._buckets = Reducer(trained, None, siblings)
         super().__init__(trained, self._buckets, applies=True, communicating=communicating)
         self._siblings, self._on_averaged = siblings, after_backward
@@ -42,6 +42,7 @@ class WorkerAverager(BackwardAverager):
         self.average_after_backward()
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
+        """Average the gradients, then broadcast the leader's buffers. `average` calls this."""
         self._has_begun, self._deferred = False, None
         buffers, siblings = self.shared_buffers(), self._siblings
         # To learn whether their buffers match, the ranks add two checksums to the reducer's sum.
@@ -62,6 +63,7 @@ class WorkerAverager(BackwardAverager):
         return unused
 
     def _finish_backward(self) -> None:
+        """Average once. The base class calls this after backward, once for each parameter."""
         if not self.is_averaged:
             self.average()
             self._on_averaged()

@@ -170,6 +170,16 @@ class DDPGroupTrainer(RankTrainer):
             )
         matches = (i for i, kind in enumerate(_FORWARDED_ERRORS) if isinstance(failure, kind))
         outcome: Any = result, status, next(matches, None), str(failure)
+        result, status, error_index, text = self._share_outcome(outcome, call, expected)
+        if status is not None:
+            self.size, self._steps, self.consensus_ranks, phase = status
+            self.phase, self._shared_steps = Phase[phase], self._steps
+        if error_index is not None:
+            raise failure or _FORWARDED_ERRORS[error_index](text)
+        return result
+
+    def _share_outcome(self, outcome: Any, call: str | None, expected: Any) -> Any:
+        """Return the leader's `outcome`: its result, status, kind of error and error message."""
         # All ranks can predict the usual outcome. The barrier tells them whether the leader's
         # differs, and only then is it broadcast.
         usual_steps = self._shared_steps + 1 if call == "step()" else self._shared_steps
@@ -181,13 +191,7 @@ class DDPGroupTrainer(RankTrainer):
             is_usual = call is not None and not self._siblings.barrier(
                 call, is_leader and outcome != usual, timeout
             )
-            result, status, error_index, text = usual if is_usual else self._siblings.share(outcome)
-        if status is not None:
-            self.size, self._steps, self.consensus_ranks, phase = status
-            self.phase, self._shared_steps = Phase[phase], self._steps
-        if error_index is not None:
-            raise failure or _FORWARDED_ERRORS[error_index](text)
-        return result
+            return usual if is_usual else self._siblings.share(outcome)
 
     def _call(
         self, name: str, action: Callable[[MethodTrainer], Any], timeout: float | None = None

@@ -32,6 +32,7 @@ class ElasticAverager(GradientAverager):
         self._consecutive_drops = 0
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
+        """Implement `BackwardAverager.reduce` with one all-reduce, run as a task of the worker."""
         channel, host, layout = self._channel, self._channel.host, self._trained.layout
         node = host.scheduler.nodes[channel.rank]
         values = self._contribution(layout.flatten(tensors))

@@ -188,7 +188,8 @@ class Member:
         if self._process is None and (process := state.find(self.rank, self.log.token)) is not None:
             self._on_registered(process)
         if state.quorum is not None and state.quorum.loading:
-            # A state transfer suspends the timeouts. Heartbeats detect one that is stuck.
+            # A joiner is still receiving its state, so restart the timeouts. Heartbeats detect a
+            # transfer that is stuck.
             self._channel.last_transfer_at = time.monotonic()
         for effect in effects:
             if isinstance(effect, Removal):

@@ -140,7 +140,7 @@ class ElasticMembership(Membership):
 
     def start(self) -> None:
         trainer = self.trainer
-        member, trained, method = self._member, trainer.trained, trainer.options.method
+        member, trained = self._member, trainer.trained
         self.is_joiner = member.is_joiner
         self._handover = handover = Handover(
             trainer.rank_host, trained, trainer.optimizer, trainer.settings
@@ -148,12 +148,7 @@ class ElasticMembership(Membership):
         cast(ElasticAverager, trainer.averager).is_scaled = trainer.options.scaler is not None
         member.on_admit = lambda verdict: handover.admit(verdict, trainer.completed_steps + 1)
         if not self.is_joiner:
-            broadcast_model(trainer.channel, trained)
-            if applies_mean_gradient(method):
-                broadcast_states(trainer.channel, trainer.optimizer, trained.named)
-                handover.expect_same_settings(trainer.channel.others)
-            if self._block_number and trainer.rank == 0 and method.outer_steps:
-                say("with min_workers, the outer optimizer restarts in each distribute() block")
+            self._start_as_founder()
         (node,) = trainer.new_nodes()
         on_one_machine = member.log.state.on_one_machine
         member.elastic.add(
@@ -165,11 +160,26 @@ class ElasticMembership(Membership):
         with self._raising_if_finished(), self._explaining_too_few_workers():
             trainer.stepper.start()
         if self.is_joiner:
-            trainer.completed_steps = self._receive_handover(is_new=True)
-            trainer.guard.expects_write = True
-            self._peer_parameters = trained.binding.flatten()
-            trainer.mark_stepped()
-            say(f"rank {trainer.rank} joined after step {trainer.completed_steps}")
+            self._continue_as_joiner()
+
+    def _start_as_founder(self) -> None:
+        """Broadcast rank 0's model at the job's start and, if required, its optimizer state."""
+        trainer, trained, method = self.trainer, self.trainer.trained, self.trainer.options.method
+        broadcast_model(trainer.channel, trained)
+        if applies_mean_gradient(method):
+            broadcast_states(trainer.channel, trainer.optimizer, trained.named)
+            self._handover.expect_same_settings(trainer.channel.others)
+        if self._block_number and trainer.rank == 0 and method.outer_steps:
+            say("with min_workers, the outer optimizer restarts in each distribute() block")
+
+    def _continue_as_joiner(self) -> None:
+        """Take over the loop state of the peer from which the worker has just been restored."""
+        trainer = self.trainer
+        trainer.completed_steps = self._receive_handover(is_new=True)
+        trainer.guard.expects_write = True
+        self._peer_parameters = trainer.trained.binding.flatten()
+        trainer.mark_stepped()
+        say(f"rank {trainer.rank} joined after step {trainer.completed_steps}")
 
     def _receive_handover(self, *, is_new: bool) -> int:
         steps = self._handover.receive(is_new=is_new)
@@ -207,25 +217,32 @@ class ElasticMembership(Membership):
         return False
 
     def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
-        trainer = self.trainer
         if self._steps_to_skip:
             self._steps_to_skip -= 1
             return
         self._has_stepped, self._is_fresh_copy = True, False
+        self._undo_checkpoint_load()
+        self._compare_hyperparameters()
+        super().step(loss, is_averaged=is_averaged, has_data=has_data)
+        if self._handover.arrived is not None:  # This rank had non-finite values in the step.
+            self._continue_after_repair()
+
+    def _undo_checkpoint_load(self) -> None:
+        """In a joiner's first step, put back the peer's newer weights if the script loaded any."""
+        trainer = self.trainer
         if self._peer_parameters is not None and trainer.stepper.was_overwritten():
-            # Undo the restarted script's load of its checkpoint, since the peer's state is newer.
             views = trainer.trained.layout.views(self._peer_parameters)
             for parameter, view in zip(trainer.trained.parameters, views, strict=True):
                 local(parameter).copy_(view)
         self._peer_parameters = None
+
+    def _compare_hyperparameters(self) -> None:
+        """Send hyperparameters to new ranks. If this one is new, check its own against a peer's."""
         self._handover.publish_settings()
         if (mismatch := self._handover.mismatch()) is not None:
-            if applies_mean_gradient(trainer.host.scheduler.method):
+            if applies_mean_gradient(self.trainer.host.scheduler.method):
                 raise RunError(f"the optimizers differ: {mismatch}")
             say(mismatch)
-        super().step(loss, is_averaged=is_averaged, has_data=has_data)
-        if self._handover.arrived is not None:  # This rank had non-finite values in the step.
-            self._continue_after_repair()
 
     def _continue_after_repair(self) -> None:
         """Align the loop with the peer's state, which has replaced non-finite values."""

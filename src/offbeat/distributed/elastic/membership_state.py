@@ -81,6 +81,11 @@ class MembershipState:
     """The processes, quorum and barrier of a job.
 
     Every process applies the same entries to its own copy, so no rank is special.
+
+    `processes` has every live worker, but the quorum knows only those that train or ask to. Its
+    `members` take part in reductions, and its `ranks` also include those that wait to be admitted.
+    It lists in `expelled` the ones that it has dropped for broken connections, which this class
+    then removes. It is `lost` once it has no members, whether they have finished or failed.
     """
 
     size: int
@@ -181,7 +186,7 @@ class MembershipState:
         self._deliver_verdicts(replies)
 
     def _on_lost(self, author: Process, shard: int, rank: int, incarnation: int) -> None:
-        """Handle a broken connection. Only the quorum may remove a rank that has trained."""
+        """Handle a broken connection. The quorum decides if the peer is one of its `ranks`."""
         peer, quorum = self.processes.get(rank), self.quorum
         if peer is None or peer.incarnation != incarnation or peer.role == "done":
             return

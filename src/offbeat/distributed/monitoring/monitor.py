@@ -93,25 +93,11 @@ class Monitor:
         self._latest_step: Step | None = None
         self._has_remedy, self._error_guard = is_sharing_requested(), ErrorGuard("the job's record")
         self._collector: Collector | None = None
-        self._directory = None
+        self._directory: RunDirectory | None = None
         if worker == 0 and output is not None:
-            from .history import RunDirectory  # It imports the code of experiments.
-
-            with self._error_guard:
-                self._directory = RunDirectory(
-                    output,
-                    method,
-                    optimizer,
-                    workers,
-                    recorder=self._error_guard,
-                    progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
-                )
+            self._open_directory(output, optimizer, workers)
         if worker == 0:
-            unit = "rank" if job.size == workers else "worker"
-            advice = _slow_worker_advice(method)
-            status = Status(workers, unit, method.synchronous, has_resumed, advice)
-            mailboxes = [Mailbox(job.store, each) for each in range(workers)]
-            self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
+            self._collector = self._new_collector(job, workers, has_resumed=has_resumed)
         self.follow(optimizer)
         hooks = self._after_backward, self._after_skip, self._parameters
         self._loss_reader = None if output is None else LossReader(self._error_guard, *hooks)
@@ -124,6 +110,28 @@ class Monitor:
         self._thread = threading.Thread(target=self._run, name="offbeat-monitor", daemon=True)
         self._thread.start()
         STEP_OBSERVERS.append(self.on_step)
+
+    def _open_directory(self, output: Output, optimizer: Optimizer, workers: int) -> None:
+        """Create the run directory on rank 0. After an error, the job continues without one."""
+        from .history import RunDirectory  # It imports the code of experiments.
+
+        with self._error_guard:
+            self._directory = RunDirectory(
+                output,
+                self._method,
+                optimizer,
+                workers,
+                recorder=self._error_guard,
+                progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
+            )
+
+    def _new_collector(self, job: Rank, workers: int, *, has_resumed: bool) -> Collector:
+        method = self._method
+        unit = "rank" if job.size == workers else "worker"
+        advice = _slow_worker_advice(method)
+        status = Status(workers, unit, method.synchronous, has_resumed, advice)
+        mailboxes = [Mailbox(job.store, each) for each in range(workers)]
+        return Collector(mailboxes, type(method).__name__, status, self._directory)
 
     @property
     def _now(self) -> float:

@@ -46,7 +46,11 @@ class Sent:
 
 
 class RoundRewinder:
-    """Captures and restores this rank's nodes. It observes a synchronous worker's rounds."""
+    """Captures and restores this rank's nodes.
+
+    Under a synchronous method, the host's executor calls `round_began` and `gradient_requested`.
+    The difference between the counts at those two points is what a rewind must undo.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self._host = channel, channel.host
@@ -110,21 +114,8 @@ class RoundRewinder:
             CaptureError: If the node has already read one of those messages.
         """
         scheduler = self._host.scheduler
-        mailbox, rewound_mailbox = scheduler.mailboxes[rank], Mailbox()
-        rewound_mailbox.counts = dict(mailbox.counts)
-        omitted = {source: messages.to(rank) for source, messages in sent.items()}
-        for kind, queue in mailbox.by_type.items():
-            rewound_mailbox.by_type[kind] = deque(
-                (source, unread, number)
-                for source, unread, number in queue
-                if number not in omitted.get(source, ())
-            )
-        removed_count = len(mailbox.unread()) - len(rewound_mailbox.unread())
-        if removed_count != sum(map(len, omitted.values())):
-            raise CaptureError(
-                f"this method does not support state_dict(): node {rank} has read messages that "
-                "other workers sent before requesting their gradients"
-            )
+        mailbox = scheduler.mailboxes[rank]
+        rewound_mailbox = _mailbox_without(mailbox, rank, sent)
         with contextlib.ExitStack() as undo:
             undo.callback(scheduler.mailboxes.__setitem__, rank, mailbox)
             scheduler.mailboxes[rank] = rewound_mailbox
@@ -189,6 +180,26 @@ class RoundRewinder:
         with self._host.lock:
             self._host.replace(scheduler)
             self._at_round_start = self._at_request = None
+
+
+def _mailbox_without(mailbox: Mailbox, rank: int, sent: Mapping[int, Sent]) -> Mailbox:
+    """Copy node `rank`'s mailbox without the `sent` messages, which must all be unread."""
+    rewound_mailbox = Mailbox()
+    rewound_mailbox.counts = dict(mailbox.counts)
+    omitted = {source: messages.to(rank) for source, messages in sent.items()}
+    for kind, queue in mailbox.by_type.items():
+        rewound_mailbox.by_type[kind] = deque(
+            (source, unread, number)
+            for source, unread, number in queue
+            if number not in omitted.get(source, ())
+        )
+    removed_count = len(mailbox.unread()) - len(rewound_mailbox.unread())
+    if removed_count != sum(map(len, omitted.values())):
+        raise CaptureError(
+            f"this method does not support state_dict(): node {rank} has read messages that "
+            "other workers sent before requesting their gradients"
+        )
+    return rewound_mailbox
 
 
 def renumber_mailbox(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:

@@ -64,7 +64,8 @@ class BatchLoop(SharedLoop[Any]):
         self._undrawn = 0
         """After this rank's own batches, the number that it has claimed but not yet drawn."""
         self._tail = len(self._batches)
-        """The index at which this rank's tail begins, or the shard's length if it has none."""
+        """The index at which this rank's tail begins, or the shard's length if it has none. Once
+        `_drawn` exceeds it, the batches count as taken over, until `_is_in_tail` is set."""
         self._is_surplus = self._is_in_tail = self._has_finished_own = False
         self._drawn_at_step: dict[Optimizer, list[int]] = {}
         """For each optimizer, the number of batches that had been drawn at each of its steps."""
@@ -96,7 +97,7 @@ class BatchLoop(SharedLoop[Any]):
             return
         super().join(job)
         self._earlier_batches, job.batches = job.batches, job.batches + len(self)
-        job.advice = (  # `_finish_pass` clears it if the loop runs to its end.
+        job.advice = (  # `_draw_tail` clears it if the loop gets that far.
             f"sharing may have saved no time, because rank 0 left the loop of {self.location} "
             f"early; {_FINISH_LOOP}{self.alternative}"
         )
@@ -209,6 +210,7 @@ class BatchLoop(SharedLoop[Any]):
     def _finish_pass(self) -> Iterator[Any]:
         """Yield batches taken over from other workers, then this rank's tail."""
         self._has_finished_own = True
+        # A worker that took some of this rank's batches has stored where the tail begins.
         self._tail = min(self._tail, self._own_shard.unclaimed.tail)
         self._undrawn = len(self) - self._tail
         self._prefetcher.cancel()
@@ -222,15 +224,22 @@ class BatchLoop(SharedLoop[Any]):
             self.store.submit(schedule.exchange)
         self._catch_up(end_state)
         missed_steps = (self._tail - self._drawn) // json.loads(end_state)["window"]
+        yield from self._draw_tail(end_state)
+        self.count_steps(len(steps), len(steps) + missed_steps, has_ended=True)
+        self.job.end_overrun()
+        self._prepare_step_after_loop()
+
+    def _draw_tail(self, end_state: str) -> Iterator[Any]:
+        """Yield this rank's tail, which may be empty. From here on, the loop counts as finished."""
         self._is_in_tail, self._is_surplus, self.job.advice = True, False, None
         self._prefetcher.request(self._batches[self._tail :])
         yield from self._draw(len(self) - self._tail)
         if not self._scheduler_steps.total():
             # Undo a learning rate that the script computed from this rank's count of batches.
             self._catch_up(end_state)
-        self.count_steps(len(steps), len(steps) + missed_steps, has_ended=True)
-        self.job.end_overrun()
-        # The script may take one more step after the loop, for an incomplete window.
+
+    def _prepare_step_after_loop(self) -> None:
+        """Supply the settings for a step that the script may take for an incomplete window."""
         for optimizer, job in self.optimizers.items():
             overall = self.job_schedule(optimizer)
             job.schedule = functools.partial(overall.settings_after, self.job.loops)

@@ -55,7 +55,10 @@ class SharingJob:
     """The number of steps in finished loops: this rank's, and the number that DDP would take."""
     has_drifted: bool = False
     could_share: bool = False
-    """Whether any loop was long enough to share, and ran to its end."""
+    """Whether any loop was long enough to share. If not, `finish` says that nothing was shared.
+
+    A `StepLoop` sets this as it begins, and a `BatchLoop` once it has run out of its own batches.
+    """
     advice: str | None = None
     """A notice about an unfinished loop, which is printed at the end of training."""
     samplers: dict[type, bool] = field(default_factory=dict[type, bool])

@@ -48,7 +48,8 @@ class LoadFailure:
 class SharedLoop(ABC, Generic[T]):
     """One pass over items, of which fast ranks take more.
 
-    A loop joins the job when an optimizer steps in it, so a validation loop never does.
+    A `StepLoop` joins the job as it begins. A `BatchLoop` joins when an optimizer steps in it, so a
+    validation loop never does.
 
     Args:
         balancing: Advice on balancing batches instead, which is appended to error messages.

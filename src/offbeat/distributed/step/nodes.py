@@ -48,7 +48,8 @@ def applies_mean_gradient(method: Method) -> bool:
 class LoopNode(Node):
     """A node whose gradients come from the user's training loop.
 
-    It attaches its hyperparameters to each message for a server.
+    The method calls the overrides below like those of any `Node`. `peers` and `send` let `backends`
+    carry gossip, and `send` attaches the worker's hyperparameters to each message for a server.
     """
 
     in_buckets: bool
@@ -152,7 +153,10 @@ class LoopNode(Node):
 
 
 class LoopServer(LoopNode):
-    """A server that steps with the hyperparameters of the last message that it has read."""
+    """A server that steps with the hyperparameters of the last message that it has read.
+
+    The method reads messages with `recv` or `poll`, so both pass them through `_follow_sender`.
+    """
 
     def make_optimizer(self) -> ParameterOptimizer:
         optimizer = super().make_optimizer()

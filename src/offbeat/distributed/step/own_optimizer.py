@@ -88,7 +88,12 @@ def _is_intercepted(optimizer: Optimizer) -> bool:
 
 
 class OwnOptimizer(ExternalOptimizer):
-    """Presents the user's optimizer to a method as the inner optimizer of the vector `x`."""
+    """Presents the user's optimizer to a method as the inner optimizer of the vector `x`.
+
+    It is the worker's `node.optimizer`. `node.apply` calls `step`, `Hyperparameters` calls
+    `retune`, and saving calls `capture`. Loading has two stages: `restore` only keeps a state, and
+    `commit` writes it into the user's optimizer, at the latest in the next `step`.
+    """
 
     def __init__(
         self, x: Tensor, trained: TrainedParameters, optimizer: Optimizer, guard: WriteGuard
