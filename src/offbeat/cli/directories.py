@@ -24,35 +24,40 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
 
     On exit, remove any new folders that are still empty. A ValueError becomes a UsageError.
     """
-    requested = Path("runs") if out is None else Path(out)
     new_folders: list[Path] = []
     try:  # An interrupt may arrive as soon as a directory exists, so clean up from here on.
-        try:
-            if out is not None and requested.is_dir():
-                _require_empty(requested)
-                require_unclaimed(requested)
-            new_folders += [path for path in (requested, *requested.parents) if not path.exists()]
-            requested.mkdir(parents=True, exist_ok=True)
-            directory = requested
-            if out is None:
-                directory = _timestamped_directory(requested, name)
-                new_folders.insert(0, directory)
-            with tempfile.TemporaryFile(dir=directory):  # Check that it is writable.
-                pass
-        except OSError as error:
-            reason = error.strerror or error
-            if out is None:
-                detail = f"{requested.absolute()}: {reason}; choose another directory with --out"
-            else:
-                detail = f"--out {requested}: {reason}"
-            raise UsageError(f"cannot write to {detail}") from error
-        yield directory
+        yield _create_directory(out, name, new_folders)
     except ValueError as error:
         raise UsageError(one_line(error)) from error
     finally:
         for folder in new_folders:
             with suppress(OSError):  # It is not empty, or another run has already removed it.
                 folder.rmdir()
+
+
+def _create_directory(out: str | None, name: str, new_folders: list[Path]) -> Path:
+    """Return an empty, writable directory. Add its new folders to `new_folders`, deepest first."""
+    requested = Path("runs") if out is None else Path(out)
+    try:
+        if out is not None and requested.is_dir():
+            _require_empty(requested)
+            require_unclaimed(requested)
+        new_folders += [path for path in (requested, *requested.parents) if not path.exists()]
+        requested.mkdir(parents=True, exist_ok=True)
+        directory = requested
+        if out is None:
+            directory = _timestamped_directory(requested, name)
+            new_folders.insert(0, directory)
+        with tempfile.TemporaryFile(dir=directory):  # Check that it is writable.
+            pass
+    except OSError as error:
+        reason = error.strerror or error
+        if out is None:
+            detail = f"{requested.absolute()}: {reason}; choose another directory with --out"
+        else:
+            detail = f"--out {requested}: {reason}"
+        raise UsageError(f"cannot write to {detail}") from error
+    return directory
 
 
 @contextmanager

@@ -28,6 +28,7 @@ from ...compare.target import DEFAULT_TARGET
 from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
+from ...experiments.experiment import Experiment
 from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merge_settings
@@ -228,22 +229,12 @@ def _compare_methods(
         parse_numbers("--seeds", parsed.seeds, int),
     )
     execution = execution_arguments(parsed, parsed.device)
-    first = next(iter(methods.values()))
-    with usage_errors():
-        # The first method is a placeholder. A resumed comparison keeps its data version.
-        experiment = with_data_version_of(build(parser, parsed, method=first), parsed.out)
-        cells: list[Cell] = []  # One experiment for each combination of the `--varying` values.
-        if parsed.varying:
-            values = parse_setting_values("--varying", parsed.varying)
-            check_varied(values)
-            cells = build_cells("--varying", values, parser, arguments, _IGNORED_KEYS, method=first)
+    experiment, cells = _build_experiments(parser, parsed, arguments, next(iter(methods.values())))
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], experiment)
     for variant in [cell.experiment for cell in cells] or [experiment]:
         check_experiment(variant, parsed.backend)
-    for name, modes in _TUNE_MODES.items():
-        if arguments.sets(name) and parsed.tune not in modes:
-            say(f"--{name} has no effect with --tune {parsed.tune}; it needs --tune {modes[0]}")
+    _warn_of_unused_options(arguments, parsed.tune)
     over = dict(_parse_over(text, methods.values()) for text in parsed.over)
     over_combinations = math.prod(map(len, over.values()))
     entries = len(methods) * (len(cells) or 1)
@@ -282,6 +273,32 @@ def _compare_methods(
     if page is not None:
         print(f"report     {page}")
     return INTERRUPTED if result.interrupted else 0
+
+
+def _build_experiments(
+    parser: ArgumentParser, parsed: Namespace, arguments: Arguments, method: Method
+) -> tuple[Experiment, list[Cell]]:
+    """Return the base experiment, and a cell for each combination of any `--varying` values.
+
+    `method` is a placeholder, which the comparison replaces with each of its methods.
+    """
+    with usage_errors():
+        # A resumed comparison keeps its data version.
+        experiment = with_data_version_of(build(parser, parsed, method=method), parsed.out)
+        cells: list[Cell] = []
+        if parsed.varying:
+            values = parse_setting_values("--varying", parsed.varying)
+            check_varied(values)
+            cells = build_cells(
+                "--varying", values, parser, arguments, _IGNORED_KEYS, method=method
+            )
+    return experiment, cells
+
+
+def _warn_of_unused_options(arguments: Arguments, tune: str) -> None:
+    for name, modes in _TUNE_MODES.items():
+        if arguments.sets(name) and tune not in modes:
+            say(f"--{name} has no effect with --tune {tune}; it needs --tune {modes[0]}")
 
 
 def _parse_over(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]]:

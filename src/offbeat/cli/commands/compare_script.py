@@ -17,7 +17,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from ...cluster import Cluster
-from ...compare.search import rate_search
+from ...compare.search import RateSearch, rate_search
 from ...compare.target import Target
 from ...compare.tasks import run_label
 from ...core.method import Method
@@ -111,10 +111,7 @@ def compare_script(
         grid_directory(parsed.out, "compare", lambda out: (out / MANIFEST).exists()) as directory,
         lock_directory(directory),
     ):
-        goal = Target.parse("loss" if parsed.target is None else parsed.target)
-        metrics = [name_and_regex.partition("=")[0] for name_and_regex in parsed.metric]
-        if goal.metric not in ("loss", *metrics):
-            raise UsageError(f"a script records no {goal.metric}; use loss, or add --metric")
+        goal, metrics = _parse_target_and_metrics(parsed)
         searches = [rate_search(label, tune, sorted(set(rates)), **settings) for label in methods]
         jobs = Jobs(
             command=parsed.script,
@@ -123,21 +120,14 @@ def compare_script(
             directory=directory,
             sharing=asynchronous if parsed.share_batches else (),
         )
-        trials = searches[0].size * len(comparison.trial_seeds(jobs, seeds))
         try:
-            with counting_progress(
-                "compare", len(methods) * (trials + len(seeds)), log=True
-            ) as advance:
-                results = [
-                    comparison.train(jobs, methods[search.label], search, seeds, goal, advance)
-                    for search in searches
-                ]
+            measured = _train_all(jobs, methods, searches, seeds, goal)
         except KeyboardInterrupt:
             say(f"interrupted: rerun the command with --out {directory} to resume")
             return INTERRUPTED
-        comparison.require_equal_steps(results)
-        comparison.add_loss_gaps(results)
-        measured = results
+        comparison.require_equal_steps(measured)
+        comparison.add_loss_gaps(measured)
+        results = measured
         if given.intersection(_CLUSTER):
             results = comparison.with_predicted_times(measured, cluster, parsed.step_seconds)
         goal = comparison.resolve_target(goal, results)
@@ -147,6 +137,31 @@ def compare_script(
         print(f"saved in {directory}")
         _write_reports(results, measured, seeds, goal, metrics, directory)
     return int(any(result.error for result in results))
+
+
+def _parse_target_and_metrics(parsed: Namespace) -> tuple[Target, list[str]]:
+    """Return `--target`, and the names of the values that `--metric` reads from the output."""
+    goal = Target.parse("loss" if parsed.target is None else parsed.target)
+    metrics = [name_and_regex.partition("=")[0] for name_and_regex in parsed.metric]
+    if goal.metric not in ("loss", *metrics):
+        raise UsageError(f"a script records no {goal.metric}; use loss, or add --metric")
+    return goal, metrics
+
+
+def _train_all(
+    jobs: Jobs,
+    methods: Mapping[str, Method],
+    searches: Sequence[RateSearch],
+    seeds: Sequence[int],
+    goal: Target,
+) -> list[Result]:
+    """Tune and train the script under each method, with a progress bar."""
+    trials = searches[0].size * len(comparison.trial_seeds(jobs, seeds))
+    with counting_progress("compare", len(methods) * (trials + len(seeds)), log=True) as advance:
+        return [
+            comparison.train(jobs, methods[search.label], search, seeds, goal, advance)
+            for search in searches
+        ]
 
 
 def _check_options(methods: Mapping[str, Method], parsed: Namespace, given: set[str]) -> None:

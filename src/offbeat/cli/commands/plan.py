@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -18,10 +18,11 @@ from rich.markup import escape
 from ... import planning
 from ...cluster import Cluster
 from ...compare import HALF_DECADES
+from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.assignments import instantiate
-from ...experiments.parsing.command_options import EXPERIMENT_FIELDS, read_arguments
+from ...experiments.parsing.command_options import EXPERIMENT_FIELDS, Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merge_settings
 from ...methods import ADPSGD
 from ...report.columns import Column, fit_tables
@@ -39,6 +40,7 @@ from ..training import build_and_check_setup, prepare_jobs
 
 _USED_FIELDS = ("problem", "cluster", "optimizer", "budget", "schedule", "partition", "seed")
 """The fields of an experiment that are options of this command."""
+_UNUSED_FIELDS = tuple(name for name in EXPERIMENT_FIELDS if name not in _USED_FIELDS)
 _METHOD_KEYS = ("method", "methods")
 _PROXY_OPTIONS = ("target", "rates", "tune", "budget", "schedule", "partition")
 
@@ -50,37 +52,13 @@ def plan(options: Sequence[str]) -> int:
     if any(option.partition("=")[0].partition(".")[0] == "--method" for option in options):
         raise UsageError("give methods as arguments: offbeat plan ADPSGD 'DiLoCo(local_steps=100)'")
     parser = _parser()
-    unused = [name for name in EXPERIMENT_FIELDS if name not in _USED_FIELDS]
-    with usage_errors():
-        arguments = read_arguments(parser, options, _METHOD_KEYS)
-        renamed = [("workers" if k == "machines" else k, value) for k, value in arguments.options]
-        arguments = replace(arguments, options=renamed)
-        parsed = resolve(parser, arguments, ignored=(*_METHOD_KEYS, *unused))
-        # Without the parser's defaults, this has only the settings that the user gave.
-        explicit = resolve(parser, arguments, ignored=(*_METHOD_KEYS, *unused), complete=False)
-    file_settings: Config = functools.reduce(merge_settings, arguments.files, {})
-    if ignored := [name for name in unused if name in file_settings and name not in _METHOD_KEYS]:
-        say(f"`offbeat plan` does not use {', '.join(ignored)} from the config file")
+    arguments, parsed, explicit = _parse_options(parser, options)
     given = arguments.given
-    specs = parsed.methods or file_settings.get("methods") or file_settings.get("method") or []
-    methods = dict(map(labeled_method, specs if isinstance(specs, list) else [specs]))
-
-    with usage_errors():
-        # The cluster's servers and faults may not suit every method, so build it on its own, to be
-        # validated later. The experiment only carries the other settings, and gets placeholders.
-        instances = instantiate(parser, Namespace(cluster=parsed.cluster, budget=parsed.budget))
-        cluster: Cluster = replace(instances.cluster, dtype=parsed.dtype or instances.cluster.dtype)
-        experiment = build(parser, parsed, method=ADPSGD(), cluster=Cluster(workers=1))
-    if "cluster.compute" not in explicit:
-        # Restore the class's default object, by which planning detects that none was given.
-        cluster = replace(cluster, compute=Cluster.compute)
+    methods = _chosen_methods(parsed, _file_settings(arguments))
+    cluster, experiment = _build_cluster_and_experiment(parser, parsed, explicit)
     prepare_jobs(parsed.jobs, experiment)
     proxy_settings = _proxy_settings(parsed, experiment, given)
-    progress_total = len(methods or planning.default_methods())
-    if not methods and parsed.utilization is not None:
-        progress_total += 1  # The progress bar also counts the search for settings.
-    if proxy_settings:
-        progress_total *= 2  # Training on the proxy problem counts as a second pass.
+    progress_total = _progress_total(methods, parsed, has_proxy=bool(proxy_settings))
     try:
         with locked_output_directory(parsed.out, "plan") as directory:
             with counting_progress("plan", progress_total, "method", log=True) as advance:
@@ -116,6 +94,61 @@ def plan(options: Sequence[str]) -> int:
     for sentence, code in [*text.next_steps(result), *text.measurement(result)]:
         print(f"\n{sentence}\n\n{code}")
     return 0
+
+
+def _parse_options(
+    parser: ArgumentParser, options: Sequence[str]
+) -> tuple[Arguments, Namespace, Namespace]:
+    """Return the arguments, the settings with defaults, and only the settings that were given."""
+    ignored = (*_METHOD_KEYS, *_UNUSED_FIELDS)
+    with usage_errors():
+        arguments = read_arguments(parser, options, _METHOD_KEYS)
+        renamed = [("workers" if k == "machines" else k, value) for k, value in arguments.options]
+        arguments = replace(arguments, options=renamed)
+        parsed = resolve(parser, arguments, ignored=ignored)
+        return arguments, parsed, resolve(parser, arguments, ignored=ignored, complete=False)
+
+
+def _file_settings(arguments: Arguments) -> Config:
+    """Merge the config files, and print which of their fields this command does not use."""
+    settings: Config = functools.reduce(merge_settings, arguments.files, {})
+    if ignored := [k for k in _UNUSED_FIELDS if k in settings and k not in _METHOD_KEYS]:
+        say(f"`offbeat plan` does not use {', '.join(ignored)} from the config file")
+    return settings
+
+
+def _chosen_methods(parsed: Namespace, file_settings: Config) -> dict[str, Method]:
+    """Return the methods of the command line, or else of the config files, by label."""
+    specs = parsed.methods or file_settings.get("methods") or file_settings.get("method") or []
+    return dict(map(labeled_method, specs if isinstance(specs, list) else [specs]))
+
+
+def _build_cluster_and_experiment(
+    parser: ArgumentParser, parsed: Namespace, explicit: Namespace
+) -> tuple[Cluster, Experiment]:
+    """Return the cluster to plan for, and an experiment that only carries the other settings.
+
+    The cluster's servers and faults may not suit every method, so it is built on its own and
+    validated later. The experiment's method and cluster are placeholders.
+    """
+    with usage_errors():
+        instances = instantiate(parser, Namespace(cluster=parsed.cluster, budget=parsed.budget))
+        cluster: Cluster = replace(instances.cluster, dtype=parsed.dtype or instances.cluster.dtype)
+        experiment = build(parser, parsed, method=ADPSGD(), cluster=Cluster(workers=1))
+    if "cluster.compute" not in explicit:
+        # Restore the class's default object, by which planning detects that none was given.
+        cluster = replace(cluster, compute=Cluster.compute)
+    return cluster, experiment
+
+
+def _progress_total(methods: Mapping[str, Method], parsed: Namespace, *, has_proxy: bool) -> int:
+    """Return the number of steps of the progress bar."""
+    total = len(methods or planning.default_methods())
+    if not methods and parsed.utilization is not None:
+        total += 1  # The progress bar also counts the search for settings.
+    if has_proxy:
+        total *= 2  # Training on the proxy problem counts as a second pass.
+    return total
 
 
 def _parser() -> ArgumentParser:

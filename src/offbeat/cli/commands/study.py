@@ -75,27 +75,12 @@ def study(options: Sequence[str]) -> int:
         suffix = "-entry" if entry else ""
         directory = Path(parsed.out or f"runs/{chosen.name}-{chosen.scale}{suffix}")
         if entry:
-            check_enterable(chosen)
-            # A study falls back to another problem if a package is missing. Allow that only with
-            # --against, because the results that ship with offbeat never use the fallback.
-            chosen = with_fallback(chosen) if parsed.against else chosen
-            saved, tune = load_results(chosen, parsed.against), dict(map(_parse_tune, parsed.tune))
-            chosen = with_entry(saved.study, entry, tune)
-            train = partial(run_entry, saved, entry, directory, tune=tune, **execution)
+            chosen, train = _prepare_entry(chosen, entry, parsed, directory, execution)
         else:
-            chosen = at_saved_scale(
-                chosen, directory
-            )  # Keep the scale of an older release's directory.
-            # Replace a problem that is not installed, and skip parts that do not fit `--problem`.
-            chosen = for_own_problem(with_fallback(chosen))
-            train = partial(run_study, chosen, directory, **execution)
+            chosen, train = _prepare_study(chosen, directory, execution)
         for change in chosen.changes:
             print(change)
-        # Count the tuning runs and the reported runs of each part that will run.
-        counts = {k: v for k, v in check_study(chosen).items() if not entry or k in chosen.selected}
-        for name, (tuning, reported) in counts.items():
-            after_tuning = f" after {tuning:,} tuning runs" if tuning else ""
-            print(f"{name}: {reported:,} runs{after_tuning}")
+        counts = _count_and_print_runs(chosen, only_selected=bool(entry))
         if parsed.check:
             _print_cost(chosen, execution, counts)
             return 0
@@ -106,6 +91,42 @@ def study(options: Sequence[str]) -> int:
         return _run(chosen, directory, total_runs, train, show)
     except StudyError as error:
         raise UsageError(str(error)) from error
+
+
+def _prepare_study(
+    chosen: Study, directory: Path, execution: dict[str, Any]
+) -> tuple[Study, Callable[..., StudyResult]]:
+    """Return the study as it will run, and the function that runs it."""
+    chosen = at_saved_scale(chosen, directory)  # Keep the scale of an older release's directory.
+    # Replace a problem that is not installed, and skip parts that do not fit `--problem`.
+    chosen = for_own_problem(with_fallback(chosen))
+    return chosen, partial(run_study, chosen, directory, **execution)
+
+
+def _prepare_entry(
+    chosen: Study, entry: dict[str, str], parsed: Any, directory: Path, execution: dict[str, Any]
+) -> tuple[Study, Callable[..., StudyResult]]:
+    """Return the saved study with the entry added, and the function that trains the entry."""
+    check_enterable(chosen)
+    # A study falls back to another problem if a package is missing. Allow that only with
+    # --against, because the results that ship with offbeat never use the fallback.
+    chosen = with_fallback(chosen) if parsed.against else chosen
+    saved, tune = load_results(chosen, parsed.against), dict(map(_parse_tune, parsed.tune))
+    chosen = with_entry(saved.study, entry, tune)
+    return chosen, partial(run_entry, saved, entry, directory, tune=tune, **execution)
+
+
+def _count_and_print_runs(chosen: Study, *, only_selected: bool) -> dict[str, tuple[int, int]]:
+    """Validate the study. Print and return each part's numbers of tuning and reported runs."""
+    counts = {
+        name: count
+        for name, count in check_study(chosen).items()
+        if not only_selected or name in chosen.selected
+    }
+    for name, (tuning, reported) in counts.items():
+        after_tuning = f" after {tuning:,} tuning runs" if tuning else ""
+        print(f"{name}: {reported:,} runs{after_tuning}")
+    return counts
 
 
 def _load(name_or_file: str, parsed: Any, overrides: dict[str, str]) -> Study:
