@@ -638,7 +638,11 @@ class Node:
 
 
 class Runtime(Protocol):
-    """The operations that every runtime provides to its nodes. `Executor` implements them."""
+    """The operations that every runtime provides to its nodes.
+
+    `Executor` implements and documents them. `buffer`, `is_ready`, `is_given` and `concatenate`
+    avoid copies of tensors that are sent, and `stepped` records an applied gradient.
+    """
 
     def now(self, node: Node) -> float: ...
     def send(self, node: Node, to: int, message: Any) -> None: ...

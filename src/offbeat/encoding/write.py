@@ -182,19 +182,7 @@ class _Encoder:
                 f"{where}{kind.__module__}.{kind.__qualname__} cannot be encoded; use tensors, "
                 "numbers, strings, built-in containers or dataclasses"
             )
-        try:
-            fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-        except AttributeError as error:
-            raise EncodingError(f"{where}{error}") from None
-        # Also store the instance's attributes that are not fields.
-        for name, attribute in getattr(value, "__dict__", {}).items():
-            class_attribute = getattr(kind, name, None)
-            # A cached property can be recomputed from the fields.
-            if name in fields or isinstance(class_attribute, cached_property):
-                continue
-            if class_attribute is not None:
-                raise EncodingError(f"{where}{name} shadows a class attribute; rename it")
-            fields[name] = attribute
+        fields = _instance_attributes(value, kind, where)
         return {"dataclass": type_name(kind), "fields": self._fields(fields, at)}
 
     def _fields(self, fields: dict[str, Any], at: str) -> dict[str, Any]:
@@ -265,6 +253,23 @@ class _Encoder:
             name = f"{base}~{count}"
         self.tensors[name] = tensor
         return name
+
+
+def _instance_attributes(value: Any, kind: type, where: str) -> dict[str, Any]:
+    """Return a dataclass instance's fields and its other attributes. Errors start with `where`."""
+    try:
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    except AttributeError as error:
+        raise EncodingError(f"{where}{error}") from None
+    for name, attribute in getattr(value, "__dict__", {}).items():
+        class_attribute = getattr(kind, name, None)
+        # A cached property can be recomputed from the fields.
+        if name in fields or isinstance(class_attribute, cached_property):
+            continue
+        if class_attribute is not None:
+            raise EncodingError(f"{where}{name} shadows a class attribute; rename it")
+        fields[name] = attribute
+    return fields
 
 
 def _dtype_name(x: Tensor) -> str:

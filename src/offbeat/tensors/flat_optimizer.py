@@ -101,6 +101,7 @@ class ParameterOptimizer:
         """
         if scale != self._scale:
             self.scale(scale)
+        # Plain SGD on one fused tensor runs in C, without setting `.grad`, if the kernel accepts.
         if (
             isinstance(gradient, Tensor)
             and self._is_single_tensor
@@ -423,7 +424,7 @@ def _has_wide_dtypes(optimizer: Optimizer) -> bool:
 
 
 def can_step_in_slices(optimizer: Optimizer, threads: int) -> bool:
-    """Return whether stepping slices cut at multiples of `ALIGNED` matches a whole step bitwise.
+    """Return whether stepping slices cut at multiples of `CUT_MULTIPLE` is bitwise exact.
 
     Several threads split a tensor at arbitrary points, so they require dtypes in which every
     element is rounded the same way.

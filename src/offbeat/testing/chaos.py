@@ -33,6 +33,7 @@ class _Counting(Simulation):
         super().__init__(experiment)
 
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """Wrap a task's coroutine to count its awaits. The scheduler calls this for each task."""
         counts = self.awaits.setdefault(node.rank, Counter())
 
         def count(suspension: Any) -> None:

@@ -54,7 +54,8 @@ class Cut(NamedTuple):
 class ElasticAudit(Simulation):
     """A simulation that checks every committed reduction and completed round.
 
-    It observes only the workers, so it does not depend on the coordinator's bookkeeping.
+    Those checks observe only the workers, and do not depend on the coordinator's bookkeeping. The
+    scheduler calls `watched` for each new task and `next_round` before each round of a worker.
 
     Args:
         cut: Connections to break. They heal when a worker at either end leaves the job.
@@ -71,6 +72,11 @@ class ElasticAudit(Simulation):
         super().__init__(experiment)
         assert self.fault_schedule.coordinator is not None
         self.quorum = self.fault_schedule.coordinator.quorum
+        """Its `members` take part in reductions, and those in `loading` still await their state.
+
+        `ranks` adds the workers that wait to join. `expelled` lists those that were removed
+        because of a broken connection.
+        """
         self._poisons, self._cut, self._slice_bytes = list(poisons), cut, slice_bytes
         self._severed: list[tuple[Node, Node]] = []
         """Both directions of each cut connection. The first pair starts at the `Cut`'s rank."""
@@ -93,27 +99,37 @@ class ElasticAudit(Simulation):
             self._sever(self._cut)
         if not self._severed:
             return super().step()
-        state_holders = {*quorum.members} - quorum.loading.keys()  # The others are still joining.
+        # The event may expel a worker, so note the state of the quorum before it.
+        state_holders = {*quorum.members} - quorum.loading.keys()
         expelled_before = len(quorum.expelled)
         has_events = super().step()
-        victim, ends = self._severed[0][0].rank, {node for node, _ in self._severed}
-        ends_are_alive = all(self.scheduler.nodes.get(node.rank) is node for node in ends)
-        if ends_are_alive and all(node.rank in quorum.ranks for node in ends):
-            return has_events
-        # An end of the cut has left the job, so check which one, and then heal the cut.
-        gone = {node.rank for node in ends} - quorum.ranks
-        expelled = quorum.expelled[expelled_before:]
-        # A worker that lost several connections must be the one that is expelled, unless it alone
-        # holds the training state.
+        ends = {node for node, _ in self._severed}
+        if all(self.scheduler.nodes.get(node.rank) is node for node in ends):  # All still run.
+            gone = {node.rank for node in ends} - quorum.ranks
+            if not gone:
+                return has_events
+            if gone <= set(quorum.expelled[expelled_before:]):
+                self._check_expulsion(gone, ends, state_holders)
+        self._heal_cut()
+        return has_events
+
+    def _check_expulsion(self, gone: set[int], ends: set[Node], state_holders: set[int]) -> None:
+        """Assert that the worker that lost several connections was expelled, and not its peers.
+
+        Any end may be expelled if only one connection broke, or if that worker alone holds the
+        training state.
+        """
+        victim = self._severed[0][0].rank
         lost_several = len(ends) > 2
-        was_expulsion = ends_are_alive and gone <= set(expelled)
-        if was_expulsion and lost_several and state_holders != {victim}:
+        if lost_several and state_holders != {victim}:
             assert gone == {victim}, f"a badly connected worker evicted the healthy {gone}"
+
+    def _heal_cut(self) -> None:
+        """Undo `_sever`, so that each end no longer counts a running peer as departed."""
         for node, peer in self._severed:
             if peer.rank in self.scheduler.nodes:
                 node.departed.discard(peer.rank)
         self._severed = []
-        return has_events
 
     def _sever(self, cut: Cut) -> None:
         """Make both ends of each cut connection believe that the other has departed."""
@@ -135,6 +151,7 @@ class ElasticAudit(Simulation):
         return coroutine
 
     def all_reduce(self, node: Node, values: Dense, group: Group, tag: Tag) -> Awaitable[Tensor]:
+        """Record the contribution that `Node.all_reduce` passes in, for `_reduce_and_check`."""
         self._inputs.setdefault(tag, {})[node.rank] = as_flat_tensor(values).clone()
         return super().all_reduce(node, values, group, tag)
 

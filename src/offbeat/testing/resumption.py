@@ -95,7 +95,10 @@ class _Stopped(BaseException):
 
 
 class _Stopping(Checkpointing):
-    """Checkpointing that runs on virtual time and abandons the simulation after each save."""
+    """Checkpointing that runs on virtual time and abandons the simulation after each save.
+
+    It overrides the methods with which `drive` reads the time, saves and restores.
+    """
 
     repeated: list[tuple[int, int]]
 

@@ -42,6 +42,25 @@ def detect_layout(
 ) -> tuple[Layout, str]:
     """Return the layout and the text of the data rows. See `read_table` for the arguments."""
     text = normalize_unicode(text)
+    text, delimiter = _resolve_delimiter(text, delimiter, extended)
+    rows = list(islice(split_rows(text, delimiter, source), _SAMPLE_ROWS))
+    width = _usual_width(rows)
+    rows = rows[_count_titles(rows, width) :]
+    if rows and header is None:
+        header = _is_header(rows[0].cells) or (extended and _is_numbered_header(rows))
+    has_header = bool(rows and header)
+    if has_header:
+        header_row = rows.pop(0)
+        names = _header_names(header_row, rows, width, delimiter)
+    else:
+        names = [str(k) for k in range(max(width, len(rows[0].cells) if rows else 0))]
+    body = text.split("\n", rows[0].line - 1)[-1] if rows else ""
+    column_names = tuple(number_repeated_names(names) if extended else names)
+    return Layout(column_names, has_header, delimiter, rows), body
+
+
+def _resolve_delimiter(text: str, delimiter: str | None, extended: bool) -> tuple[str, str]:
+    """Return the text to parse, and its given, declared or detected one-character delimiter."""
     if hint := re.match(r'"?sep=(.)"?(?=\n)', text):  # Excel's declaration of the delimiter.
         text, delimiter = text[hint.end() :], delimiter or hint[1]
     # The parsers need a one-character delimiter, so replace `::` with a tab.
@@ -52,24 +71,18 @@ def detect_layout(
     delimiter = delimiter or _detect_delimiter(text, extended)
     if len(delimiter) != 1 or delimiter in '"\r\n':
         raise DataError(f"the delimiter must be one character such as ';', not {delimiter!r}")
-    rows = list(islice(split_rows(text, delimiter, source), _SAMPLE_ROWS))
-    width = _usual_width(rows)
-    rows = rows[_count_titles(rows, width) :]
-    if rows and header is None:
-        header = _is_header(rows[0].cells) or (extended and _is_numbered_header(rows))
-    has_header = bool(rows and header)
-    if has_header:
-        # Remove NumPy's comment prefix, and the names that pandas gives to unnamed columns.
-        names = [re.sub(r"^(# |Unnamed: \d+$)", "", name) for name in rows.pop(0).cells]
-        # R's write.table omits the name of the index, a first column of distinct values.
-        lacks_one_name = delimiter.isspace() and len(names) == width - 1
-        if lacks_one_name and len(rows) > 1 and len({row.cells[0] for row in rows}) == len(rows):
-            names.insert(0, "")
-    else:
-        names = [str(k) for k in range(max(width, len(rows[0].cells) if rows else 0))]
-    body = text.split("\n", rows[0].line - 1)[-1] if rows else ""
-    column_names = tuple(number_repeated_names(names) if extended else names)
-    return Layout(column_names, has_header, delimiter, rows), body
+    return text, delimiter
+
+
+def _header_names(header: Row, rows: Sequence[Row], width: int, delimiter: str) -> list[str]:
+    """Return the column names, given the data `rows` and their usual `width`."""
+    # Remove NumPy's comment prefix, and the names that pandas gives to unnamed columns.
+    names = [re.sub(r"^(# |Unnamed: \d+$)", "", name) for name in header.cells]
+    # R's write.table omits the name of the index, a first column of distinct values.
+    lacks_one_name = delimiter.isspace() and len(names) == width - 1
+    if lacks_one_name and len(rows) > 1 and len({row.cells[0] for row in rows}) == len(rows):
+        names.insert(0, "")
+    return names
 
 
 def number_repeated_names(names: Iterable[str]) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Let a hook find out whether offbeat, another library or the user's script has called it.
 
 offbeat hooks into optimizer construction and `torch.distributed`, but also uses both itself. It
-wraps its own calls in `marked(...)`, so that the hooks can tell them from the script's.
+wraps its own calls in `set_context_var`, so that the hooks can tell them from the script's.
 Other libraries are recognized from the call stack.
 """
 

@@ -1,6 +1,6 @@
 """The versions of the stored formats.
 
-Writers add `stamp(kind)` to a file, and readers call `pop_format_version` to reject newer versions.
+Writers add `format_entry(kind)`, and readers call `pop_format_version` to reject newer versions.
 A file without a version has format 1, which offbeat 0.1.0 and 0.2.0 wrote. Checkpoints, journals
 and state dicts have always had versions, which are defined next to their readers.
 """

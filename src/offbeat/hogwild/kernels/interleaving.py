@@ -40,8 +40,8 @@ VERTEX = np.dtype(
         ("stores", np.int64),  # updates written to it
         ("collided", np.int64),  # updates with another store between their read and their own
         ("kept", np.int64),  # updates that have not been overwritten
-        ("writer", np.int64),  # the worker that wrote it last, or NOBODY
-        ("holder", np.int64),  # the worker that holds its lock, or NOBODY
+        ("writer", np.int64),  # the worker that wrote it last, or NO_WORKER
+        ("holder", np.int64),  # the worker that holds its lock, or NO_WORKER
     ]
 )
 """The simulation state of one vertex."""
