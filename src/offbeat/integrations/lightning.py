@@ -106,6 +106,7 @@ class OffbeatStrategy(DDPStrategy):
         """Leave the module unwrapped."""
 
     def setup(self, trainer: Trainer) -> None:
+        """Enter `distribute` for each optimizer, if Lightning is setting up for `fit`."""
         super().setup(trainer)
         if trainer.state.fn != TrainerFn.FITTING:
             return
@@ -161,6 +162,11 @@ class OffbeatStrategy(DDPStrategy):
             with_consensus = self._use_consensus()(getattr(target, name))  # Used as a decorator.
             enter(replace(target, name, with_consensus, reason))
 
+        self._close_at_end_of_fit(trainer, reason)
+
+    def _close_at_end_of_fit(self, trainer: Trainer, reason: str) -> None:
+        """Load the final consensus just before the fit loop calls the `on_train_end` hooks."""
+        enter, fit_loop = self._fit_contexts.enter_context, trainer.fit_loop
         run_stage, run, on_run_end = trainer._run_stage, fit_loop.run, fit_loop.on_run_end
         running: list[str] = []  # The calls of `run_stage` and `run` in progress, outermost first.
 
@@ -206,8 +212,11 @@ class OffbeatStrategy(DDPStrategy):
                 self._merge_weight_averages()
             yield
 
+    # Lightning calls the public methods below, which override those of `DDPStrategy`.
+
     @contextmanager
     def block_backward_sync(self) -> Generator[None]:
+        """Skip averaging in backward passes that only accumulate gradients."""
         with ExitStack() as stack:
             for optimizer in self._distributed:
                 stack.enter_context(optimizer.no_sync())

@@ -86,12 +86,18 @@ class OffbeatTrainer(Trainer):
         self._in_consensus = False
         self._save_agreement: _CallAgreement | None = None
 
+    # Overrides of the `Trainer`'s methods. Its `train` runs `_inner_training_loop`, which calls
+    # `_prepare_for_training`, then `_run_epoch` for each epoch, and finally `_finalize_training`.
+
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         with self._training_contexts:
             return super()._inner_training_loop(*args, **kwargs)
 
     def _distribute(self) -> DistributedOptimizer:
-        """Enter `distribute` if necessary, and return the distributed optimizer."""
+        """Enter `distribute` if necessary, and return the distributed optimizer.
+
+        A resumed run gets here from `_load_optimizer_and_scheduler`, to load the method's state.
+        """
         if self._distributed is not None:
             return self._distributed
         enter = self._training_contexts.enter_context
@@ -166,6 +172,8 @@ class OffbeatTrainer(Trainer):
                 )
         with self._use_consensus() if all_ranks_save else nullcontext():
             super().save_model(*args, **kwargs)
+
+    # The `Trainer` calls these to evaluate during training, and to save or resume a checkpoint.
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         with self._use_consensus():

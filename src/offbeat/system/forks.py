@@ -139,9 +139,7 @@ def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
     GPU, or if the thread or file count is unknown or has changed since the imports.
     """
     counts = count_threads(), count_open_files()
-    is_unchanged = (
-        all(counts) and counts == _COUNTS_AT_IMPORT
-    )  # A count of 0 means that it is unknown.
+    is_unchanged = all(counts) and counts == _COUNTS_AT_IMPORT  # A count of 0 means unknown.
     if is_linux() and is_unchanged and torch.device(device).type == "cpu":
         importlib.import_module(_COMPILER_MODULE)  # Once, for this process and the server.
         # Start the tracker normally, since it needs none of the imported modules.

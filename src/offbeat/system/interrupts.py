@@ -134,9 +134,7 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
     Ctrl-C is delivered at once.
     """
     deferral = Deferral(after)
-    previous_handlers = {
-        number: signal.getsignal(number) for number in (signal.SIGINT, *_termination_signals())
-    }
+    previous_handlers = _restorable_handlers()
 
     def resend(number: signal.Signals) -> None:
         signal.signal(number, previous_handlers.pop(number))
@@ -148,16 +146,6 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
         else:
             deferral.defer(lambda: resend(signal.Signals(number)))
 
-    if threading.current_thread() is not threading.main_thread():
-        # Only the main thread can install handlers.
-        previous_handlers.clear()
-    # Skip ignored signals, and handlers that were not installed from Python (None), which cannot be
-    # restored.
-    previous_handlers = {
-        n: handler
-        for n, handler in previous_handlers.items()
-        if handler not in (None, signal.SIG_IGN)
-    }
     _deferrals.append(deferral)
     try:
         for number in previous_handlers:
@@ -171,6 +159,16 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
             for number, handler in previous_handlers.items():
                 if signal.getsignal(number) is handle:
                     signal.signal(number, handler)
+
+
+def _restorable_handlers() -> dict[signal.Signals, Any]:
+    """Return the current handlers of the signals that `deferred_signals` can take over."""
+    handlers = {n: signal.getsignal(n) for n in (signal.SIGINT, *_termination_signals())}
+    if threading.current_thread() is not threading.main_thread():
+        return {}  # Only the main thread can install handlers.
+    # Skip ignored signals, and handlers that were not installed from Python (None), which cannot be
+    # restored.
+    return {n: handler for n, handler in handlers.items() if handler not in (None, signal.SIG_IGN)}
 
 
 def when_not_deferred(action: Callable[[], object]) -> None:

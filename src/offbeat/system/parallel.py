@@ -68,13 +68,7 @@ def parallel_map(
         context = multiprocessing.get_context("spawn")
     if sys.platform == "win32":
         jobs = min(jobs, 61)  # The limit of ProcessPoolExecutor.
-    # Start a process that does nothing, to detect a script that lacks a `__main__` guard.
-    with _signals_blocked():
-        probe = context.Process(target=int)
-        probe.start()
-        probe.join()
-    if probe.exitcode == MISSING_GUARD_CODE:
-        raise WorkerKilled(MISSING_GUARD_MESSAGE)
+    _require_main_guard(context)
     # These pipes carry no data. Workers detect when the write end is closed: that of the first pipe
     # when this process exits, and that of the second when the block raises.
     alive_reader, alive_writer = context.Pipe(duplex=False)
@@ -91,6 +85,16 @@ def parallel_map(
             raise
         finally:
             pool.shutdown(cancel_futures=True)
+
+
+def _require_main_guard(context: Any) -> None:
+    """Start a process that does nothing, and raise if the script lacks a `__main__` guard."""
+    with _signals_blocked():
+        probe = context.Process(target=int)
+        probe.start()
+        probe.join()
+    if probe.exitcode == MISSING_GUARD_CODE:
+        raise WorkerKilled(MISSING_GUARD_MESSAGE)
 
 
 @contextmanager

@@ -74,7 +74,7 @@ class Ingress:
 
     def may_continue(self, left: int) -> bool:
         """Return whether to continue reading now, with `left` bytes of the frame remaining."""
-        if self._has_turn:
+        if self._has_turn:  # Count the read, so that `release` can tell if the buffer is too small.
             self._reads += 1
             bytes_read = self._bytes_left - left
             if bytes_read > self._buffer_bytes / 2:
@@ -85,6 +85,7 @@ class Ingress:
             return True
         if not self._requested:
             self._requested = True
+            # The frame ends `left` bytes after those that have been read from the socket so far.
             self.written = self.arrived - _unread_bytes(self._sock) + left
         # If the buffer is not under this class's control, request a turn once and read regardless.
         controls_buffer = self._buffer_bytes < math.inf

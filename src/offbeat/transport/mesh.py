@@ -179,30 +179,13 @@ class Mesh:
 
     def _run_tick(self, now: float) -> None:
         """Do the periodic work: check timeouts, retry stalled writes and recycle buffers."""
-        # A late tick means that this process stalled, which must not count as the peers' silence.
-        stall = now - self._ticked_at - self._tick_seconds
-        self._ticked_at = now
-        if stall < MIN_STALL_SECONDS:
-            stall = 0.0
-        else:
-            self._last_stall = stall, now
+        stall = self._measure_stall(now)
         assert self._acceptor is not None
         self._acceptor.tick(now)
         self._egress.tick(now)
         self._ingress.tick(now)
         for peer in list(self.open):
-            liveness = peer.stream.liveness
-            if not peer.stream.reading:  # Only its send queue remains to be flushed.
-                if peer.stream.is_stuck(now, self.max_timeout):
-                    with peer.stream.lock:
-                        peer.stream.drop()
-                    self._close_if_flushed(peer)
-            elif liveness is not None:  # A remote peer.
-                liveness.discount(stall)
-                peer.tick(now)
-                if liveness.silence(now) > min(liveness.timeout, self.max_timeout):
-                    self.silences[peer.host] = liveness.silence(now)
-                    self.lose(peer, graceful=False)
+            self._check_peer(peer, now, stall)
             if peer.stream.outbox.stalled:
                 self._serve(peer)
             if peer.released:
@@ -212,6 +195,30 @@ class Mesh:
                 peer.retire(retired)
         self._reset_released()
         self.reactor.call(self._on_tick)
+
+    def _measure_stall(self, now: float) -> float:
+        """Return how many seconds late this tick is, or 0 below `MIN_STALL_SECONDS`."""
+        stall = now - self._ticked_at - self._tick_seconds
+        self._ticked_at = now
+        if stall < MIN_STALL_SECONDS:
+            return 0.0
+        self._last_stall = stall, now
+        return stall
+
+    def _check_peer(self, peer: Peer, now: float, stall: float) -> None:
+        """Send any due heartbeat, and drop the connection if it is stuck or silent for too long."""
+        liveness = peer.stream.liveness
+        if not peer.stream.reading:  # Only its send queue remains to be flushed.
+            if peer.stream.is_stuck(now, self.max_timeout):
+                with peer.stream.lock:
+                    peer.stream.drop()
+                self._close_if_flushed(peer)
+        elif liveness is not None:  # A remote peer.
+            liveness.discount(stall)  # This process's stall is not the peer's silence.
+            peer.tick(now)
+            if liveness.silence(now) > min(liveness.timeout, self.max_timeout):
+                self.silences[peer.host] = liveness.silence(now)
+                self.lose(peer, graceful=False)
 
     def adopt(self, host: int, sock: Connection) -> None:
         """Register an authenticated connection, or close it if the peer is already connected."""

@@ -153,6 +153,14 @@ class Peer:
             if self._should_offer_queue and sum(map(len, parts)) <= COPIED:  # A small frame.
                 self._offer_queue()
             return self.queues.received(parts)
+        if kind is Kind.GOODBYE:
+            self.has_left = True
+            return self.queues.take()  # Frames sent before it may still be in the queue.
+        self._handle_control_frame(kind, payload)
+        return None
+
+    def _handle_control_frame(self, kind: Kind, payload: memoryview) -> None:
+        """Handle a heartbeat, or a frame that manages a shared-memory buffer or queue."""
         if kind is Kind.BUFFER:
             self._add_buffer(payload)
         elif kind is Kind.RELEASE:
@@ -161,15 +169,11 @@ class Peer:
         elif kind is Kind.RETIRED:
             for number in _parse_numbers(kind, payload):
                 self.mappings.retire(number)
-        elif kind is Kind.GOODBYE:
-            self.has_left = True
-            return self.queues.take()
         elif kind is Kind.QUEUE:
             with contextlib.suppress(NoDescriptorLeft):  # Fall back to the socket.
                 self.queues.accept(self._descriptors.take())
         elif kind is not Kind.HEARTBEAT:
             raise FrameError(f"unexpected frame {kind.name} after the handshake")
-        return None
 
     def _view_shared_part(
         self, where: Where, buffer: int, token: int, offset: int, length: int

@@ -171,12 +171,7 @@ class Quorum:
                 self.waiting.add(rank)
             return replies + self._commit()
         if kind == "suspect":
-            # Ignore a report from an earlier epoch, unless it concerns a state transfer between
-            # these two workers that is still in progress.
-            lost_its_donor = self.loading.get(rank) == (peer, epoch)
-            lost_its_joiner = self.loading.get(peer) == (rank, epoch)
-            if epoch == self.epoch or lost_its_donor or lost_its_joiner:
-                self._links.cut(rank, peer)
+            self._handle_suspect(rank, peer, epoch)
             return []
         if kind == "report":
             self._links.answer(rank, epoch, unheard)
@@ -187,12 +182,29 @@ class Quorum:
         if kind == "admit":
             return self._admit(rank)
         if kind == "ready":
-            _, admission_epoch = self.loading.get(rank, (None, None))
-            if admission_epoch != epoch:  # The state is from a transfer that was abandoned.
-                return []
-            del self.loading[rank]
-            return [(rank, self._verdict(JOIN, accepted=True))]
-        # Only "enter" and "done" remain. An outdated "done" was rejected when its epoch ended.
+            return self._handle_ready(rank, epoch)
+        return self._handle_attempt(rank, kind, tag, epoch)
+
+    def _handle_suspect(self, rank: int, peer: int, epoch: int) -> None:
+        """Record the broken connection between `rank` and `peer`, for `_follow_up` to resolve."""
+        # Ignore a report from an earlier epoch, unless it concerns a state transfer between these
+        # two workers that is still in progress.
+        lost_its_donor = self.loading.get(rank) == (peer, epoch)
+        lost_its_joiner = self.loading.get(peer) == (rank, epoch)
+        if epoch == self.epoch or lost_its_donor or lost_its_joiner:
+            self._links.cut(rank, peer)
+
+    def _handle_ready(self, rank: int, epoch: int) -> Replies:
+        """Complete the join of a worker that has received the state sent in `epoch`."""
+        _, admission_epoch = self.loading.get(rank, (None, None))
+        if admission_epoch != epoch:  # The state is from a transfer that was abandoned.
+            return []
+        del self.loading[rank]
+        return [(rank, self._verdict(JOIN, accepted=True))]
+
+    def _handle_attempt(self, rank: int, kind: str, tag: Tag, epoch: int) -> Replies:
+        """Record that a member has started ("enter") or finished ("done") a reduction."""
+        # An outdated "done" needs no reply, because it was rejected when its epoch ended.
         if epoch != self.epoch or rank not in self.members:
             return [(rank, self._verdict(tag, accepted=False))] if kind == "enter" else []
         if kind == "enter":

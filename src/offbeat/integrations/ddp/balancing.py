@@ -28,7 +28,11 @@ _STORE_NUMBERS = itertools.count()
 
 
 class ScriptBalancer(Balancer):
-    """A balancer that lives from the first DDP wrapper or loader iteration until training ends."""
+    """A balancer that lives from the first DDP wrapper or loader iteration until training ends.
+
+    The inherited `agreement` coordinates the batch sizes with the other ranks. Its `decline` keeps
+    batches equal from then on, and tells the user why.
+    """
 
     def __init__(self, settings: Settings) -> None:
         assert settings.balance is not None

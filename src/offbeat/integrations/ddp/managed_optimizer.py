@@ -19,7 +19,7 @@ from torch.amp.grad_scaler import GradScaler, OptState
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ...distributed import distribute
+from ...distributed import DistributedOptimizer, distribute
 from ...distributed.model.buffers import restoring_buffers
 from ...distributed.sharing.loop import current_loop
 from ...distributed.step.nodes import applies_mean_gradient
@@ -50,13 +50,7 @@ class ManagedOptimizer:
         for wrapper in wrappers:
             if isinstance(wrapper, DistributedDataParallel):
                 _require_replaceable(wrapper, settings.options.get("ranks_per_worker"))
-        outside_model = parameters_of(optimizer) - set(model.parameters())
-        if shapes := sorted(tuple(p.shape) for p in outside_model if p.requires_grad):
-            raise RunError(
-                f"{type(optimizer).__name__} has a parameter of shape {shapes[0]} outside the DDP "
-                "wrappers, which DDP does not synchronize; move it into the wrapped model, or give "
-                "it its own optimizer"
-            )
+        _require_all_wrapped(optimizer, model)
         self.owner = weakref.ref(optimizer)
         """A weak reference to the script's optimizer."""
         self.inner = unrouted_twin(optimizer)
@@ -64,19 +58,7 @@ class ManagedOptimizer:
         self.is_sharded = not all(isinstance(each, DistributedDataParallel) for each in wrappers)
         self._is_like_ddp = applies_mean_gradient(settings.method) and not self.is_sharded
         """Whether the method only applies the mean gradient, so its results must match DDP's."""
-        # Hide the launcher's variables, so that `distribute` uses the ranks of the process group.
-        with patch.dict(os.environ):
-            for name in ("WORLD_SIZE", "MASTER_PORT"):
-                os.environ.pop(name, None)
-            if dist.get_world_size() == 1:
-                os.environ.update(RANK="0", WORLD_SIZE="1")
-            self.distributed = distribute(
-                model,
-                self.inner,
-                method=settings.method,
-                tolerate_failures=False,  # The script's process group cannot survive a failure.
-                **settings.options,
-            ).__enter__()
+        self.distributed = _distribute_over_group(model, self.inner, settings)
         self.steps, self._will_restart = 0, will_restart()
         self.has_loaded_weights = False
         """Whether the script has loaded a state dict into the model since its last step."""
@@ -160,6 +142,35 @@ class ManagedOptimizer:
 
 def unwrap_ddp(wrapper: nn.Module) -> nn.Module:
     return wrapper.module if isinstance(wrapper, DistributedDataParallel) else wrapper
+
+
+def _distribute_over_group(
+    model: nn.Module, optimizer: Optimizer, settings: Settings
+) -> DistributedOptimizer:
+    """Enter `distribute` on the ranks of the process group, by hiding the launcher's variables."""
+    with patch.dict(os.environ):
+        for name in ("WORLD_SIZE", "MASTER_PORT"):
+            os.environ.pop(name, None)
+        if dist.get_world_size() == 1:
+            os.environ.update(RANK="0", WORLD_SIZE="1")
+        return distribute(
+            model,
+            optimizer,
+            method=settings.method,
+            tolerate_failures=False,  # The script's process group cannot survive a failure.
+            **settings.options,
+        ).__enter__()
+
+
+def _require_all_wrapped(optimizer: Optimizer, model: nn.Module) -> None:
+    """Raise RunError if the optimizer trains a parameter outside the wrapped `model`."""
+    outside_model = parameters_of(optimizer) - set(model.parameters())
+    if shapes := sorted(tuple(p.shape) for p in outside_model if p.requires_grad):
+        raise RunError(
+            f"{type(optimizer).__name__} has a parameter of shape {shapes[0]} outside the DDP "
+            "wrappers, which DDP does not synchronize; move it into the wrapped model, or give "
+            "it its own optimizer"
+        )
 
 
 def _require_replaceable(wrapper: DistributedDataParallel, ranks_per_worker: int | None) -> None:

@@ -63,9 +63,8 @@ class _Model:
         """Whether a forward pass has run since the last step, and whether any step was taken."""
         ranks = dist.get_world_size(wrapper.process_group)
         self._ring_bytes = 2 * (ranks - 1) / ranks * sum(p.nbytes for p in trained)
-        with temporarily_unfreeze(
-            trained[-1:]
-        ):  # Only a parameter that requires gradients accepts a hook.
+        # Only a parameter that requires gradients accepts a hook.
+        with temporarily_unfreeze(trained[-1:]):
             self.hook = trained[-1].register_post_accumulate_grad_hook(self._on_gradient)
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
@@ -110,9 +109,8 @@ class PlainSession:
 
     def after_load(self, optimizer: Optimizer) -> None:
         note_load(optimizer)
-        optimizer.param_groups[0].pop(
-            EMBEDDED_STATE_KEY, None
-        )  # Drop any state that another method saved.
+        # Drop any state that another method saved.
+        optimizer.param_groups[0].pop(EMBEDDED_STATE_KEY, None)
 
     def add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         self._has_wrapper = True

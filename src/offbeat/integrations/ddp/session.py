@@ -241,11 +241,14 @@ class Session:
         self._collectives.start()
         watch_end_of_training(self._on_training_end, self._patches)
         self._reporter.opened(managed.modules, managed.distributed.world_size)
-        # The progress report follows the oldest managed optimizer.
+        self._follow_oldest(optimizer)
+        return managed
+
+    def _follow_oldest(self, opened: Optimizer) -> None:
+        """On a worker's first rank, report the progress of the oldest managed optimizer."""
         inner, oldest = self._all_managed[0].inner, self._all_managed[0].distributed
         if oldest.local_rank == 0 and (job := oldest.rendezvous) is not None:
-            self._reporter.follow(inner, job, oldest.rank, oldest.world_size, was_loaded(optimizer))
-        return managed
+            self._reporter.follow(inner, job, oldest.rank, oldest.world_size, was_loaded(opened))
 
     def _make_room_for(self, optimizer: Optimizer) -> None:
         """Close the managed optimizers that share parameters with this one or are abandoned."""
@@ -308,13 +311,17 @@ class Session:
             self._reporter.stop_monitor(succeeded=False)
             if self._all_managed:
                 self._reporter.report_unsaved_consensus()
-            while self._all_managed:
-                if (owner := self._all_managed[-1].owner()) is not None:
-                    self._aborted[owner] = self._all_managed[-1]
-                self._all_managed.pop().abort()
+            self._abort_all()
             self._script.wrappers.clear()
             self._collectives.stop()
             self._patches.close()
+
+    def _abort_all(self) -> None:
+        """Abort the managed optimizers, newest first, but keep them for a later `state_dict`."""
+        while self._all_managed:
+            if (owner := self._all_managed[-1].owner()) is not None:
+                self._aborted[owner] = self._all_managed[-1]
+            self._all_managed.pop().abort()
 
     def _save_survivors(self) -> None:
         """Save the consensus of the remaining ranks if a lost rank has made a collective fail."""

@@ -140,6 +140,9 @@ class ElasticHost:
     def connect(self, peers: Mapping[int, tuple[int, str]], timeout: float) -> None:
         """Connect to running peers, given as (incarnation, address), unless they are evicted.
 
+        This dials each peer and sends a `Hello`. The peer counts as departed until `handle` gets
+        its reply in the transport thread.
+
         Raises:
             PeerTimeoutError: If a peer is neither reachable nor evicted within `timeout` seconds.
         """
@@ -209,10 +212,14 @@ def abandon_round(scheduler: Scheduler, node: Node) -> None:
         node.round += 1
     for task in tasks:
         scheduler.cancel(task)
-    # Remove the cancelled tasks from any dict in the method's state, such as pending reductions.
+    _forget_tasks(node, tasks)
+    scheduler.mailboxes[node.rank].by_type.clear()
+
+
+def _forget_tasks(node: Node, tasks: list[Task]) -> None:
+    """Remove these tasks from any dict in the method's state, such as its pending reductions."""
     for state in node.states.values():
         for pending in getattr(state, "__dict__", {}).values():
             if isinstance(pending, dict):
                 for key in [k for k, v in pending.items() if isinstance(v, Task) and v in tasks]:
                     del pending[key]
-    scheduler.mailboxes[node.rank].by_type.clear()

@@ -414,7 +414,8 @@ class Host:
     def is_consistent(self) -> bool:
         """Whether no other process can be updating the parameters of a local node.
 
-        That happens only during `sharded_step`, when workers share one copy of the parameters.
+        That happens only while a worker is in `apply_mean` (`in_step`) and shares one copy of the
+        parameters with others, each of which updates its own `part`. See `sharded_step`.
         """
         nodes = self.scheduler.nodes.values()
         return not any(node.in_step and node.part is not None for node in nodes)

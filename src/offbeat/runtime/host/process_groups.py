@@ -222,6 +222,7 @@ class ProcessGroups:
         Raises:
             PeerLost: If a member has departed.
         """
+        # Wait for all members, and agree on the ID of their process group.
         arrivals = await exchange(node, Chunk(torch.tensor([self._epoch]), *tag), group, tag)
         first_member_epoch = int(arrivals[0].values)
         process_group = self._group(node, group, tag[0], first_member_epoch)
@@ -243,7 +244,8 @@ class ProcessGroups:
             # messages of members that completed before it.
             while True:
                 await node.recv(Chunk, tag=tag, departures=True)
-        self._send_done(call)  # This must precede any other message to the next member.
+        # Exchange the "done" messages. The first must precede any other message to the next member.
+        self._send_done(call)
         for step in range(2, n):
             node.send(group[(here + step) % n], call.done)
             await node.recv(Chunk, source=group[(here - step) % n], tag=tag)

@@ -57,6 +57,7 @@ class Router:
         self.departed: set[int] = set()
         """Nodes whose process has disconnected."""
         self.on_departure: Callable[[int], None] = lambda rank: None
+        """Called under the lock with each newly departed rank, before local nodes are notified."""
         self.will_be_replaced: Callable[[Sequence[int]], bool] = lambda ranks: False
         """Called with a failed process's ranks. If it returns True, local nodes aren't notified."""
         self.on_command: Callable[[memoryview], None] = lambda payload: None

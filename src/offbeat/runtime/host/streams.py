@@ -44,16 +44,20 @@ def own_stream(device: torch.device, purpose: str) -> torch.Stream:
 
 
 class StreamLock:
-    """A reentrant lock for state on an accelerator. No kernel is pending when it changes hands.
+    """A reentrant lock for state on an accelerator, which also waits for its holder's kernels.
 
-    The training thread waits for its stream before it takes the lock, and every thread waits for
-    its stream before it releases the lock. Background threads share a stream of their own.
+    Normally no kernel is pending when it changes hands: the training thread waits for its stream
+    before it takes the lock, and every thread waits before it releases the lock. Background threads
+    share a stream of their own.
+
+    `distribute` turns off the training thread's waits, with `training_waits`, for steps that only
+    queue kernels while no other thread runs the method. It calls `end_step` after such a step, and
+    a background thread must then call `await_step` before it reads the worker's tensors.
     """
 
     def __init__(self, device: torch.device) -> None:
         self.training_waits = True
-        """False while the training thread neither blocks on the device under the lock nor shares
-        tensors with another thread. It then runs ahead of the device."""
+        """Whether the training thread waits for its stream. Also False after a failure."""
         self._device, self._lock, self._depth = device, threading.RLock(), 0
         self._recorder = _UseRecorder(own_stream(device, "background"))
         self._is_background = False

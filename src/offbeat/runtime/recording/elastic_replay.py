@@ -29,9 +29,14 @@ def executor_type(method: Method) -> type[ReplayExecutor]:
 
 
 class ElasticReplayExecutor(ReplayExecutor):
-    """Follows the journals of each rank one after another. Messages are numbered per connection."""
+    """Follows the journals of each rank one after another. Messages are numbered per connection.
+
+    Senders append to a list in `_connections`. The base class reads from `messages[source, to]`, so
+    `_connect` points that entry at the list of the current connection.
+    """
 
     def add_all(self, ranks: Iterable[int], make_node: Callable[[int], Node]) -> None:
+        """Start each rank's first incarnation. A rank without a recording counts as missing."""
         self._make_node = make_node
         self._later_recordings = {rank: read_incarnations(self._journals, rank) for rank in ranks}
         self._peers: dict[int, list[int]] = {}
@@ -84,9 +89,11 @@ class ElasticReplayExecutor(ReplayExecutor):
         return messages
 
     def _restore(self, state: NodeState) -> None:
+        """Restore a saved state without its departed peers, as `Host.add` did in the run."""
         super()._restore(replace(state, departed=()))
 
     def _advance(self, reader: JournalReader) -> bool:
+        """Replay as far as possible, and start the next incarnation when this journal ends."""
         progressed, remaining = super()._advance(reader), self._later_recordings[reader.rank]
         if reader.head is None and remaining:
             self._start_incarnation(reader.rank, remaining.pop(0))
@@ -94,6 +101,7 @@ class ElasticReplayExecutor(ReplayExecutor):
         return progressed
 
     def _apply(self, reader: JournalReader, entry: Entry) -> None:
+        """Apply an entry. One of kind RECONNECTED switches to a peer's new incarnation."""
         rank, (kind, peer, incarnation) = reader.rank, entry.cause
         if kind is not Kind.RECONNECTED:
             super()._apply(reader, entry)
@@ -104,10 +112,12 @@ class ElasticReplayExecutor(ReplayExecutor):
         self._connect(rank, peer)
 
     def put(self, to: int, source: int, message: Any) -> None:
+        """Store a sent message, unless the sender considers the receiver departed."""
         if to not in self.scheduler.nodes[source].departed:
             self._connection(source, source, to).append(message)
 
     def take_message(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
+        """Take a peer's message, or a recorded verdict if the sender is the coordinator."""
         if cause.source != COORDINATOR:
             return super().take_message(rank, cause)
         verdicts = self.messages[COORDINATOR, rank]

@@ -43,7 +43,7 @@ from .journal import (
 
 
 class ReplayScheduler(Scheduler):
-    """A scheduler that takes every decision from the journals."""
+    """A scheduler whose mailbox lookups succeed only where the journal says that they did."""
 
     executor: ReplayExecutor
 
@@ -157,9 +157,11 @@ class ReplayExecutor(Executor):
             progressed = False
             for reader in self.readers.values():
                 progressed |= self._advance(reader)
-        if self.failures:
-            return  # The other nodes were stopped at arbitrary points.
-        # Only the journal of a node that failed or left may end early or have entries left over.
+        if not self.failures:  # After a failure, the other nodes were stopped at arbitrary points.
+            self._require_complete()
+
+    def _require_complete(self) -> None:
+        """Raise if a journal ended early or has entries left, unless its node failed or left."""
         for rank, error in self._truncated.items():
             if not self._was_lost(rank):
                 raise error
@@ -254,33 +256,41 @@ class ReplayExecutor(Executor):
             reader.position += 1
             node.optimizer.retune(self._settings(node, cause.sequence))
             return
-        task = next((t for t in self.scheduler.tasks[rank] if t.id == entry.task), None)
+        task = self._task_to_resume(reader, entry)
+        reader.position += 1
+        self._resume_task(node, task, entry)
+        self.scheduler.drain()
+
+    def _task_to_resume(self, reader: JournalReader, entry: Entry) -> Task:
+        """Return the task that the entry resumes. Raise JournalError if they do not match."""
+        cause = entry.cause
+        task = next((t for t in self.scheduler.tasks[reader.rank] if t.id == entry.task), None)
         if task is None:
             raise reader.mismatch(entry, f"there is no task {entry.task}")
         request = task.waiting
         wants_gradient = isinstance(request, GradientRequest)
         if cause.kind in INSIDE_A_STEP or (cause.kind is Kind.GRADIENT and not wants_gradient):
             raise reader.mismatch(entry, f"{task.name} awaits {request}")
+        return task
+
+    def _resume_task(self, node: Node, task: Task, entry: Entry) -> None:
+        """Give a task the gradient, message or error that the entry records, or just wake it."""
+        rank, cause, request = node.rank, entry.cause, task.waiting
         if cause.kind is Kind.GRADIENT:
-            reader.position += 1
             vector, loss = self._gradient(node, request)
             self.computed += 1
             node.catch_up(cause.sequence)
             self.trace.rows["gradients"].append((rank, entry.time, entry.time, loss))
             self.scheduler.resume(task, Gradient(vector, request.versions, loss))
         elif cause.kind is Kind.MESSAGE:
-            reader.position += 1
             source, message, _ = self.take_message(rank, cause)
             self._remove_receiver(task)
             self.scheduler.answer(task, source, message)
         elif cause.kind is Kind.LOST:
-            reader.position += 1
             self._remove_receiver(task)
             self.scheduler.resume(task, error=PeerLost(cause.source))
         else:
-            reader.position += 1
             self.scheduler.resume(task)
-        self.scheduler.drain()
 
     def _depart(self, reader: JournalReader, node: Node) -> None:
         """Apply the next entry, which records that the node detected a peer's departure."""

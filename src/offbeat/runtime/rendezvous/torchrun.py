@@ -297,6 +297,12 @@ def store_for_attempt(store: Store, rank: int, size: int, timeout: float) -> Sto
         store.set(_joined_key(prefix, rank), "")
         return PrefixStore(prefix, store)
     prefix = f"offbeat/{secrets.token_hex(8)}"
+    _answer_requests(store, prefix, size, timeout)
+    return PrefixStore(prefix, store)
+
+
+def _answer_requests(store: Store, prefix: str, size: int, timeout: float) -> None:
+    """On rank 0, send `prefix` to each rank that asks for it, until all have confirmed."""
     answered: dict[int, str] = {}
     absent = set(range(1, size))
     deadline = time.monotonic() + timeout
@@ -312,7 +318,6 @@ def store_for_attempt(store: Store, rank: int, size: int, timeout: float) -> Sto
             # Wait briefly, so that the store raises its own error with the missing keys.
             store.wait([_joined_key(prefix, other) for other in absent], timedelta(milliseconds=1))
         time.sleep(_POLL_SECONDS)
-    return PrefixStore(prefix, store)
 
 
 def _request_key(rank: int) -> str:
