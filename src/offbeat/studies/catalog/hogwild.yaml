@@ -1,8 +1,8 @@
 question: How often do lock-free updates collide, and how much memory does a shared model take?
 description: >-
   {% if has('collisions', 'steps') %}Simulated Hogwild! workers train linear SVMs of increasing density and a dense
-  MLP. A write to one coordinate collides if another worker wrote that coordinate after it was read, and is lost if it is
-  overwritten.{% endif %} {% if has('memory', 'largest') %}Real processes train a shared PyTorch model while their
+  MLP. A write to one coordinate collides if another worker wrote that coordinate after it was read, and is lost if it
+  is overwritten. A gradient collides if any of its writes does.{% endif %} {% if has('memory', 'largest') %}Real processes train a shared PyTorch model while their
   memory is sampled.{% endif %}
 notes:
   - >-
@@ -22,7 +22,7 @@ notes:
       the 8×8 digits, and {{ epochs }} epochs.{% endif %}
     paper: >-
       {% if has('collisions') %}{{ epochs }} epochs on {{ rows }} synthetic samples with {{ features }} features. The
-      defaults are the paper's epochs and the dimensions of RCV1's smaller split.{% endif %}
+      paper trains for 20 epochs.{% endif %}
 seeds: {smoke: 1, quick: 3, default: 6}
 first_seed: {quick: 0, laptop: 100}
 settings:
@@ -33,9 +33,9 @@ parts:
     runner: hogwild
     settings:
       let:
-        rows: {smoke: 100, laptop: 2000, paper: 23149}
-        features: {smoke: 1000, laptop: 10000, paper: 47236}
-      problem: "SparseSVM(rows={{ rows }}, features={{ features }})"
+        rows: {smoke: 100, laptop: 20000, paper: 100000}
+        features: {smoke: 1000, laptop: 2000, paper: 10000}
+      problem: "SparseSVM(rows={{ rows }}, features={{ features }}, noise=0.1)"
       epochs: "{{ epochs }}"
     arms:
       SVM 0.1% dense: {problem.nonzeros: "{{ features // 1000 }}"}
@@ -46,8 +46,10 @@ parts:
     over:
       workers: {smoke: [1, 10], default: [1, 2, 10, 40]}
     measures:
-      collided: {value: collision_rate, label: collision rate, unit: "%"}
-      lost: {value: lost_rate, label: lost updates, unit: "%"}
+      gradients: {value: gradient_collision_rate, label: gradients that collide, unit: "%"}
+      collided: {value: collision_rate, label: writes that collide, unit: "%"}
+      lost: {value: lost_rate, label: writes that are lost, unit: "%"}
+      error: {value: test_error, label: test error, unit: "%"}
       relative: {value: "loss / ref('loss', workers=1)", label: objective relative to serial, unit: ×}
       delta: {value: delta, label: Delta}
   steps:
@@ -60,7 +62,7 @@ parts:
       workers: {smoke: [1], default: [1, 10, 40]}
       step: {smoke: [0.01], default: [0.00125, 0.0025, 0.005, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32]}
     measures:
-      collided: {value: collision_rate, label: collision rate, unit: "%"}
+      collided: {value: collision_rate, label: writes that collide, unit: "%"}
       best_loss: {value: "min(across('loss', 'step'))", label: objective at the best step size}
       tuned: {value: "best_loss / ref('best_loss', workers=1)", label: best objective relative to serial, unit: ×}
   memory:
@@ -103,7 +105,18 @@ claims:
     is: lower
     than: {arm: Dense MLP}
     factor: 0.2
-  - claim: Collisions increase with density
+  - claim: With 10 workers, fewer than a fifth of the whole gradients of sparse SVMs collide
+    headline: true
+    measure: gradients
+    of: {arm: [SVM 0.1% dense, SVM 1% dense], workers: 10}
+    is: lower
+    than: 0.2
+  - claim: The SVMs learn, as their test error is below 20% with any number of workers
+    measure: error
+    of: {arm: [SVM 0.1% dense, SVM 1% dense, SVM 10% dense, SVM 1% with Zipf features]}
+    is: lower
+    than: 0.2
+  - claim: The share of writes that collide increases with density
     measure: collided
     of: {arm: [SVM 0.1% dense, SVM 1% dense, SVM 10% dense, Dense MLP], workers: [2, 10, 40]}
     is: increasing
@@ -145,10 +158,10 @@ claims:
     than: {arm: Parameter server}
 figures:
   hogwild:
-    title: Collisions, lost updates and their effect
+    title: Collisions, lost writes and their effect
     of: {workers: {smoke: 10, default: [2, 10, 40]}}
     x: workers
-    y: [collided, lost, relative]
+    y: [gradients, collided, lost, error]
     log: [x, collided]
   steps: {title: Final objective of the dense MLP, of: {part: steps}, x: step, y: loss, log: [x, y]}
   memory: {title: Memory of real processes, of: {part: memory}, x: megabytes, y: memory, panels: arm}
