@@ -7,6 +7,9 @@ notes:
   - >-
     Normalized sharpness is the mean loss increase when each filter moves by a quarter of its norm
     in a random direction. Unlike the eigenvalue, it does not change when layers are rescaled.
+  - >-
+    The sensitivity of a coordinate is how fast the gradient's norm grows along it, after each weight is standardized by
+    the root mean square of its input. A layer's value is the root mean square over its coordinates.
   - The ball has Euclidean radius 1. All measures of shape use 1,024 training samples.
   - The runs end at points of low loss, not at exact stationary points.
   - >-
@@ -53,6 +56,15 @@ parts:
       by: loss_at_target
       seeds: {smoke: 1, quick: 1, default: 3}
       extend: {smoke: 0, quick: 2, default: 3}
+  coordinates:
+    title: Sensitivity to standardized coordinates at the tuned learning rates
+    seeds: {smoke: 1, quick: 6, default: 30}
+    settings: {reuse: {part: main}}
+    arms: {SGD: {}, Adam: {optimizer: Adam}, AdaGrad: {optimizer: Adagrad}}
+    measures:
+      first: {value: reached * layer_sensitivity().first, label: sensitivity of the first layer}
+      last: {value: reached * layer_sensitivity().last, label: sensitivity of the last layer}
+      largest: {value: reached * layer_sensitivity().largest, label: largest layer sensitivity}
   staleness:
     title: ASGD at its tuned learning rate, by number of workers
     measures: {train_loss: {value: train_loss, label: training loss}}
@@ -107,6 +119,12 @@ claims:
     of: {arm: [Adam, AdaGrad]}
     is: higher
     than: {arm: SGD}
+  - claim: Per standardized coordinate of the most sensitive layer, the gradient changes less for tuned Adam and AdaGrad than for SGD
+    headline: true
+    measure: largest
+    of: {part: coordinates, arm: [Adam, AdaGrad]}
+    is: lower
+    than: {arm: SGD}
   - claim: Tuned ASGD reaches a smaller top eigenvalue than tuned SGD
     measure: eigenvalue
     of: {arm: ASGD}
@@ -157,6 +175,12 @@ figures:
     kind: bar
     x: arm
     y: [normalized, eigenvalue, ball, sensitivity, parameter_norm, accuracy]
+  coordinates:
+    title: How fast the gradient changes per standardized coordinate
+    kind: bar
+    of: {part: coordinates}
+    x: arm
+    y: [first, last, largest]
   staleness:
     title: The effect of staleness alone
     caption: One worker is serial SGD.
