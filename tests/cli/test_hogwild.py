@@ -180,7 +180,7 @@ def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
         (["SparseSVM", "--delay", "-1"], "delay is -1 seconds"),
         (["SparseSVM", "--adds", "quick"], "adds is 'quick'; it must be plain or atomic"),
         (["GraphCut", "--adds", "atomic"], "graph cuts do not support atomic adds"),
-        (["SparseSVM", "--times.read", "-1"], "read is -1; it must not be negative"),
+        (["SparseSVM", "--times.read", "-1"], "read is -1; it must be finite and at least 0"),
         (["SparseSVM", "--thread", "2"], "unknown option --thread"),
         (["SparseSVM", "--scheme", "averaging", "--watch"], "no collisions to watch"),
         (["SparseSVM", "--scheme", "hogwild++", "--watch"], "no collisions to watch"),

@@ -243,5 +243,5 @@ def test_integer_access_times_are_converted_to_float():
 
 
 def test_negative_access_times_are_rejected():
-    with pytest.raises(ValueError, match="load is -1; it must not be negative"):
+    with pytest.raises(ValueError, match="load is -1; it must be finite and at least 0"):
         AccessTimes(load=-1)

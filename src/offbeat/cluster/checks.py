@@ -12,7 +12,7 @@ def require_positive(what: str, value: float) -> None:
 
 def require_seconds(what: str, value: float) -> None:
     if not value >= 0 or not math.isfinite(value):
-        raise ValueError(f"{what} is {value:g} s; it must not be negative")
+        raise ValueError(f"{what} is {value:g} s; it must be finite and at least 0")
 
 
 def require_bandwidth(what: str, value: float) -> None:

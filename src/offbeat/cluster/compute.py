@@ -63,7 +63,9 @@ class Normal(ComputeTime):
         convert_fields(self, "compute.", parse_seconds, "seconds", "deviation")
         require_positive("compute.seconds", self.seconds)
         if not self.deviation >= 0 or not math.isfinite(self.deviation):
-            raise ValueError(f"compute.deviation is {self.deviation:g} s; it must not be negative")
+            raise ValueError(
+                f"compute.deviation is {self.deviation:g} s; it must be finite and at least 0"
+            )
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
         return np.maximum(rng.normal(self.seconds, self.deviation, count), self.seconds / 100)
@@ -80,7 +82,7 @@ class Lognormal(ComputeTime):
         convert_fields(self, "compute.", parse_seconds, "seconds")
         require_positive("compute.seconds", self.seconds)
         if not self.sigma >= 0 or not math.isfinite(self.sigma):
-            raise ValueError(f"compute.sigma is {self.sigma:g}; it must not be negative")
+            raise ValueError(f"compute.sigma is {self.sigma:g}; it must be finite and at least 0")
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
         mu = np.log(self.seconds) - self.sigma**2 / 2

@@ -144,7 +144,8 @@ class Cluster:
         require_bandwidth("cluster.bandwidth", self.bandwidth)
         if not self.server_work >= 0 or not np.isfinite(self.server_work):
             raise ValueError(
-                f"cluster.server_work is {self.server_work:g} s/byte; it must not be negative"
+                f"cluster.server_work is {self.server_work:g} s/byte; it must be finite and at "
+                "least 0"
             )
         if self.all_reduce not in ALL_REDUCES:
             raise ValueError(

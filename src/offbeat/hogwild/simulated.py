@@ -69,7 +69,7 @@ class AccessTimes:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             if not (value >= 0 and math.isfinite(value)):
-                raise ValueError(f"{field.name} is {value:g}; it must not be negative")
+                raise ValueError(f"{field.name} is {value:g}; it must be finite and at least 0")
         if self.jitter > MAX_JITTER:
             raise ValueError(f"jitter is {self.jitter:g}; it must be at most {MAX_JITTER:g}")
 
