@@ -174,10 +174,7 @@ def _draw_panel(
     `offset` is the index of the first style to use.
     """
     positions, categorical = panel.positions, chart.is_categorical(panel)
-    low, high = _range_of_means(other for other in chart.panels if other.y == panel.y)
-    # Bars must start at zero, so draw points instead if all means are within a factor of two.
-    are_close = high / 2 > 0 and low > high / 2
-    uses_bars = chart.kind == "bar" and not are_close
+    uses_bars = _uses_bars(chart, panel)
     slot_width = (0.8 if uses_bars else 0.5) / max(1, len(panel.series))
     handles: Handles = {}
     cross_rows = 0
@@ -206,16 +203,19 @@ def _draw_panel(
         # Put a cross above the axes wherever a seed has no value, in one row per series.
         missing = x[np.array([math.isnan(mark.mean) or mark.is_partial for mark in marks])]
         if len(missing) and chart.kind != "curve":
-            top = np.full(len(missing), 1.03 + 0.04 * cross_rows)
-            above = axes.get_xaxis_transform()
-            axes.plot(missing, top, "x", color=style.color, transform=above, clip_on=False)
-            if chart.kind != "bar":  # Bars are offset sideways, so their crosses share a row.
-                cross_rows += 1
-            axes.set_title(axes.get_title(), pad=12 + 6 * cross_rows)
+            # Bars are offset sideways, so their crosses can share a row.
+            cross_rows = _mark_missing(axes, missing, style, cross_rows, chart.kind == "bar")
             symbols[MISSING_LEGEND] = Line2D([], [], ls="", marker="x", color=GREY)
     for name, height in panel.references.items():
         symbols[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
     return handles
+
+
+def _uses_bars(chart: Chart, panel: Panel) -> bool:
+    """Return whether to draw bars. Close means are drawn as points, since bars start at zero."""
+    low, high = _range_of_means(other for other in chart.panels if other.y == panel.y)
+    are_within_factor_two = high / 2 > 0 and low > high / 2
+    return chart.kind == "bar" and not are_within_factor_two
 
 
 def _draw_marks(
@@ -262,6 +262,16 @@ def _line_options(style: Style) -> dict[str, Any]:
     return {"color": style.color, "linestyle": (0, style.dashes) if style.dashes else "-"}
 
 
+def _mark_missing(axes: Axes, x: Any, style: Style, row: int, shares_row: bool) -> int:
+    """Draw crosses at `x` in a row above the axes, and return the row for the next series."""
+    top = np.full(len(x), 1.03 + 0.04 * row)
+    above = axes.get_xaxis_transform()
+    axes.plot(x, top, "x", color=style.color, transform=above, clip_on=False)
+    next_row = row if shares_row else row + 1
+    axes.set_title(axes.get_title(), pad=12 + 6 * next_row)  # Moves the title above the crosses.
+    return next_row
+
+
 def _mark_events(
     axes: Axes, series: Series, style: Style, symbols: Handles, x_of: dict[Any, Any], *, rings: bool
 ) -> None:
@@ -284,30 +294,36 @@ def _set_scales(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> None:
     if chart.is_categorical(panel):
         _set_category_ticks(axes, positions, x_chars)
     else:
-        if chart.has_log_x(panel):
-            positive = [x for x in positions if 0 < x < math.inf]
-            if chart.kind == "curve" or not any(x <= 0 for x in positions):
-                axes.set_xscale("log")
-                _set_log_ticks(axes.xaxis, min(positive), max(positive))
-            else:
-                # Show zero with a linear part that ends at the first tick, so that none overlap.
-                decade = 10.0 ** math.floor(math.log10(min(positive)))
-                linear = min(positive) if chart.discrete else decade
-                axes.set_xscale("symlog", linthresh=linear, linscale=0.3)
-        else:
-            axes.locator_params(axis="x", nbins=max(3, x_chars // 7))
-            if max(filter(math.isfinite, positions), default=0) >= 1e4:
-                axes.xaxis.set_major_formatter(ticker.EngFormatter(sep=""))
-        if chart.discrete and len(positions) <= 10:
-            axes.set_xticks(positions, list(map(position_text, positions)))
-            axes.xaxis.set_minor_locator(ticker.NullLocator())
-            if sum(len(position_text(x)) + 1 for x in positions) > x_chars:
-                axes.tick_params(axis="x", labelrotation=45)
+        _set_numeric_x(axes, chart, panel, x_chars)
     alike = (each for each in chart.panels if each.y == panel.y)
     if all(math.isnan(m.mean) for each in alike for series in each.series for m in series.marks):
         axes.set_yticks([])  # No panel has a value of this quantity.
     axes.set_axisbelow(True)
     axes.grid(axis="y", alpha=0.3, linewidth=0.6)
+
+
+def _set_numeric_x(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> None:
+    """Set the scale and ticks of a horizontal axis that has numbers instead of categories."""
+    positions = panel.positions
+    if chart.has_log_x(panel):
+        positive = [x for x in positions if 0 < x < math.inf]
+        if chart.kind == "curve" or not any(x <= 0 for x in positions):
+            axes.set_xscale("log")
+            _set_log_ticks(axes.xaxis, min(positive), max(positive))
+        else:
+            # Show zero with a linear part that ends at the first tick, so that none overlap.
+            decade = 10.0 ** math.floor(math.log10(min(positive)))
+            linear = min(positive) if chart.discrete else decade
+            axes.set_xscale("symlog", linthresh=linear, linscale=0.3)
+    else:
+        axes.locator_params(axis="x", nbins=max(3, x_chars // 7))
+        if max(filter(math.isfinite, positions), default=0) >= 1e4:
+            axes.xaxis.set_major_formatter(ticker.EngFormatter(sep=""))
+    if chart.discrete and len(positions) <= 10:
+        axes.set_xticks(positions, list(map(position_text, positions)))
+        axes.xaxis.set_minor_locator(ticker.NullLocator())
+        if sum(len(position_text(x)) + 1 for x in positions) > x_chars:
+            axes.tick_params(axis="x", labelrotation=45)
 
 
 def _set_log_ticks(axis: Any, low: float, high: float) -> None:

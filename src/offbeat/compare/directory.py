@@ -21,7 +21,7 @@ from ..textio.csv_output import write_rows
 from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
 from .kept import entries_from_tables
-from .results import Comparison, Trial
+from .results import Comparison, Entry, Trial
 from .search import tuning_seeds
 from .settings import settings_as_text
 from .tasks import TRIALS_FOLDER, Plan
@@ -151,17 +151,14 @@ def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[flo
         raise mismatch_error(f"its methods are {', '.join(entries)}")
     trials = [trial for entry in entries.values() for trial in entry.trials]
     tried = sorted({trial.rate for trial in trials})
-    # The tables do not name the kind of search, so infer it from the learning rates.
-    is_grid = all({trial.rate for trial in e.trials} == set(rates) for e in entries.values())
-    in_range = tried and rates[0] <= tried[0] and tried[-1] <= rates[-1]
-    matches_search = {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}
-    if not matches_search[tune]:
+    if not _matches_search([*entries.values()], tried, tune, rates):
         listed = ", ".join(f"{rate:g}" for rate in tried)
         raise mismatch_error(f"it was tuned over {listed}" if tried else "it was not tuned")
     if any(trial.seed not in tuning_seeds(plan.seeds) for trial in trials):
         raise mismatch_error("it has other seeds")
     if trials and (plan.timed or plan.goal.metric != "accuracy"):
         raise mismatch_error("it can only be resumed when tuning for final accuracy")
+    # Each saved run must be one of the plan's final runs, with the same settings.
     finals = [
         plan.final(label, rates[0] if tune == "none" else entry.rate, seed)
         for label, entry in entries.items()
@@ -175,6 +172,18 @@ def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[flo
         if change := changed_settings(folder, configs[folder]):
             raise mismatch_error(change)
     return [trial for trial in trials if not is_stopped(trial.error)]
+
+
+def _matches_search(
+    entries: Sequence[Entry], tried: Sequence[float], tune: str, rates: Sequence[float]
+) -> bool:
+    """Return whether the sorted learning rates `tried` could come from this kind of search.
+
+    The tables do not name the search. A grid tries exactly `rates`, and Optuna others in its range.
+    """
+    is_grid = all({trial.rate for trial in entry.trials} == set(rates) for entry in entries)
+    in_range = bool(tried) and rates[0] <= tried[0] and tried[-1] <= rates[-1]
+    return {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}[tune]
 
 
 def write_csv(comparison: Comparison, directory: Path | str) -> None:

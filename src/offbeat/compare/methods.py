@@ -27,6 +27,7 @@ from .directory import open_comparison_directory, with_data_version_of, write_cs
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import HALF_DECADES, RateSearch, best_trial, rate_search, score_rate, tuning_seeds
 from .settings import (
+    Candidate,
     Settings,
     Varying,
     build_candidates,
@@ -117,14 +118,7 @@ def compare(
     base_rate = learning_rate(experiment)
     rate_grid = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
     _check_arguments(methods, rate_grid, seeds, trials)
-    if extend is None:
-        can_extend = tune == "grid" and len(rate_grid) > 1
-        varies_optimizer = any("optimizer" in each.values for each in contenders.values())
-        extend = DEFAULT_EXTRA_RATES if can_extend and varies_optimizer else 0
-    if extend < 0 or (extend and (tune != "grid" or len(rate_grid) < 2)):
-        raise ValueError(
-            f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
-        )
+    extend = _resolve_extend(extend, tune, rate_grid, contenders)
     goal = check_goals(target, seconds)
     _check_objective(goal, tune, tune_for)
     _require_fixed_budgets([each.experiment for each in contenders.values()])
@@ -143,63 +137,26 @@ def compare(
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
     grids = equal_grids(rate_grid, other_spaces) if tune == "grid" else {}
-    trials_of: dict[str, list[Trial]] = {name: [] for name in contenders}
-    best_rates: dict[str, float | None] = dict.fromkeys(contenders)
-    best_settings: dict[str, Settings] = dict.fromkeys(contenders, ())
-    # Each outcome is a final run, or the message of the error that prevented it.
-    outcomes: dict[str, list[Run | str]] = {name: [] for name in contenders}
     search = functools.partial(rate_search, trials=trials, extend=extend, seed=seeds[0])
     searches = {
         name: search(name, tune, grids.get(name, rate_grid), others=other_spaces[name])
         for name in contenders
     }
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
-    interrupted = False
+    runner, interrupted = _ComparisonRunner(plan, searches), False
     try:
         with (
             open_comparison_directory(plan, tune, rate_grid, trials, over),
             count_runs(progress, "compare", total) as advance,
             Executor(execution, plan.directory, advance) as executor,
         ):
-            score = functools.partial(_run_and_score_trials, plan, executor, trials_of)
-            run_searches([*searches.values()], score)  # This fills `trials_of`.
-            for name in contenders:
-                if best := best_trial(trials_of[name]):
-                    best_rates[name], best_settings[name] = best.rate, best.settings
-                elif tune == "none":
-                    best_rates[name] = learning_rate(contenders[name].experiment)
-            finals = [
-                plan.final(name, rate, seed, best_settings[name])
-                for name, rate in best_rates.items()
-                if rate is not None
-                for seed in seeds
-            ]
-            _collect_results(finals, executor.run(finals), outcomes)
+            runner.select_rates(executor, tune)
+            runner.run_finals(executor)
     except KeyboardInterrupt:
         interrupted = True
-    runs_of = {name: [run for run in outcomes[name] if isinstance(run, Run)] for name in contenders}
     # A target that only names a metric gets its value from the runs.
-    goal = goal.resolve([run for runs in runs_of.values() for run in runs])
-    entries = [
-        Entry(
-            label=candidate.label,
-            key=name if candidate.values else "",
-            varied=tuple(candidate.values),
-            family=candidate.method.family,
-            rate=best_rates[name],
-            at_edge=best_rates[name] is not None and "rate" in searches[name].edges,
-            varying={**candidate.values, **settings_as_text(best_settings[name])},
-            trials=trials_of[name],
-            runs=runs_of[name],
-            target=goal.value,
-            metric=goal.metric,
-            mode=goal.mode,
-            error=_error_of(
-                best_rates[name], trials_of[name], outcomes[name], interrupted, len(seeds)
-            ),
-        )
-        for name, candidate in contenders.items()
-    ]
+    goal = goal.resolve([run for name in contenders for run in runner.final_runs(name)])
+    entries = [runner.entry(name, goal, interrupted) for name in contenders]
     comparison = Comparison(
         entries=entries,
         experiment=experiment,
@@ -210,40 +167,97 @@ def compare(
         mode=goal.mode,
         seconds=seconds if seconds is not None else common_seconds(entries),
         interrupted=interrupted,
-        notes=[
-            f"{entry.key or entry.label}: no stable learning rate reached "
-            f"{goal.describe('validation')}; tuned for final {goal.metric} instead"
-            for entry in entries
-            if tune_for == "time"
-            and entry.rate is not None
-            and all(t.seconds_to_target is None for t in entry.trials if t.rate == entry.rate)
-        ],
+        notes=_missed_target_notes(entries, goal) if tune_for == "time" else [],
     )
     if directory is not None and (not interrupted or comparison.runs):
         write_csv(comparison, directory)
     return comparison
 
 
-def _run_and_score_trials(
-    plan: Plan,
-    executor: Executor,
-    trials_of: Mapping[str, list[Trial]],
-    proposals: list[tuple[RateSearch, Values]],
-) -> list[Score]:
-    """Run each proposal on every tuning seed, add the trials to `trials_of`, and score each."""
-    seeds = tuning_seeds(plan.seeds)
-    tasks = [
-        plan.trial(
-            search.label,
-            values["rate"],
-            seed,
-            tuple((name, value) for name, value in values.items() if name != "rate"),
+class _ComparisonRunner:
+    """Runs the trials and final runs of a plan, and keeps those that finish before an interrupt.
+
+    Every dictionary is keyed by a contender's name in `plan.entries`.
+    """
+
+    def __init__(self, plan: Plan, searches: Mapping[str, RateSearch]) -> None:
+        self._plan, self._searches = plan, searches
+        self._trials: dict[str, list[Trial]] = {name: [] for name in plan.entries}
+        self._best_rates: dict[str, float | None] = dict.fromkeys(plan.entries)
+        self._best_settings: dict[str, Settings] = dict.fromkeys(plan.entries, ())
+        # Each outcome is a final run, or the message of the error that prevented it.
+        self._outcomes: dict[str, list[Run | str]] = {name: [] for name in plan.entries}
+
+    def select_rates(self, executor: Executor, tune: Tune) -> None:
+        """Run the searches, and select each contender's learning rate and other tuned settings."""
+        run_searches([*self._searches.values()], functools.partial(self._run_and_score, executor))
+        for name, candidate in self._plan.entries.items():
+            if best := best_trial(self._trials[name]):
+                self._best_rates[name], self._best_settings[name] = best.rate, best.settings
+            elif tune == "none":
+                self._best_rates[name] = learning_rate(candidate.experiment)
+
+    def run_finals(self, executor: Executor) -> None:
+        """Run every seed of each contender for which a learning rate was selected."""
+        finals = [
+            self._plan.final(name, rate, seed, self._best_settings[name])
+            for name, rate in self._best_rates.items()
+            if rate is not None
+            for seed in self._plan.seeds
+        ]
+        _collect_results(finals, executor.run(finals), self._outcomes)
+
+    def final_runs(self, name: str) -> list[Run]:
+        return [run for run in self._outcomes[name] if isinstance(run, Run)]
+
+    def entry(self, name: str, goal: Target, interrupted: bool) -> Entry:
+        """Return a contender's results so far."""
+        candidate, rate = self._plan.entries[name], self._best_rates[name]
+        trials, outcomes = self._trials[name], self._outcomes[name]
+        return Entry(
+            label=candidate.label,
+            key=name if candidate.values else "",
+            varied=tuple(candidate.values),
+            family=candidate.method.family,
+            rate=rate,
+            at_edge=rate is not None and "rate" in self._searches[name].edges,
+            varying={**candidate.values, **settings_as_text(self._best_settings[name])},
+            trials=trials,
+            runs=self.final_runs(name),
+            target=goal.value,
+            metric=goal.metric,
+            mode=goal.mode,
+            error=_error_of(rate, trials, outcomes, interrupted, len(self._plan.seeds)),
         )
-        for search, values in proposals
-        for seed in seeds
+
+    def _run_and_score(
+        self, executor: Executor, proposals: list[tuple[RateSearch, Values]]
+    ) -> list[Score]:
+        """Run each proposal on every tuning seed, keep the trials, and score each proposal."""
+        seeds = tuning_seeds(self._plan.seeds)
+        tasks = [
+            self._plan.trial(
+                search.label,
+                values["rate"],
+                seed,
+                tuple((name, value) for name, value in values.items() if name != "rate"),
+            )
+            for search, values in proposals
+            for seed in seeds
+        ]
+        trials = _collect_results(tasks, executor.run_trials(tasks), self._trials)
+        return [score_rate(trials[k : k + len(seeds)]) for k in range(0, len(trials), len(seeds))]
+
+
+def _missed_target_notes(entries: Sequence[Entry], goal: Target) -> list[str]:
+    """Return a note for each entry whose selected learning rate missed the target in tuning."""
+    return [
+        f"{entry.key or entry.label}: no stable learning rate reached "
+        f"{goal.describe('validation')}; tuned for final {goal.metric} instead"
+        for entry in entries
+        if entry.rate is not None
+        and all(t.seconds_to_target is None for t in entry.trials if t.rate == entry.rate)
     ]
-    trials = _collect_results(tasks, executor.run_trials(tasks), trials_of)
-    return [score_rate(trials[k : k + len(seeds)]) for k in range(0, len(trials), len(seeds))]
 
 
 def _collect_results(
@@ -260,6 +274,21 @@ def _collect_results(
             if task in finished:
                 by_method[task.name].append(finished[task])
     return [finished[task] for task in tasks]
+
+
+def _resolve_extend(
+    extend: int | None, tune: Tune, rate_grid: Sequence[float], contenders: Mapping[str, Candidate]
+) -> int:
+    """Return the `extend` argument of `compare` or its default, after validating it."""
+    if extend is None:
+        can_extend = tune == "grid" and len(rate_grid) > 1
+        varies_optimizer = any("optimizer" in each.values for each in contenders.values())
+        extend = DEFAULT_EXTRA_RATES if can_extend and varies_optimizer else 0
+    if extend < 0 or (extend and (tune != "grid" or len(rate_grid) < 2)):
+        raise ValueError(
+            f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
+        )
+    return extend
 
 
 def run_count(

@@ -243,12 +243,11 @@ class ResultsTable:
 
         def seconds(entry: Entry) -> Cell:
             summary = self.summary(entry, "seconds_to_target")
-            if reached := len(summary.finite.values):
-                text = f"{reached} of {len(entry.runs)} seeds"
-                return format_duration(summary) if reached == len(
-                    entry.runs
-                ) else text, summary.mean
-            return "not reached", math.nan
+            reached, seeds = len(summary.finite.values), len(entry.runs)
+            if not reached:
+                return "not reached", math.nan
+            text = format_duration(summary) if reached == seeds else f"{reached} of {seeds} seeds"
+            return text, summary.mean
 
         def samples(entry: Entry) -> Cell:
             summary = self.summary(entry, "samples_to_target")

@@ -107,19 +107,14 @@ def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
     directory, kind, version_key = path.parent, path.stem, "versions.offbeat"
     saved, requested = read_flat(path), _flatten_as_saved(manifest)
     has_inputs = any(is_within(name, "inputs") for name in saved)
-    # Up to version 0.2.0, only the source files that the settings name had a checksum.
-    prefix = "inputs." if has_inputs else "files."
-    old_inputs = {key.removeprefix(prefix): saved[key] for key in saved if key.startswith(prefix)}
     find_differences = differing_beyond_addresses if has_inputs else differing_settings
+    # Compare the settings first. The checksums and the offbeat version are handled below.
     changed_names = [
         name
         for name in find_differences(saved, requested)
         if name != version_key and not (is_within(name, "files") or is_within(name, "inputs"))
     ]
-    if has_inputs:
-        change = changed_inputs(old_inputs, inputs)
-    else:  # Fill each side from the other, to compare only the files that both have.
-        change = changed_inputs(inputs | old_inputs, old_inputs | inputs)
+    old_inputs, change = _compare_inputs(saved, inputs, has_inputs)
     conflict = None
     if changed_names:
         conflict = f"a different {kind}: {_describe_difference(saved, requested, changed_names)}"
@@ -135,6 +130,20 @@ def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
             f"finished cells are kept, and any others run with {requested[version_key]}"
         )
     return has_inputs
+
+
+def _compare_inputs(saved: Settings, inputs: Inputs, has_inputs: bool) -> tuple[Inputs, str | None]:
+    """Return a manifest's checksums, and a description of the input that has changed, if any.
+
+    Up to version 0.2.0, a manifest had "files" instead of "inputs", with checksums of only the
+    source files that its settings name.
+    """
+    prefix = "inputs." if has_inputs else "files."
+    old_inputs = {key.removeprefix(prefix): saved[key] for key in saved if key.startswith(prefix)}
+    if has_inputs:
+        return old_inputs, changed_inputs(old_inputs, inputs)
+    # Fill each side from the other, to compare only the files that both have.
+    return old_inputs, changed_inputs(inputs | old_inputs, old_inputs | inputs)
 
 
 def _flatten_as_saved(config: Settings) -> Settings:

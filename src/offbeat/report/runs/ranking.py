@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from ...charts.look import Labels, resolve_labels
 from ...compare.kept import saved_entries_of, target_from_tables
@@ -173,11 +174,7 @@ def _rank_problem(
     preferred = given or (comparison.goal if comparison else target_from_tables(directories))
     asked, notes = _usable_target(preferred, runs, is_from_user=given is not None)
     target = asked.resolve(runs)
-    # Find how each run was tuned, from the comparison object or from its saved tables.
-    saved, without_runs = saved_entries_of(directories)
-    tuned = comparison.entries if comparison else [*saved.values(), *without_runs]
-    tuning_of = {run: entry for entry in tuned for run in entry.runs}
-    tuning_of |= {each.run: saved[each.directory] for each in named if each.directory in saved}
+    tuned, tuning_of = _find_tuning(named, directories, comparison)
     entries = [
         Entry(
             label=name,
@@ -200,6 +197,33 @@ def _rank_problem(
     entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
     # Add a note if the runs differ in settings that the table does not show.
     shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
+    if differences := _other_differences(runs, shown_settings):
+        notes.append(f"These runs also differ in {', '.join(differences)}.")
+    is_chosen = math.isnan(asked.value)
+    # A single run always reaches a target that was chosen from it, so omit the time to that.
+    goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
+    table = ResultsTable(entries, target.metric, split, goal, seconds, baseline)
+    return Ranking(
+        named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes
+    )
+
+
+def _find_tuning(
+    named: Sequence[NamedRun], directories: Sequence[Path], comparison: Comparison | None
+) -> tuple[list[Entry], dict[Run, Entry]]:
+    """Return the comparison entries that record how the runs were tuned, and each run's entry.
+
+    They come from `comparison`, or from the tables that were saved beside the run `directories`.
+    """
+    saved, without_runs = saved_entries_of(directories)
+    tuned = comparison.entries if comparison else [*saved.values(), *without_runs]
+    tuning_of = {run: entry for entry in tuned for run in entry.runs}
+    tuning_of |= {each.run: saved[each.directory] for each in named if each.directory in saved}
+    return tuned, tuning_of
+
+
+def _other_differences(runs: Sequence[Run], shown_settings: Sequence[str]) -> list[str]:
+    """Return the settings in which the runs differ, except for free, minor and shown ones."""
     differences = dict.fromkeys(
         name
         for run in runs
@@ -208,14 +232,7 @@ def _rank_problem(
             is_within(name, field) for field in (*FREE_SETTINGS, *MINOR_SETTINGS, *shown_settings)
         )
     )
-    if differences:
-        notes.append(f"These runs also differ in {', '.join(differences)}.")
-    is_chosen = math.isnan(asked.value)
-    goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
-    table = ResultsTable(entries, target.metric, split, goal, seconds, baseline)
-    return Ranking(
-        named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes
-    )
+    return list(differences)
 
 
 def _usable_target(
