@@ -90,7 +90,10 @@ class Placeholder(Problem):
 
 
 class _ConstantGradients(Gradients):
-    """Returns one fixed gradient, after the compute time of all the steps that it represents."""
+    """Returns one fixed gradient, after the compute time of all the steps that it represents.
+
+    The simulation calls `ask` when a worker starts a gradient, and `take` when that time is over.
+    """
 
     def __init__(
         self, setup: ExperimentSetup, weights: Sequence[int], optimizer_seconds: float

@@ -77,20 +77,11 @@ def _peak_bytes(
 
     The peak is for the worker that needs the most memory, including any server in its process.
     """
-    method, _ = merge_local_steps(deployment.method)
-    workers = deployment.cluster.workers
-    if method.family == "all-reduce" or isinstance(method, DiLoCo | StreamingDiLoCo):
-        workers = fewest_workers(method, workers)  # Their state is independent of the peers.
-    cluster = Cluster(workers=workers)
-    cycle = cycle_of(method, cluster)
-    # `cycle_of` cannot tell compressed fragments apart, so its period may not cover all of them.
-    period = max(cycle.period, method.local_steps if isinstance(method, StreamingDiLoCo) else 0)
-    # Widen the layers for a low-rank method, so that its factors are small, as in a large model.
-    width = min(1024, max(20, 128 * largest_setting(method, "rank"))) if workers <= 2 else 20
-    run = DryRun(method, cluster, cycle.warmup + period + 1, width=width)
-    run.complete()
+    run = _run_one_period(deployment)
+    method, workers = run.experiment.method, run.experiment.cluster.workers
     sent_dtype = model_dtype(deployment.cluster)
     optimizer_bytes = _optimizer_copies(run, optimizer) * dtype.itemsize
+    # Only the nodes that took optimizer steps hold optimizer state.
     ranks_with_optimizer = set(run.trace.steps["node"].tolist())
     # The process of each node. Under `distribute`, servers run in the workers' processes.
     hosts = [h % workers for h in run.setup.hosts] if runs_in_script(method) else run.setup.hosts
@@ -108,6 +99,23 @@ def _peak_bytes(
     count = parameter_count(deployment.cluster)
     buffer_bytes = min(BUFFER_BYTES, sent_dtype.itemsize * count)
     return max(host_bytes[:workers]) * count + buffer_bytes, outer_bytes * count
+
+
+def _run_one_period(deployment: Deployment) -> DryRun:
+    """Return a finished dry run that is just long enough for the method to create all its state."""
+    method, _ = merge_local_steps(deployment.method)
+    workers = deployment.cluster.workers
+    if method.family == "all-reduce" or isinstance(method, DiLoCo | StreamingDiLoCo):
+        workers = fewest_workers(method, workers)  # Their state is independent of the peers.
+    cluster = Cluster(workers=workers)
+    cycle = cycle_of(method, cluster)
+    # `cycle_of` cannot tell compressed fragments apart, so its period may not cover all of them.
+    period = max(cycle.period, method.local_steps if isinstance(method, StreamingDiLoCo) else 0)
+    # Widen the layers for a low-rank method, so that its factors are small, as in a large model.
+    width = min(1024, max(20, 128 * largest_setting(method, "rank"))) if workers <= 2 else 20
+    run = DryRun(method, cluster, cycle.warmup + period + 1, width=width)
+    run.complete()
+    return run
 
 
 def _temporary_copies(deployment: Deployment, node: Node) -> float:
@@ -131,7 +139,7 @@ def _temporary_copies(deployment: Deployment, node: Node) -> float:
         # Compressing needs further copies, but fewer for a plain cast to 16 bits.
         copies += 3 if isinstance(getattr(method, "compressor", None), Half) else 7
         if isinstance(method, OuterCompression) and not method._scatters:
-            copies += workers - 2  # Every worker's vector is decoded.
+            copies += workers - 2  # Without a reduce-scatter, every worker's vector is decoded.
     if isinstance(method, StreamingDiLoCo):  # Only the fragments in flight are copied.
         in_flight = max(1, math.ceil(method.overlap * method.fragments / method.local_steps))
         return copies * in_flight / method.fragments
@@ -151,6 +159,7 @@ def _optimizer_copies(run: DryRun, factory: OptimizerClass) -> float:
 
 def _state_elements(node: Node) -> tuple[int, int]:
     """Return the number of tensor elements in the outer optimizers, and in all method state."""
+    # Each outer optimizer has its own copy of the parameters, and state such as momentum.
     outer = [(o.parameters, o._optimizer.states()) for o in node._outer.values()]
     states = [  # `_tensors` looks inside dataclasses and dicts, but not inside other objects.
         s if dataclasses.is_dataclass(s) else getattr(s, "__dict__", s)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -162,16 +162,9 @@ def plan(
         ValueError: If a setting is invalid, or no method can run on the cluster.
     """
     methods_by_name = _by_name(default_methods() if methods is None else methods)
-    if utilization is not None and not 0 < utilization < 1:
-        raise ValueError(f"utilization is {utilization:g}; it must be between 0 and 1, such as 0.9")
     counts = {"steps": steps, "jobs": jobs, "gpus_per_machine": gpus_per_machine, "seed": seed}
-    for name, value in counts.items():
-        least = 0 if name == "seed" else 1
-        if value is not None and value < least:
-            raise ValueError(f"{name} is {value}; it must be at least {least}")
-    capacity = None if gpu_memory is None else parse_bytes(gpu_memory, "gpu_memory")
-    if capacity is not None and capacity < 1e6:
-        raise ValueError(f"gpu_memory is {gpu_memory} bytes; give it with a unit, such as 80GB")
+    _check_numbers(utilization, counts)
+    capacity = _parse_gpu_memory(gpu_memory)
     if problem is None and target is not None:
         raise ValueError("target requires a problem to train")
     if task not in (None, "pretraining", "other"):
@@ -179,16 +172,7 @@ def plan(
     goal = Target.parse("loss" if target is None else target)
     cluster = load_cluster(cluster or Cluster())
     require_instance("cluster", cluster, Cluster, "Cluster(workers=4)")
-    if cluster.workers > MAX_WORKERS:
-        raise ValueError(
-            f"the plan has {cluster.workers:,} workers; the limit is {MAX_WORKERS:,}, so count "
-            "each machine as one worker"
-        )
-    AllReduceSGD(min_workers=min_workers).validate(cluster.workers)  # Checks `min_workers`.
-    if steps is not None and steps > (limit := MAX_STEPS // cluster.workers):
-        raise ValueError(
-            f"steps is {steps:,}; the limit for {cluster.workers} workers is {limit:,}"
-        )
+    _check_cluster_size(cluster, min_workers, steps)
     cluster = _with_model(cluster, parameters, model, problem)
     cluster = _with_step_time(cluster, step_seconds, overlap)
     cluster = replace(cluster, network=links.network_of(cluster), balance_batches=False)
@@ -215,20 +199,8 @@ def plan(
     if methods is None and utilization is not None:
         tasks.insert(0, (TUNED_NAME, None))  # None asks for a search for the settings.
 
-    rows: list[Row] = []
-    failures: dict[str, str] = {}
-    map_predictions: dict[str, list[Prediction]] = {}
     with count_runs(progress, "plan", len(tasks) * (1 if problem is None else 2)) as done:
-        with parallel_map(min(jobs, len(tasks))) as map_tasks:
-            for name, rows_or_error, grid in map_tasks(plan_method, tasks):
-                if isinstance(rows_or_error, str):
-                    failures[name] = rows_or_error
-                else:  # The search may choose a method that is already among the defaults.
-                    planned_names = {row.name for row in rows}
-                    rows += [row for row in rows_or_error if row.name not in planned_names]
-                if grid:
-                    map_predictions[name] = grid
-                done(name)
+        rows, failures, map_predictions = _plan_methods(plan_method, tasks, jobs, done)
         if not rows:
             # If all default methods fail, report only why DDP does.
             reported = [item for item in failures.items() if methods or item[0] == "AllReduceSGD"]
@@ -264,6 +236,58 @@ def plan(
         gpu_memory=capacity,
         outside_evidence=why_no_estimate,
     )
+
+
+def _check_numbers(utilization: float | None, counts: Mapping[str, int | None]) -> None:
+    if utilization is not None and not 0 < utilization < 1:
+        raise ValueError(f"utilization is {utilization:g}; it must be between 0 and 1, such as 0.9")
+    for name, value in counts.items():
+        least = 0 if name == "seed" else 1
+        if value is not None and value < least:
+            raise ValueError(f"{name} is {value}; it must be at least {least}")
+
+
+def _parse_gpu_memory(gpu_memory: float | str | None) -> float | None:
+    capacity = None if gpu_memory is None else parse_bytes(gpu_memory, "gpu_memory")
+    if capacity is not None and capacity < 1e6:
+        raise ValueError(f"gpu_memory is {gpu_memory} bytes; give it with a unit, such as 80GB")
+    return capacity
+
+
+def _check_cluster_size(cluster: Cluster, min_workers: int | None, steps: int | None) -> None:
+    if cluster.workers > MAX_WORKERS:
+        raise ValueError(
+            f"the plan has {cluster.workers:,} workers; the limit is {MAX_WORKERS:,}, so count "
+            "each machine as one worker"
+        )
+    AllReduceSGD(min_workers=min_workers).validate(cluster.workers)  # Checks `min_workers`.
+    if steps is not None and steps > (limit := MAX_STEPS // cluster.workers):
+        raise ValueError(
+            f"steps is {steps:,}; the limit for {cluster.workers} workers is {limit:,}"
+        )
+
+
+def _plan_methods(
+    plan_method: _MethodPlanner,
+    tasks: Sequence[tuple[str, Method | None]],
+    jobs: int,
+    done: Callable[[str], None],
+) -> tuple[list[Row], dict[str, str], dict[str, list[Prediction]]]:
+    """Plan the methods in parallel. Return the rows, and the errors and map predictions by name."""
+    rows: list[Row] = []
+    failures: dict[str, str] = {}
+    map_predictions: dict[str, list[Prediction]] = {}
+    with parallel_map(min(jobs, len(tasks))) as map_tasks:
+        for name, rows_or_error, grid in map_tasks(plan_method, tasks):
+            if isinstance(rows_or_error, str):
+                failures[name] = rows_or_error
+            else:  # The search may choose a method that is already among the defaults.
+                planned_names = {row.name for row in rows}
+                rows += [row for row in rows_or_error if row.name not in planned_names]
+            if grid:
+                map_predictions[name] = grid
+            done(name)
+    return rows, failures, map_predictions
 
 
 def _by_name(methods: Mapping[str, Method] | Sequence[Method]) -> dict[str, Method]:
@@ -452,18 +476,21 @@ class _MethodPlanner:
             return _with_note(row, "too many messages to simulate suggestions and the map"), []
         if self.utilization is not None and not is_tuned:
             row = replace(row, suggestions=suggest(deployment, self.utilization, predict_with))
-        fault_free = clusters.without_faults(cluster)
-        variations = (
-            clusters.with_straggler(clusters.scale_bandwidth(fault_free, factor), slowdown)
-            for slowdown, factor in (MAP_GRID if self.winner_map else ())
-        )
-        if deployment.can_balance:
-            variations = map(self._balance_if_uneven, variations)
+        variations = self._map_clusters(deployment)
         map_steps = math.ceil(self.steps / 4)
         try:
             return row, [predict_with(method, variant, map_steps) for variant in variations]
         except (RunError, ValueError, OverflowError) as error:
             return _with_note(row, f"left out of the map, where a simulation failed ({error})"), []
+
+    def _map_clusters(self, deployment: Deployment) -> Iterator[Cluster]:
+        """Return the deployment's cluster as it is in each cell of the winner map."""
+        fault_free = clusters.without_faults(deployment.cluster)
+        variations = (
+            clusters.with_straggler(clusters.scale_bandwidth(fault_free, factor), slowdown)
+            for slowdown, factor in (MAP_GRID if self.winner_map else ())
+        )
+        return map(self._balance_if_uneven, variations) if deployment.can_balance else variations
 
 
 def _is_faster(balanced: Prediction, plain: Prediction) -> bool:

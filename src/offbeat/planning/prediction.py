@@ -141,24 +141,34 @@ class _SteadyRun(DryRun):
         super().__init__(method, cluster, budget, weights=weights, seed=seed)
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
-        """Start a gradient. At the end of a period, stop early if enough has been measured."""
+        """Start a gradient for the scheduler, and stop after a period if enough was measured."""
         super().request_gradient(task, request)
         step = request.step
         ends_period = step > self._window_start and (step - self._window_start) % self._period == 0
         if not ends_period:
             return
         has_many_messages = len(self.trace.rows["messages"]) > MAX_MESSAGES
-        if not self.method.synchronous:
-            self._unmeasured.discard(task.node.rank)
-            # `_granted` counts the gradients that all workers together have started.
-            has_enough_gradients = self._granted >= (self._window_end + 1) * len(self.setup.workers)
-            if not self._unmeasured and (has_enough_gradients or has_many_messages):
-                self._end("samples")  # Stop as if the budget of samples were used up.
-        elif step > self._latest_boundary:
+        if self.method.synchronous:
+            self._end_synchronous_period(step, has_many_messages)
+        else:
+            self._end_asynchronous_period(task.node.rank, has_many_messages)
+
+    def _end_synchronous_period(self, step: int, has_many_messages: bool) -> None:
+        """Cut the window short at `step` if the first worker to get there finds many messages."""
+        if step > self._latest_boundary:
             self._latest_boundary = step
             if has_many_messages and step < self._window_end:
-                self._window_end = step  # Make every worker stop at this step.
+                self._window_end = step
+                # A worker stops when it has started its quota of gradients.
                 self.fault_schedule.quota = dict.fromkeys(self.setup.workers, step + 1)
+
+    def _end_asynchronous_period(self, rank: int, has_many_messages: bool) -> None:
+        """Stop once every worker has had a whole period, and the run is long or costly enough."""
+        self._unmeasured.discard(rank)
+        # `_granted` counts the gradients that all workers together have started.
+        has_enough_gradients = self._granted >= (self._window_end + 1) * len(self.setup.workers)
+        if not self._unmeasured and (has_enough_gradients or has_many_messages):
+            self._end("samples")  # Stop as if the budget of samples were used up.
 
     def windows(self) -> _Windows:
         """Return each worker's window, which spans all its whole periods after the warm-up."""
@@ -216,20 +226,9 @@ class _FaultRun(DryRun):
 def _summarize(run: DryRun, windows: _Windows) -> Prediction:
     """Compute the step time, utilization, traffic and staleness from the events in `windows`."""
     cluster, trace = run.experiment.cluster, run.trace
-    workers, gradients, messages = cluster.workers, trace.gradients, trace.messages
-    durations = (gradients["end_ns"] - gradients["start_ns"]) / SECOND
-    runs_optimizer = np.isin(gradients["node"], trace.steps["node"])
-    durations = durations + runs_optimizer * run.optimizer_seconds
-    busy_workers = float(durations @ windows.rate_weights(gradients["node"], gradients["start_ns"]))
-
-    # Count only messages between processes. Ranks from `workers` on are servers, whose messages
-    # are charged to the receiver.
-    hosts = np.array(run.setup.hosts)
-    messages = messages[hosts[messages["source"]] != hosts[messages["to"]]]
-    owner = np.where(messages["source"] < workers, messages["source"], messages["to"] % workers)
-    # A message sent at the start of a gradient belongs to the step before it.
-    sent = np.maximum(messages["sent_ns"] - 1, 0)
-    traffic = messages["bytes"] * windows.rate_weights(owner, sent)  # In bytes per second.
+    workers = cluster.workers
+    busy_workers = _busy_workers(run, windows)
+    messages, traffic = _network_traffic(run, windows)
     link, load = _busiest_link(run, messages, traffic)
 
     notes, slowdown = windows.notes, 1.0
@@ -261,6 +260,29 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
         notes=notes,
         is_balanced=cluster.balance_batches and run.method.synchronous,
     )
+
+
+def _busy_workers(run: DryRun, windows: _Windows) -> float:
+    """Return the mean number of workers that are computing a gradient or an optimizer step."""
+    gradients = run.trace.gradients
+    durations = (gradients["end_ns"] - gradients["start_ns"]) / SECOND
+    runs_optimizer = np.isin(gradients["node"], run.trace.steps["node"])
+    durations = durations + runs_optimizer * run.optimizer_seconds
+    return float(durations @ windows.rate_weights(gradients["node"], gradients["start_ns"]))
+
+
+def _network_traffic(
+    run: DryRun, windows: _Windows
+) -> tuple[NDArray[np.void], NDArray[np.float64]]:
+    """Return the messages between processes, and the bytes per second that each contributes."""
+    workers, messages = run.experiment.cluster.workers, run.trace.messages
+    hosts = np.array(run.setup.hosts)  # The process of each node.
+    messages = messages[hosts[messages["source"]] != hosts[messages["to"]]]
+    # Ranks from `workers` on are servers, whose messages are charged to the receiver.
+    owner = np.where(messages["source"] < workers, messages["source"], messages["to"] % workers)
+    # A message sent at the start of a gradient belongs to the step before it.
+    sent = np.maximum(messages["sent_ns"] - 1, 0)
+    return messages, messages["bytes"] * windows.rate_weights(owner, sent)
 
 
 def _busiest_link(

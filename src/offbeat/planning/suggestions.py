@@ -30,41 +30,56 @@ def suggest(
     method: Any = deployment.method
     cluster = without_faults(deployment.cluster)
 
-    def search(name: str, limit: int) -> list[Suggestion]:
-        current = getattr(method, name)
-        minimum = 1 if name == "local_steps" else 0
-        smaller_values = (v for v in range(minimum, current) if accepts(name, v))
-        lowest = next(smaller_values, current)
-        highest = next((v for v in range(limit, current, -1) if accepts(name, v)), current)
-        predict_at = functools.cache(
-            lambda value: predict(replace(method, **{name: value}), cluster)
-        )
-        value = _smallest(predict_at, target, lowest, current, highest, lambda v: accepts(name, v))
-        result = Suggestion(name, value, predict_at(value), predict_at(value).utilization >= target)
-        # Always report the local steps, but an overlap only if raising it reaches the target.
-        return [result] if name == "local_steps" or (result.reached and value > current) else []
-
-    def accepts(name: str, value: int) -> bool:
-        try:
-            replace(method, **{name: value}).validate(cluster.workers)
-        except ValueError:
-            return False
-        return True
-
     suggestions: list[Suggestion] = []
     if _has_integer_field(method, "local_steps"):
-        # Many local steps are cheap to simulate only if they merge into one gradient.
-        can_merge = False
-        if accepts("local_steps", MAX_LOCAL_STEPS):
-            _, steps_per_gradient = merge_local_steps(replace(method, local_steps=MAX_LOCAL_STEPS))
-            can_merge = steps_per_gradient != (1,)
-        unmerged_limit = min(512, MAX_UNMERGED_GRADIENTS // cluster.workers)
-        suggestions += search("local_steps", MAX_LOCAL_STEPS if can_merge else unmerged_limit)
+        limit = _local_steps_limit(method, cluster)
+        suggestions.append(_suggest_setting(method, cluster, "local_steps", limit, target, predict))
     if _has_integer_field(method, "overlap"):
-        suggestions += search("overlap", MAX_OVERLAP)
+        overlap = _suggest_setting(method, cluster, "overlap", MAX_OVERLAP, target, predict)
+        if overlap.reached and overlap.value > method.overlap:  # Report only a useful increase.
+            suggestions.append(overlap)
     if is_baseline(method) and cluster.workers > 1 and math.isfinite(lowest_bandwidth(cluster)):
         suggestions.append(_suggest_bandwidth(cluster, target, functools.partial(predict, method)))
     return suggestions
+
+
+def _suggest_setting(
+    method: Any,
+    cluster: Cluster,
+    name: str,
+    limit: int,
+    target: float,
+    predict: Callable[[Method, Cluster], Prediction],
+) -> Suggestion:
+    """Find the smallest value of the method's field `name` that reaches `target`.
+
+    The search goes up to `limit`, or to the current value if that is larger.
+    """
+    accepts = functools.partial(_is_valid, method, cluster, name)
+    current = getattr(method, name)
+    minimum = 1 if name == "local_steps" else 0
+    lowest = next(filter(accepts, range(minimum, current)), current)
+    highest = next(filter(accepts, range(limit, current, -1)), current)
+    predict_at = functools.cache(lambda value: predict(replace(method, **{name: value}), cluster))
+    value = _smallest(predict_at, target, lowest, current, highest, accepts)
+    return Suggestion(name, value, predict_at(value), predict_at(value).utilization >= target)
+
+
+def _local_steps_limit(method: Any, cluster: Cluster) -> int:
+    """Return the most local steps to try. Many are cheap only if they merge into one gradient."""
+    if _is_valid(method, cluster, "local_steps", MAX_LOCAL_STEPS):
+        _, steps_per_gradient = merge_local_steps(replace(method, local_steps=MAX_LOCAL_STEPS))
+        if steps_per_gradient != (1,):
+            return MAX_LOCAL_STEPS
+    return min(512, MAX_UNMERGED_GRADIENTS // cluster.workers)
+
+
+def _is_valid(method: Any, cluster: Cluster, name: str, value: int) -> bool:
+    try:
+        replace(method, **{name: value}).validate(cluster.workers)
+    except ValueError:
+        return False
+    return True
 
 
 def _has_integer_field(method: Method, name: str) -> bool:
