@@ -128,31 +128,11 @@ class Planner:
             layers += [part.tune.settings, runner.validation]
         overrides = self._only_settings(name, study.overrides)
         variables = self._variables(seed, point_layers, reused | point | tuned)
-        # Merge the layers, and record in `varied` the settings that depend on the point or tuning.
-        settings: Settings = {}
-        varied = {*point, *tuned, *(key for layer in point_layers[1:] for key in layer)}
-        for layer in (*layers, overrides):
-            for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
-                used = set[str]()
-                value = resolve_user_files(study, substitute(layer[key], variables, used))
-                self.used_variables |= used
-                if not used.isdisjoint(map(short_name, (*point, *tuned))):
-                    varied.add(key)
-                if isinstance(value, str) and is_call(value):
-                    # `Method(x=1)` replaces a `method.x` from a lower layer.
-                    for argument in call_to_config(value).get("init_args", {}):
-                        settings.pop(f"{key}.{argument}", None)
-                settings[canonical_name(key)] = value
-        if "seed" in settings:
-            raise StudyError("a study sets the seed of each run; use `seeds` to set their number")
-        settings = {key: value for key, value in settings.items() if value is not None}
-        if overridden_prefixes := tuple(f"{key}." for key in overrides):
-            # After `--problem Other`, the study's `problem.width` is dropped if `Other` has no such
-            # argument. A varied setting is never dropped, because results are labeled with it.
-            fixed = settings.keys() - overrides.keys() - varied
-            optional = {key for key in fixed if key.startswith(overridden_prefixes)}
-            optional |= overrides.keys() & {"problem.data_dir"}  # Synthetic problems have none.
-            settings = runner.without_unsupported(settings, optional)
+        settings, dependent = self._merge_layers([*layers, overrides], variables, [*point, *tuned])
+        # These settings depend on the point or on tuning.
+        varied = {*point, *tuned, *dependent, *(key for layer in point_layers[1:] for key in layer)}
+        if overrides:
+            settings = runner.without_unsupported(settings, _droppable(settings, overrides, varied))
         return Cell(
             part=name,
             point=point,
@@ -161,6 +141,31 @@ class Planner:
             settings=settings,
             variables=variables,
         )
+
+    def _merge_layers(
+        self, layers: list[Settings], variables: Settings, varied_names: list[str]
+    ) -> tuple[Settings, set[str]]:
+        """Merge the layers in increasing priority, and fill in their `{{ ... }}` placeholders.
+
+        Return the settings, and the keys whose placeholders use one of `varied_names`.
+        """
+        settings: Settings = {}
+        dependent = set[str]()
+        for layer in layers:
+            for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
+                used = set[str]()
+                value = resolve_user_files(self.study, substitute(layer[key], variables, used))
+                self.used_variables |= used
+                if not used.isdisjoint(map(short_name, varied_names)):
+                    dependent.add(key)
+                if isinstance(value, str) and is_call(value):
+                    # `Method(x=1)` replaces a `method.x` from a lower layer.
+                    for argument in call_to_config(value).get("init_args", {}):
+                        settings.pop(f"{key}.{argument}", None)
+                settings[canonical_name(key)] = value
+        if "seed" in settings:
+            raise StudyError("a study sets the seed of each run; use `seeds` to set their number")
+        return {key: value for key, value in settings.items() if value is not None}, dependent
 
     def _variables(self, seed: int, point_layers: list[Settings], values: Settings) -> Settings:
         """Return a cell's variables: the seed, the `let` constants, and `values` by short name."""
@@ -186,6 +191,18 @@ class Planner:
         if order.index(source) >= order.index(name):
             raise StudyError(f"reuse must name an earlier part, got {source!r}")
         return source, select_one(self.study, selector, point)
+
+
+def _droppable(settings: Settings, overrides: Settings, varied: set[str]) -> set[str]:
+    """Return the settings that may be dropped if a class that the user chose lacks them.
+
+    After `--problem Other`, the study's `problem.width` is dropped if `Other` has no such argument.
+    A `varied` setting is never dropped, because results are labeled with it.
+    """
+    prefixes = tuple(f"{key}." for key in overrides)
+    fixed = settings.keys() - overrides.keys() - varied
+    optional = {key for key in fixed if key.startswith(prefixes)}
+    return optional | (overrides.keys() & {"problem.data_dir"})  # Synthetic problems have none.
 
 
 def parse_if_number(value: Any) -> Any:

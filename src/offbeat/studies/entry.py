@@ -111,19 +111,14 @@ def run_entry(
     """
     study, entry_only = saved.study, with_entry(saved.study, settings, tune or {})
     run_counts = check_study(entry_only, load_data=True)
+    # Plan the runs from `entry_only`, but measure with `parts`, which also has the saved arms.
     parts = dict(study.parts)
     for name in entry_only.selected:
         arms = parts[name].arms | entry_only.parts[name].arms
         parts[name] = parts[name].model_copy(update={"arms": arms})
     planner = Planner(entry_only)
     data = Measurements(entry_only.model_copy(update={"parts": parts}))
-    # Restore the saved runs and their tuned values, which the entry's settings may reuse.
-    for run in saved.data.all_runs():
-        planner.set_tuned(run.cell.part, run.cell.point, {})
-        data.add(run)
-    for search in saved.searches:
-        for point in search.targets:
-            planner.set_tuned(search.part, point, search.selected)
+    _restore_saved(saved, planner, data)
     searches = list(saved.searches)
     total_runs = sum(sum(run_counts[name]) for name in entry_only.selected)
     with (
@@ -149,6 +144,16 @@ def run_entry(
         Exhibits({}, tables).save(result.directory)
         save_results(result)
     return result
+
+
+def _restore_saved(saved: StudyResult, planner: Planner, data: Measurements) -> None:
+    """Add the saved runs to `data`, and their tuned values to `planner` for the entry to reuse."""
+    for run in saved.data.all_runs():
+        planner.set_tuned(run.cell.part, run.cell.point, {})  # Stays empty if it was not tuned.
+        data.add(run)
+    for search in saved.searches:
+        for point in search.targets:
+            planner.set_tuned(search.part, point, search.selected)
 
 
 def ranking(result: StudyResult) -> list[Table]:

@@ -8,6 +8,7 @@ is dropped if no point is left, a measure fails, or a part that it depends on wa
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -43,40 +44,15 @@ def for_own_problem(study: Study) -> Study:
     if "problem" not in study.overrides or study.adapted:
         return study
     forget_inputs(study)
-    study, trials = _with_data_variables(study), _Trials()
-    # Try each part. `observe` adds the points that fail to `excluded`.
+    study = _with_data_variables(study)
     excluded = {name: _points_with_fixed_problem(study, name) for name in study.parts}
-    parts = {name: _exclude_points(part, excluded[name]) for name, part in study.parts.items()}
-    planner = Planner(study.model_copy(update={"parts": parts}))
-    runs: dict[str, list[Observation]] = {}
-    errors: dict[str, ValueError] = {}
-    for name in study.parts:
-        if failed := prerequisites(study, name) & errors.keys():
-            errors[name] = errors[min(failed)]
-            continue
-        try:
-            runs[name] = trials.observe(planner, name, excluded[name])
-        except ValueError as error:
-            errors[name] = error
+    runs, errors = _try_parts(study, excluded)
     records = [run.record for part_runs in runs.values() for run in part_runs]
     if records and not any("accuracy" in record.history[-1] for record in records):
         study = _without_accuracy(study)
-    # Try the measures of the parts that ran.
     parts = {name: _exclude_points(study.parts[name], excluded[name]) for name in runs}
-    data = Measurements(restrict_to_parts(study, parts, ()) if parts else study)
-    for run in (run for part_runs in runs.values() for run in part_runs):
-        data.add(run)
-    for name, part_runs in runs.items():
-        try:
-            _try_measures(data, name, part_runs)
-        except StudyError as error:
-            errors[name] = error
-    # A part inherits the error of a failed prerequisite, which can in turn fail further parts.
-    while True:
-        blocked = [n for n in runs if n not in errors and prerequisites(study, n) & errors.keys()]
-        if not blocked:
-            break
-        errors |= {n: errors[min(prerequisites(study, n) & errors.keys())] for n in blocked}
+    errors |= _measure_errors(study, parts, runs)
+    _fail_dependent_parts(study, runs, errors)
     # Drop the parts that failed, and explain why.
     reasons = [f"Part {name} does not apply: {_skip_reason(e)}." for name, e in errors.items()]
     parts = {name: part for name, part in parts.items() if name not in errors}
@@ -90,6 +66,56 @@ def for_own_problem(study: Study) -> Study:
     return render_study_text(restrict_to_parts(study, parts, reasons)).model_copy(
         update={"adapted": True}
     )
+
+
+def _try_parts(
+    study: Study, excluded: dict[str, list[tuple[Point, ValueError]]]
+) -> tuple[dict[str, list[Observation]], dict[str, ValueError]]:
+    """Return the trial runs of the parts that work, and the error of each other part.
+
+    Points that fail are added to their part's list in `excluded`.
+    """
+    trials = _Trials()
+    parts = {name: _exclude_points(part, excluded[name]) for name, part in study.parts.items()}
+    planner = Planner(study.model_copy(update={"parts": parts}))
+    runs: dict[str, list[Observation]] = {}
+    errors: dict[str, ValueError] = {}
+    for name in study.parts:
+        if failed := prerequisites(study, name) & errors.keys():
+            errors[name] = errors[min(failed)]
+            continue
+        try:
+            runs[name] = trials.observe(planner, name, excluded[name])
+        except ValueError as error:
+            errors[name] = error
+    return runs, errors
+
+
+def _measure_errors(
+    study: Study, parts: dict[str, Part], runs: dict[str, list[Observation]]
+) -> dict[str, ValueError]:
+    """Return the error of each part whose measures cannot be evaluated on its trial runs."""
+    data = Measurements(restrict_to_parts(study, parts, ()) if parts else study)
+    for run in (run for part_runs in runs.values() for run in part_runs):
+        data.add(run)
+    errors: dict[str, ValueError] = {}
+    for name, part_runs in runs.items():
+        try:
+            _try_measures(data, name, part_runs)
+        except StudyError as error:
+            errors[name] = error
+    return errors
+
+
+def _fail_dependent_parts(
+    study: Study, names: Collection[str], errors: dict[str, ValueError]
+) -> None:
+    """Give each of these parts the error of a prerequisite that failed, directly or indirectly."""
+    while True:
+        blocked = [n for n in names if n not in errors and prerequisites(study, n) & errors.keys()]
+        if not blocked:
+            return
+        errors.update({n: errors[min(prerequisites(study, n) & errors.keys())] for n in blocked})
 
 
 def _with_data_variables(study: Study) -> Study:

@@ -44,25 +44,36 @@ def with_variables(study: Study, values: Settings) -> Study:
     Raises:
         StudyError: If the study lacks a variable or varies it, or a value has the wrong type.
     """
-    defaults, overrides = (
-        settable_variables(study),
-        {canonical_name(k): v for k, v in study.overrides.items()},
-    )
+    defaults = settable_variables(study)
+    overrides = {canonical_name(k): v for k, v in study.overrides.items()}
     for name in overrides.keys() & defaults.keys():
         if not _is_setting(study, name):
             raise StudyError(f"{name} is a variable; use --set {name}={overrides[name]}")
     if rejected := values.keys() - defaults.keys():
         name = next(iter(rejected))
-        layers = (layer for part in study.parts for layer in labelled_layers(study, part))
-        if name in _varied_names(study) or any(name in layer for layer in layers):
-            raise StudyError(
-                f"{name} cannot be set because the study varies it; edit a copy (see --print)"
-            )
-        if _is_setting(study, name):
-            raise StudyError(f"{name} is a setting, not a variable; use --{name} {values[name]}")
-        raise unknown("variable", name, defaults)
+        raise _not_settable(study, name, values[name], defaults)
     chosen = {name: _parse_value(name, value, defaults[name]) for name, value in values.items()}
-    # Overriding a setting whose whole value is `{{ name }}` also sets that variable.
+    _add_implied_variables(study, overrides, defaults, chosen)
+    changes = study.changes + _remaining_limit_notes(study)
+    return study.model_copy(update={"variables": chosen, "changes": changes})
+
+
+def _not_settable(study: Study, name: str, value: Any, defaults: Settings) -> StudyError:
+    """Return the error that explains why `--set` cannot set this name."""
+    layers = (layer for part in study.parts for layer in labelled_layers(study, part))
+    if name in _varied_names(study) or any(name in layer for layer in layers):
+        return StudyError(
+            f"{name} cannot be set because the study varies it; edit a copy (see --print)"
+        )
+    if _is_setting(study, name):
+        return StudyError(f"{name} is a setting, not a variable; use --{name} {value}")
+    return unknown("variable", name, defaults)
+
+
+def _add_implied_variables(
+    study: Study, overrides: Settings, defaults: Settings, chosen: Settings
+) -> None:
+    """Add to `chosen` each variable that is the whole value, `{{ name }}`, of an overridden key."""
     for layer in _shared_layers(study):
         for key, template in layer.items():
             match = _VARIABLE.fullmatch(template) if isinstance(template, str) else None
@@ -73,8 +84,6 @@ def with_variables(study: Study, values: Settings) -> Study:
                 value = _parse_value(name, override, defaults[name])
                 if chosen.setdefault(name, value) != value:
                     raise StudyError(f"--{key} {override} conflicts with {name}={chosen[name]}")
-    changes = study.changes + _remaining_limit_notes(study)
-    return study.model_copy(update={"variables": chosen, "changes": changes})
 
 
 def _is_setting(study: Study, name: str) -> bool:

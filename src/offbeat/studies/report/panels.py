@@ -107,17 +107,9 @@ def _arrange(
     if not marks:
         return []
     study, shortfalls = data.study, dict[Any, list[str | None]]()
-    first_measure, first_point, _ = marks[0]
-    x, y = (_full_name(study, figure, name) for name in (figure.x, figure.y[0]))
-    requested_axes = [_full_name(study, figure, name) for name in figure.panels]
-    panel_axes = [axis for axis in requested_axes if axis in first_point]
-    differing = varying([point for _, point, _ in marks])
-    series_axes = [axis for axis in differing if axis not in (x, *panel_axes)]
-    if figure.kind == "heatmap":
-        panel_axes += [axis for axis in series_axes if axis != y]
-    elif figure.kind == "line" and x not in first_point:
-        # x is a measure, so each line joins the points along the first axis.
-        series_axes = series_axes[1:]
+    first_measure, _, _ = marks[0]
+    y = _full_name(study, figure, figure.y[0])
+    panel_axes, series_axes = _split_axes(study, figure, [point for _, point, _ in marks])
     origin = "Published" if published else "offbeat" if figure.published else ""
     # Collect the marks by (measure, panel title) and series. Each row of a heat map is a series.
     panels: dict[tuple[str, str], dict[Any, list[Mark]]] = {}
@@ -147,6 +139,21 @@ def _arrange(
         )
         for (measure, title), series in panels.items()
     ]
+
+
+def _split_axes(study: Study, figure: Figure, points: list[Point]) -> tuple[list[str], list[str]]:
+    """Return the grid axes whose values get separate panels, and those that get separate series."""
+    x, y = (_full_name(study, figure, name) for name in (figure.x, figure.y[0]))
+    requested_axes = [_full_name(study, figure, name) for name in figure.panels]
+    panel_axes = [axis for axis in requested_axes if axis in points[0]]
+    differing = varying(points)
+    series_axes = [axis for axis in differing if axis not in (x, *panel_axes)]
+    if figure.kind == "heatmap":  # A heat map shows only x and y, so other axes need panels.
+        panel_axes += [axis for axis in series_axes if axis != y]
+    elif figure.kind == "line" and x not in points[0]:
+        # x is a measure, so each line joins the points along the first axis.
+        series_axes = series_axes[1:]
+    return panel_axes, series_axes
 
 
 def _failure_note(figure: Figure, marks: list[Mark]) -> str:

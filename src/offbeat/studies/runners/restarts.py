@@ -5,6 +5,7 @@ This study runner is a baseline for elastic methods: every change of workers res
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from torch import Tensor
 
 from ...core.node import Node
 from ...experiments.experiment import Budget, Experiment
+from ...experiments.metrics import Metrics
 from ...experiments.simulator.simulation import Simulation
 from ...methods import AllReduceSGD
 from ...runtime.engine.node_state import capture_for_peer, read_state, restore_training
@@ -32,12 +34,14 @@ class _Job(Simulation):
         self.checkpoint, self._checkpoint_steps = checkpoint, interval
 
     def _place(self, rank: int, start: Tensor) -> Node:
+        """Create a node when the simulation starts, and load the checkpoint into it."""
         node = super()._place(rank, start)
         if self.checkpoint is not None:
             restore_training(node, read_state(self.checkpoint, device=node.parameters.device))
         return node
 
     def next_round(self, task: Task) -> bool:
+        """Save a checkpoint if one is due. The scheduler calls this before each round of a node."""
         node = task.node
         if node.rank == 0 and node.round % self._checkpoint_steps == 0 and self.stop is None:
             self.checkpoint = capture_for_peer(node)
@@ -73,16 +77,7 @@ def train_with_restarts(experiment: Experiment, downtime: float, interval: int) 
             run = job.run()
             if run.stop == "interrupted":
                 raise KeyboardInterrupt
-            for row in run.metrics:
-                samples = saved_samples + row.samples
-                totals = {
-                    "seconds": start + row.seconds,
-                    "samples": samples,
-                    "steps": saved_samples // experiment.batch_size + row.steps,
-                    "epoch": samples / experiment.epoch_size,
-                    "bytes": bytes_sent + row.bytes,
-                }
-                record.history.append(row.as_dict() | totals)
+            record.history += _history(experiment, run.metrics, start, saved_samples, bytes_sent)
             if run.error is not None:
                 return Record(history=record.history, error=run.error)
             bytes_sent += job.bytes_sent
@@ -92,6 +87,28 @@ def train_with_restarts(experiment: Experiment, downtime: float, interval: int) 
     return record
 
 
+def _history(
+    experiment: Experiment,
+    rows: Sequence[Metrics],
+    start: float,
+    saved_samples: int,
+    bytes_sent: int,
+) -> list[dict[str, float]]:
+    """Return one job's evaluations, with the totals of the earlier jobs added to its counters."""
+    history: list[dict[str, float]] = []
+    for row in rows:
+        samples = saved_samples + row.samples
+        totals = {
+            "seconds": start + row.seconds,
+            "samples": samples,
+            "steps": saved_samples // experiment.batch_size + row.steps,
+            "epoch": samples / experiment.epoch_size,
+            "bytes": bytes_sent + row.bytes,
+        }
+        history.append(row.as_dict() | totals)
+    return history
+
+
 class RestartRunner(SimulationRunner):
     """Uses `train_with_restarts` for cells with `restart` settings, and simulates the others."""
 
@@ -99,6 +116,7 @@ class RestartRunner(SimulationRunner):
         return name in RESTART_SETTINGS or super().accepts(name)
 
     def build(self, settings: Settings) -> Experiment:
+        """Build the experiment without the restart settings, and check that it suits them."""
         rest = {name: value for name, value in settings.items() if name not in RESTART_SETTINGS}
         if len(rest) == len(settings):  # There are no restart settings.
             return super().build(settings)

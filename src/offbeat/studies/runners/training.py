@@ -93,6 +93,7 @@ class SimulationRunner(Runner):
 
     def parse(self, settings: Sequence[Assignment]) -> Experiment:
         experiment = build(self._parser, resolve(self._parser, Arguments(options=settings)))
+        # `made_by` is set if the problem came from the user's function or named object.
         if (recipe := experiment.problem.made_by) is None:
             return experiment
         # Reuse the object that the user's function first returned, because runs can share a
@@ -105,11 +106,7 @@ class SimulationRunner(Runner):
     def build(self, settings: Settings) -> Experiment:
         """Build an experiment. The problem may be an object, and its batch size can be set."""
         if isinstance(wrapped := settings.get("problem"), GivenProblem):
-            options = {k: v for k, v in settings.items() if k.startswith("problem.")}
-            # Parse with the default problem at the given batch size, which the budget must allow.
-            rest = {k: v for k, v in settings.items() if k != "problem" and k not in options}
-            rest[BATCH_SIZE_SETTING] = options.get(BATCH_SIZE_SETTING, wrapped.problem.batch_size)
-            return self._with_problem(super().build(rest), wrapped.problem, options)
+            return self._build_with_object(settings, wrapped.problem)
         try:
             return super().build(settings)
         except StudyError:
@@ -124,6 +121,14 @@ class SimulationRunner(Runner):
                 raise
         options = {BATCH_SIZE_SETTING: settings[BATCH_SIZE_SETTING]}
         return self._with_problem(experiment, experiment.problem, options)
+
+    def _build_with_object(self, settings: Settings, problem: Problem) -> Experiment:
+        """Parse the other settings with the default problem, then put `problem` in its place."""
+        options = {k: v for k, v in settings.items() if k.startswith("problem.")}
+        rest = {k: v for k, v in settings.items() if k != "problem" and k not in options}
+        # Parse with the actual batch size, which the budget must allow.
+        rest[BATCH_SIZE_SETTING] = options.get(BATCH_SIZE_SETTING, problem.batch_size)
+        return self._with_problem(super().build(rest), problem, options)
 
     def _with_problem(self, experiment: Experiment, problem: Any, options: Settings) -> Experiment:
         """Return the experiment with `problem` changed by `options`, cached for equal cells."""
