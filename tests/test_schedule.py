@@ -103,6 +103,7 @@ class Recording(Schedule):
         return 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_advances_the_schedule_by_the_samples_of_all_workers(name):
     # The position counts applied samples, whether gradients are applied singly or averaged.

@@ -56,6 +56,7 @@ def test_printed_table_files_and_report_match_the_python_api(saved, command, tmp
     assert cell in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_other_runs_are_analyzed_despite_a_diverged_run_and_missing_curvlinops(
     command, monkeypatch, capsys
 ):

@@ -78,7 +78,9 @@ def network():
     [[3.0], [1, -9, 4], [-90, *range(50)], [2.0] * 64, [0.0] * 50, [5.0] + [0.0] * 50],
     ids=["scalar", "small", "indefinite", "identity", "zero", "rank one"],
 )
-def test_eigenvalues_trace_and_density_of_a_quadratic_match_closed_forms(curvatures):
+def test_eigenvalues_and_trace_of_a_quadratic_are_exact_and_its_density_integrates_to_one(
+    curvatures,
+):
     arguments, top = quadratic(curvatures), sorted(curvatures, reverse=True)[:3]
     assert hessian_eigenvalues(*arguments, len(top)) == pytest.approx(top, rel=1e-3, abs=1e-8)
     assert hessian_trace(*arguments, probes=4).value == pytest.approx(sum(curvatures))

@@ -382,6 +382,7 @@ def test_ctrl_c_during_a_simulation_saves_partial_results(mine, capsys):
     assert 0 < int(last.split(",")[1]) < 640
 
 
+@pytest.mark.slow
 def test_replay_verifies_a_finished_real_run_and_detects_a_changed_parameter(here, capsys):
     options = ["--method", "AsyncSGD", "--workers", "2", "--problem", "LeastSquares"]
     assert main(["run", *options, "--budget.samples", "800", "--out", "real"]) == 0
@@ -411,6 +412,7 @@ def test_methods_command_lists_every_method_with_its_properties(capsys):
     assert line.split()[1:7] == ["worker,", "answer", "no", "any", "yes", "Lian"]
 
 
+@pytest.mark.slow
 def test_methods_sent_option_adds_measured_traffic(capsys, monkeypatch):
     few = {name: METHODS[name] for name in ("SGD", "ADPSGD")}
     monkeypatch.setattr("offbeat.cli.commands.methods.METHODS", few)
@@ -499,6 +501,7 @@ GRAPH = ("--method", "ADPSGD", "--method.topology", "Graph", "--method.topology.
 WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method.topology.weights")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "told"),
     [

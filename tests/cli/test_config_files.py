@@ -74,6 +74,7 @@ def test_config_file_keys_appear_in_the_printed_config(call, line, text, expecte
     assert {key: printed[key] for key in expected} == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "text", "message"),
     [
@@ -139,6 +140,7 @@ def test_a_sweep_from_a_config_file_escapes_formulas_in_its_csv(call):
     assert [(row["cluster"], row["seed"]) for row in rows] == [("'=1+1.yaml", s) for s in "12"]
 
 
+@pytest.mark.slow
 def test_compare_takes_its_method_and_seed_from_a_config_file(call):
     call(
         "compare --config c.yaml",

@@ -85,6 +85,7 @@ def test_short_help_ignores_the_arguments_of_a_script():
     assert not short_help("export", ["--", "-h"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", [line for name in COMMANDS for line in example_lines(name)])
 def test_every_help_example_passes_validation(line, without_training):
     arguments = shlex.split(line)[1:]

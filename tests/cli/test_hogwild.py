@@ -23,6 +23,7 @@ def unrendered(monkeypatch):
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda _, path, **__: path.touch())
 
 
+@pytest.mark.slow
 def test_scheme_all_trains_and_reports_every_update_scheme(tmp_path, capsys):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--scheme", "all", "--epochs", 2, "--out", out) == 0
@@ -78,6 +79,7 @@ def test_several_delays_are_run_and_plotted_and_watch_records_collisions(tmp_pat
     assert all(one.collisions is not None for one in outcomes)
 
 
+@pytest.mark.slow
 def test_each_chart_series_has_runs_of_one_mode_and_delay(unrendered, tmp_path):
     asked = ["--workers", 2, 10, "--threads", 2, "--delay", 0, 1e-5, "--epochs", 1]
     other = "SparseSVM(rows=300,features=300,nonzeros=10)"

@@ -88,6 +88,7 @@ def test_resuming_a_diverged_run_exits_with_its_error(tmp_path: Path, monkeypatc
     assert contents(Path("kept")) == before
 
 
+@pytest.mark.slow
 def test_resuming_fails_if_the_checkpoints_change_during_startup(copied: Path, capsys, monkeypatch):
     def check(experiment) -> None:
         newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
@@ -252,6 +253,7 @@ def test_a_full_disk_leaves_no_partial_set_of_survivor_markers(tmp_path: Path, m
     assert list(journals.folder.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_writing_checkpoints(copied: Path):
     options = longer(0.8)
     assert main(["run", *options]) == 0

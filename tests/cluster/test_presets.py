@@ -118,6 +118,7 @@ def test_two_data_centres_are_slower_for_a_collective_than_one():
     assert seconds[1] - seconds[0] > 4 * 0.03 * 1e9
 
 
+@pytest.mark.slow
 def test_spot_instance_computes_only_while_present():
     experiment = small_experiment(
         AsyncSGD(), cluster=preset("spot-instances"), budget=Budget(seconds=2.0), lr=0.01

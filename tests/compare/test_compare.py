@@ -192,6 +192,7 @@ def test_a_straggler_causes_idle_time_only_with_a_synchronous_method():
     assert peers < 0.1
 
 
+@pytest.mark.slow
 def test_a_method_that_misses_the_target_is_marked_not_reached():
     result = compare({"async": AsyncSGD()}, BRIEF, rates=(0.1,), target=1.0)
     assert result.entries[0].reached == 0

@@ -32,6 +32,7 @@ def cli(line):
     return main(line.split())
 
 
+@pytest.mark.slow
 def test_run_with_data_version_1_keeps_its_split_and_encoding_when_repeated():
     # Version 1 is saved exactly as 0.2.0 saved it.
     assert cli("simulate --method SGD --config settings.yaml --data_version 1 --out old") == 0

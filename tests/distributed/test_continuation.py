@@ -4,6 +4,7 @@ import contextlib
 import io
 from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -23,7 +24,7 @@ from tests.support.loop_cases import (
 from tests.support.runtime import Left
 
 case = Cases()
-test_second_block_continues_the_method_on_two_ranks = case.as_test(2)
+test_second_block_continues_the_method_on_two_ranks = pytest.mark.slow(case.as_test(2))
 
 
 def in_blocks(rank, method, *blocks):

@@ -37,7 +37,7 @@ from tests.support.loop_cases import (
 )
 from tests.support.runtime import buffers
 
-test_ddp_scripts_give_the_same_result_under_distribute = case.as_test(2)
+test_ddp_scripts_give_the_same_result_under_distribute = pytest.mark.slow(case.as_test(2))
 
 
 @case

@@ -13,6 +13,8 @@ from offbeat import methods
 from offbeat.encoding import encode
 from tests.support.leaks import folders_of
 
+pytestmark = pytest.mark.slow
+
 MAX_MODULES, MAX_CALLS, MAX_FILES = 240, 160, 40
 SOURCE = Path(offbeat.__file__).parent
 SCRIPT = """
@@ -41,7 +43,6 @@ def script_output():
     return [line.split() for line in done.stdout.decode().splitlines()]
 
 
-@pytest.mark.slow
 def test_a_script_imports_few_modules(script_output):
     modules = script_output[0]
     assert len(modules) <= MAX_MODULES, "\n".join(modules)

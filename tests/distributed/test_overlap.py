@@ -33,8 +33,8 @@ from tests.support.runtime import reducer, startup
 
 DDP = nn.parallel.DistributedDataParallel
 two, three = Cases(), Cases()
-test_overlapped_communication_matches_ddp_on_two_ranks = two.as_test(2)
-test_overlapped_communication_matches_ddp_on_three_ranks = three.as_test(3)
+test_overlapped_communication_matches_ddp_on_two_ranks = pytest.mark.slow(two.as_test(2))
+test_overlapped_communication_matches_ddp_on_three_ranks = pytest.mark.slow(three.as_test(3))
 against_ddp = functools.partial(parity.against_ddp, sync_gradients=True)
 overlapped = functools.partial(distribute, sync_gradients=True)
 

@@ -35,7 +35,7 @@ from tests.support.loop_cases import (
 from tests.support.runtime import ddp
 
 case = Cases()
-test_own_optimizer_steps_and_parameter_writes_work_on_two_ranks = case.as_test(2)
+test_own_optimizer_steps_and_parameter_writes_work_on_two_ranks = pytest.mark.slow(case.as_test(2))
 DILOCO = methods.DiLoCo(local_steps=4)
 
 

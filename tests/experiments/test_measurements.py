@@ -21,6 +21,7 @@ def simulate(problem, budget, workers=1, **settings):
     return offbeat.simulate(AllReduceSGD(), problem, cluster=cluster, budget=budget, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_epochs", "in_samples"),
     [

@@ -20,6 +20,8 @@ from offbeat.hogwild.kernels.compiling import compiled
 from offbeat.hogwild.kernels.costs import gradient
 from offbeat.hogwild.kernels.kinds import project
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"rows": 40, "features": 30, "nonzeros": 5}
 PROBLEMS = [
     SparseSVM(**SMALL, l2=2.0),
@@ -111,7 +113,6 @@ def perceptron_by_torch(costs, x):
     return F.cross_entropy(active @ second.T + out, torch.from_numpy(costs.labels))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda p: type(p).__name__)
 def test_objective_and_gradient_match_autograd(problem):
     instance = problem.build(np.float64)

@@ -141,6 +141,7 @@ def test_a_graph_whose_only_arc_joins_the_terminals_is_rejected(tmp_path):
         read_dimacs(path)
 
 
+@pytest.mark.slow
 def test_a_black_and_white_image_is_cut_along_its_boundary(tmp_path):
     picture = np.zeros((12, 16), np.uint8)
     picture[:, 8:] = 255

@@ -26,6 +26,8 @@ from offbeat.hogwild.kernels.ring import default_hold, exchange, exchange_weight
 from offbeat.hogwild.simulated import Interleaved
 from offbeat.hogwild.training import new_shared_state, no_watch
 
+pytestmark = pytest.mark.slow
+
 exchange = compiled(exchange)
 SMALL = SparseSVM(rows=600, features=3000, nonzeros=20)
 
@@ -50,7 +52,6 @@ def exchanged(x, snapshots, cluster):
     snapshots[cluster] = x[cluster]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("problem", [SMALL, MatrixCompletion(rows=30, columns=30, entries=200)])
 @pytest.mark.parametrize("clusters", [2, 3])
 def test_an_exchange_matches_the_formula_of_the_paper(problem, clusters):
@@ -254,7 +255,6 @@ def test_an_exchange_moves_both_replicas_into_the_exchanging_cache():
     assert taken == 2 * 12 + 6 * 100
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", [train, simulate])
 @pytest.mark.parametrize("workers", [2, 6])
 def test_hogwild_plus_plus_reaches_the_serial_objective(run, workers):

@@ -23,6 +23,8 @@ from offbeat.hogwild.kernels.kinds import HINGE, SQUARED
 from offbeat.hogwild.schemes import shuffle_edges
 from offbeat.hogwild.simulated import Interleaved
 
+pytestmark = pytest.mark.slow
+
 SMALL = SparseSVM(rows=600, features=3000, nonzeros=20)
 
 
@@ -36,7 +38,6 @@ def test_the_same_settings_give_bitwise_identical_results(scheme):
     assert not np.array_equal(one.x, other.x)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "problem", [SMALL, MatrixCompletion(rows=50, columns=50, entries=500), Perceptron(hidden=2)]
 )

@@ -37,6 +37,8 @@ from offbeat.hogwild.training import new_shared_state, no_watch, train_serially
 from offbeat.system.forks import start_fork_server
 from tests.support.hosts import wait_until
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"rows": 5000, "features": 5000, "nonzeros": 30}
 CONVEX = [
     SparseSVM(**SMALL),
@@ -50,7 +52,6 @@ BY_EDGE = LOCKS[:3]
 """The other two lock all parameters, in the same way for every kind of problem."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("problem", CONVEX, ids=lambda p: type(p).__name__)
 def test_all_threaded_schemes_reach_the_serial_objective(problem: SparseProblem):
     serial = train(problem, Settings(scheme="serial", workers=1))
@@ -64,7 +65,6 @@ def test_all_threaded_schemes_reach_the_serial_objective(problem: SparseProblem)
         assert least < found.objective / serial.objective < most, scheme
 
 
-@pytest.mark.slow
 def test_matrix_completion_reaches_the_serial_objective_except_with_averaging():
     problem = MatrixCompletion(rows=500, columns=500, entries=60_000, rank=5)
     serial = train(problem, Settings(scheme="serial", workers=1))
@@ -246,7 +246,6 @@ def counting(edges: int) -> Instance:
     return linear_instance(samples, loss=SQUARED, precision=np.float32)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["locked", "round-robin", "vector-lock"])
 def test_no_update_is_lost_under_locks(scheme):
     instance = counting(30_000)

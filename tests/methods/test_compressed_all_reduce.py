@@ -163,6 +163,7 @@ def test_stronger_compression_shortens_the_simulated_run_on_a_slow_link():
     assert seconds == sorted(seconds, reverse=True)
 
 
+@pytest.mark.slow
 def test_error_feedback_with_a_non_contractive_compressor_diverges_and_is_rejected():
     @dataclasses.dataclass(frozen=True, kw_only=True)
     class Unchecked(CompressedAllReduceSGD):

@@ -160,11 +160,13 @@ def test_workers_hold_equal_parameters_in_rounds_declared_as_agreed(method):
     testing.check_agreement(method)
 
 
+@pytest.mark.slow
 @every_variant
 def test_the_loss_of_workers_is_survived_or_reported(method):
     testing.check_loss_of_workers(method)
 
 
+@pytest.mark.slow
 @every_variant
 def test_learning_rate_zero_keeps_the_model(method):
     if isinstance(method, Downpour):
@@ -212,6 +214,7 @@ def short_run(name):
     return simulated(small_experiment(METHODS[name](), workers=4, steps=25, evaluate_every=400))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_only_asynchronous_methods_have_nonzero_staleness(name):
     method = METHODS[name]()

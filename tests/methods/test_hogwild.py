@@ -312,6 +312,7 @@ def test_one_resumed_process_is_bitwise_identical_to_serial_sgd(tmp_path: Path):
     assert torch.equal(resumed.vector, simulated(replace(whole, method=SGD())).vector)
 
 
+@pytest.mark.slow
 def test_processes_resume_from_one_shared_vector_and_step_count(tmp_path: Path):
     run_processes(digits(Hogwild(), 3, samples=4800), tmp_path, checkpoint_every=0.05)
     checkpoint, _ = latest_checkpoint(tmp_path)

@@ -90,6 +90,7 @@ def test_push_sum_on_an_irregular_digraph_converges_to_the_mean():
     assert (x - mean).abs().max() > 0.1
 
 
+@pytest.mark.slow
 def test_push_sum_finds_the_mean_whatever_the_timing():
     for seed in range(4):
         cluster = random_cluster(seed, 5, faults=False)
@@ -323,6 +324,7 @@ def test_check_conservation_uses_the_invariant_that_the_method_declares():
         check_conservation(KeepsAll(topology=IRREGULAR), workers=5)
 
 
+@pytest.mark.slow
 def test_the_gosgd_example_conserves_its_weights(monkeypatch):
     monkeypatch.syspath_prepend(str(Path(__file__).parents[2] / "examples"))
     from gosgd import GoSGD, Share, SumWeight

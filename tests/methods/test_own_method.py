@@ -34,6 +34,7 @@ class Counting(LocalSGD):
         node.record("loss", 7)
 
 
+@pytest.mark.slow
 def test_node_record_metrics_are_averaged_over_nodes_in_simulations_and_real_runs(tmp_path):
     for run in (
         offbeat.simulate(Counting(), **SHORT),
@@ -54,6 +55,7 @@ def in_a_loop(out):
         assert optimizer.stats()["compression_error"] == 5
 
 
+@pytest.mark.slow
 def test_distribute_records_custom_metrics_and_sends_compressed_fields(tmp_path):
     assert_fine(run_ranks(in_a_loop, 2, tmp_path))
     assert offbeat.load_run(tmp_path / "run").metrics[-1]["compression_error"] == 5

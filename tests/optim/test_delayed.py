@@ -120,6 +120,7 @@ def test_delayed_sgd_is_bitwise_identical_to_the_delayed_recurrence():
         assert torch.equal(x, iterates[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 1, 4, 8])
 def test_largest_stable_learning_rate_matches_theory(delay: int):
     # x_{k+1} = x_k - a x_{k-d} is stable if and only if a < 2 sin(pi / (4 d + 2)).

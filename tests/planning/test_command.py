@@ -119,6 +119,7 @@ def test_plan_rejects_steps_above_the_simulation_limit():
         offbeat.plan(parameters="1B", step_seconds=1, steps=10**9)
 
 
+@pytest.mark.slow
 def test_model_settings_reads_a_nested_dtype_and_counts_an_untied_head():
     text = {"dtype": "bfloat16", "num_hidden_layers": 1}
     qwen = {"model_type": "qwen3_vl", "text_config": text, "vision_config": {"depth": 1}}

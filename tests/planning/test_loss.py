@@ -18,6 +18,7 @@ ROOT = Path(__file__).parents[2]
 CLUSTER = offbeat.Cluster(workers=8, parameters="1.3B")
 
 
+@pytest.mark.slow
 def test_stored_loss_fit_and_documented_table_match_the_source_data():
     benchmark = importlib.import_module("benchmarks.accuracy.published_losses")
     known = benchmark.results()

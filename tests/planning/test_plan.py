@@ -42,6 +42,7 @@ def test_suggestions_are_the_smallest_sufficient_settings():
     }
 
 
+@pytest.mark.slow
 def test_no_suggestion_reaches_the_target_utilization_with_a_straggler():
     cluster = replace(CLUSTER, slow={0: 10.0}, timed_batch_size=1)  # Too small to balance.
     for row in plan([m.LocalSGD(), m.AllReduceSGD()], cluster=cluster, utilization=0.9).rows:
@@ -120,6 +121,7 @@ def test_spot_instances_enable_min_workers_and_report_methods_that_cannot_run():
     assert list(result.failures) == ["DPSGD"]
 
 
+@pytest.mark.slow
 def test_proxy_problem_ranks_methods_by_time_to_target():
     methods = {"frozen": m.DiLoCo(local_steps=2, outer_lr=1e-6), "ddp": m.AllReduceSGD()}
     budget = offbeat.Budget(samples=4000)

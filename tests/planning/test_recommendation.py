@@ -86,6 +86,7 @@ def test_recommendation_uses_time_to_equal_loss_if_it_is_estimated(bandwidth, ta
         assert record["seconds_to_loss"] == record["steps_factor"] * record["step_seconds"]
 
 
+@pytest.mark.slow
 def test_ddp_is_recommended_if_it_beats_the_pessimistic_estimate():
     cluster = Cluster(workers=8, bandwidth="80Gbit/s", latency="5us", parameters="1.3B")
     methods = [m.AllReduceSGD(), m.StreamingDiLoCo(), m.LocalSGD(local_steps=100)]
@@ -142,6 +143,7 @@ def test_the_recommended_command_has_share_batches_only_if_the_prediction_assume
     assert ("optimizer.share(loader)" in result.snippet) == shares
 
 
+@pytest.mark.slow
 def test_plan_with_min_workers_reaches_the_target_and_prints_elastic_commands():
     cluster = Cluster(workers=3, bandwidth="100Mbit/s", latency="50ms", parameters="1M")
     result = plan(cluster=cluster, step_seconds=0.05, min_workers=2)

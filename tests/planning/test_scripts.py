@@ -121,6 +121,7 @@ def test_only_timing_independent_methods_get_predicted_step_times(launches, caps
     assert "--workers differs from that of the jobs" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeypatch, capsys):
     monkeypatch.setattr("offbeat.report.html.write_report", write_report)
     options = "--workers 2 --script 'train.py --noisy' --cluster.bandwidth 1Gbit/s"
@@ -145,6 +146,7 @@ def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeyp
     assert offbeat.load_run("out/jobs/DiLoCo,seed=0/run").metrics[-1].loss == pytest.approx(1.1)
 
 
+@pytest.mark.slow
 def test_share_batches_runs_separate_jobs_for_asynchronous_methods_only(launches, capsys):
     options = "--workers 2 --script train.py"
     assert compare(f"AllReduceSGD ADPSGD {options}") == 0
@@ -162,6 +164,7 @@ def test_a_missing_script_is_reported_as_missing(launches, capsys):
     assert "not found: examples/gone.py; the examples are in" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_balance_batches_adds_a_row_after_each_synchronous_method(launches, capsys):
     options = "--workers 2 --script train.py --balance-batches"
     assert compare(f"AllReduceSGD ADPSGD {options}") == 0

@@ -67,6 +67,7 @@ class WithBarrier(methods.LocalSGD):
         await super().step(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
 def test_replicas_match_for_each_all_reduce_algorithm(algorithm, collectives):

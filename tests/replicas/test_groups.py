@@ -127,6 +127,7 @@ class Noisy(torch.optim.SGD):
         super().step()
 
 
+@pytest.mark.slow
 def test_conformance_suite_rejects_false_declarations_of_replica_support():
     with pytest.raises(AssertionError, match="Clipped declares supports_replicas, but"):
         check_method(Clipped())

@@ -105,6 +105,7 @@ def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
     assert "contains a different comparison" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_grid_is_extended_to_the_best_learning_rate_of_each_optimizer():
     def scaled(parameters, lr):
         return torch.optim.SGD(parameters, lr=lr / 100)

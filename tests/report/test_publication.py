@@ -104,6 +104,7 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     assert IN_LATEX in table
 
 
+@pytest.mark.slow
 def test_a_sweep_exports_its_pivot_table():
     rows = sweep(small_experiment(SGD()), {"optimizer.lr": [0.1, 1e30], "delay": [0, 1]}, "out")
     assert {"delay 1", "learning rate"} <= texts(

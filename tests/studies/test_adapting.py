@@ -180,6 +180,7 @@ claims:
 """
 
 
+@pytest.mark.slow
 def test_study_output_starts_with_the_answer_names_the_data_and_marks_missed_targets(
     tmp_path, capsys
 ):

@@ -83,6 +83,7 @@ def test_an_entered_copy_of_an_existing_method_gets_equal_results_without_rerunn
     assert {row[1]: row[-2] for row in ranked.rows}["Local"] == "0 (0 to 0)"
 
 
+@pytest.mark.slow
 def test_an_entered_method_is_tuned_within_the_trial_limit(ran, tmp_path):
     tune = {"method.local_steps": [1, 2, 3, 4, 5]}
     result = run_entry(ran, {"method": "LocalSGD"}, tmp_path, tune=tune)

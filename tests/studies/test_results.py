@@ -13,6 +13,8 @@ from offbeat.studies.report.tables import part_table, published_table, tuning_ta
 from offbeat.textio.csv_output import read_rows
 from website import studies as publish
 
+pytestmark = pytest.mark.slow
+
 STUDY = """
 question: Q
 settings: {method: SGD, workers: 1, budget.samples: 64, evaluate_every: 32, problem.hidden: 2}
@@ -61,7 +63,6 @@ def exhibits(result):
     )
 
 
-@pytest.mark.slow
 def test_result_files_reproduce_the_report_without_the_saved_runs(ran, files):
     loaded = load_results(ran.study, files)
     assert exhibits(loaded) == exhibits(ran)
@@ -96,7 +97,6 @@ def test_a_damaged_or_missing_result_file_is_named_in_the_error(ran, files, name
         load_results(ran.study, files)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("hours", "warns"), [(0.9, False), (3, True)])
 def test_a_long_study_prints_its_estimated_time_before_it_runs(
     tmp_path, monkeypatch, capsys, hours, warns
@@ -109,7 +109,6 @@ def test_a_long_study_prints_its_estimated_time_before_it_runs(
     assert (expected in capsys.readouterr().err) == warns
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", publish.published_names())
 def test_committed_verdicts_and_pages_follow_from_the_committed_results(name):
     """After editing claims or text, run `python -m website.studies NAME`."""

@@ -165,6 +165,7 @@ def test_a_copy_of_a_built_in_study_finds_its_file_of_published_values(write, ca
     assert check_study(load_study(write(capsys.readouterr().out), "smoke"))
 
 
+@pytest.mark.slow
 def test_command_lists_the_studies(capsys):
     assert main(["study", "list"]) == 0
     assert re.findall(r"^(\S+)  ", capsys.readouterr().out, re.MULTILINE) == study_names()

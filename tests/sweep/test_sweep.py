@@ -319,6 +319,7 @@ def test_a_second_process_is_locked_out_if_the_file_system_supports_locks(
             assert refusal(capsys, *options) == "another process is running the sweep in out"
 
 
+@pytest.mark.slow
 def test_resuming_after_editing_the_method_file_is_rejected(capsys):
     own = "from offbeat.methods import SGD\n\nclass Mine(SGD):\n    pass\n"
     Path("changing.py").write_text(own)
@@ -538,6 +539,7 @@ def test_chance_accuracy_is_the_frequency_of_the_most_common_class():
 # Bad input
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "told"),
     [

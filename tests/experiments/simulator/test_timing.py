@@ -69,6 +69,7 @@ def close(value):
 # Model size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [
@@ -144,6 +145,7 @@ def test_bytes_of_barriers_and_scalar_all_reduces_do_not_grow_with_the_timed_mod
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize(
     "links",

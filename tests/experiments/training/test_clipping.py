@@ -161,6 +161,7 @@ def final(method, steps):
     return simulated(small_experiment(method, steps=steps, momentum=0.5)).vector
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "averaging", "steps"),
     [

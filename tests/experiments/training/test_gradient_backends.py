@@ -50,6 +50,7 @@ def evaluators():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["serial", "vmap", "pool"])
 @pytest.mark.parametrize("count", [1, 5, 130])
 def test_gradient_backends_match_autograd(name, count):

@@ -116,6 +116,7 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(8, WIDTH), ACTIVATION(), nn.Linear(WIDTH, 3))
 
 
+@pytest.mark.slow
 def test_vmap_retraces_a_model_whose_code_has_changed(monkeypatch: pytest.MonkeyPatch):
     for name, value in ((None, None), ("ACTIVATION", nn.Tanh), ("WIDTH", 12)):
         if name is not None:

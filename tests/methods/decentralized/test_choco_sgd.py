@@ -225,6 +225,7 @@ def test_choco_sgd_matches_uncompressed_gossip_on_heterogeneous_data():
     assert off(found(BareGossip(compressor=compressor), 0.1)) > 1.0
 
 
+@pytest.mark.slow
 def test_strong_compression_needs_a_small_gamma():
     starts = spread()
 

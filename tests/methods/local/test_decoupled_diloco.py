@@ -67,6 +67,7 @@ def test_each_fragment_is_merged_once_per_period(merges):
     assert len(merges) == 4 * 3
 
 
+@pytest.mark.slow
 def test_merging_continues_after_membership_faults():
     for seed in range(15):
         cluster, reliable = unreliable_cluster(seed)

@@ -85,6 +85,7 @@ def test_messages_carry_four_bits_per_parameter():
     assert ratio == pytest.approx(8, rel=0.1)
 
 
+@pytest.mark.slow
 def test_four_bit_compression_reaches_a_similar_loss_on_digits():
     losses = {}
     for compressor in (Identity(), E3M0()):

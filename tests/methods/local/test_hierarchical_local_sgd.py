@@ -71,6 +71,7 @@ def test_local_sgd_variants_match_pytorch_model_averagers_under_ddp(torch_s, ste
             close(ours, torch_s[method, momentum, 1][:, steps - 1])
 
 
+@pytest.mark.slow
 def test_post_local_sgd_with_momentum_differs_from_pytorch_as_documented(torch_s):
     method = PostLocalSGD(switch=SWITCH, local_steps=4)
     theirs = torch_s[method, 0.9, 1]

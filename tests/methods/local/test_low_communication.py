@@ -93,6 +93,7 @@ def test_one_streamed_fragment_with_error_feedback_is_diloco():
     close(*(simulated(small_experiment(method, steps=12)).vector for method in methods))
 
 
+@pytest.mark.slow
 def test_scattered_error_feedback_passes_the_conformance_checks():
     settings = {"compressor": E3M0(), "error_feedback": True, "local_steps": 4}
     testing.check_resume(StreamingDiLoCo(reduce_scatter=True, **settings))

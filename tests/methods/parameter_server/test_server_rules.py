@@ -485,6 +485,7 @@ def settled(method, slowness, lr=0.5):
     return max(row.seconds for row in rows if row.loss > goal)
 
 
+@pytest.mark.slow
 def test_asynchronous_sgd_needs_several_straggler_periods_to_converge():
     # The Hessian is the identity. Every s seconds, the slow worker applies the gradient of the
     # error that it caused s seconds ago. That leaves a new error, lr times as large.

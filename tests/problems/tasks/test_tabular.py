@@ -226,6 +226,7 @@ def test_table_too_large_for_memory_is_rejected(path, monkeypatch, module):
         CSV(path=path).data()
 
 
+@pytest.mark.slow
 def test_default_lr_and_batch_size_are_lowered_only_when_necessary(tmp_path, capsys):
     path = write(tmp_path / "t.csv", "a,b,c,y", lambda k: f"{k},{k + k * k % 99},{k % 7},{2 * k}")
 

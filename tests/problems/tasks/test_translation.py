@@ -49,6 +49,7 @@ def test_one_worker_matches_a_plain_loop_over_unpadded_sentences(problem):
     assert run.metrics[-1]["perplexity"] == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_bleu_scores_greedy_translations_against_the_raw_references(problem):
     run = simulate(problem, 100, optimizer=partial(torch.optim.Adam, lr=0.01))
     model = problem.model().eval()

@@ -384,6 +384,7 @@ def test_closing_leaks_no_file_descriptors(hosts) -> None:
     assert descriptors() == before
 
 
+@pytest.mark.slow
 def test_dropping_the_payload_of_a_lost_peer_closes_its_descriptors(hosts) -> None:
     a, b = hosts(2)
     a.transport.send(1, torch.ones(LARGE))

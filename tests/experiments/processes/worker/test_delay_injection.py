@@ -41,6 +41,7 @@ def delays(**settings):
 # Real runs
 
 
+@pytest.mark.slow
 def test_real_gradients_take_at_least_the_simulated_time():
     settings = SETTINGS | {
         "cluster": Cluster(workers=2, compute=Lognormal(seconds=0.03, sigma=0.3), slow={1: 2.0}),
@@ -62,6 +63,7 @@ def test_real_gradients_take_at_least_the_simulated_time():
     assert (rows["start_ns"][1:] < rows["end_ns"][:-1]).any(), "the workers' delays overlap"
 
 
+@pytest.mark.slow
 def test_slow_fault_multiplies_the_injected_time(monkeypatch):
     inject_faults_at_the_start(monkeypatch)
     slow = Fault(kind="slow", rank=0, at=0.0, factor=6.0)
