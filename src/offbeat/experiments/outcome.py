@@ -137,7 +137,10 @@ def _budget_fractions(run: History) -> dict[str, float]:
 
 
 def _fraction_if_ended_short(run: History) -> float | None:
-    """Return the fraction of the budget used, or None if less than a whole round was left."""
+    """Return the fraction of the budget used, or None if less than a whole round was left.
+
+    It is also None for a run that reached its time limit or has no gradients.
+    """
     share, gradients = max(_budget_fractions(run).values()), len(run.trace.gradients)
     if run.stop == "seconds" or not gradients:
         return None

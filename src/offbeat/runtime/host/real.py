@@ -37,7 +37,8 @@ class RoundObserver(Protocol):
 class RealExecutor(TaskExecutor):
     """Holds the tasks that are waiting for a gradient, a timer or the end of a pause.
 
-    Callers hold the host's lock, and drain the scheduler after a call that resumes tasks.
+    Callers hold the host's lock, and drain the scheduler after a call that resumes tasks. The
+    task with ID 0 is a node's main role, which runs its `step` or `serve`.
 
     Args:
         may_compute: Decides whether a gradient request is served; if not, its task is parked.
@@ -56,6 +57,7 @@ class RealExecutor(TaskExecutor):
         watch: Watch | None,
     ) -> None:
         self.needs_causes = records.folder is not None
+        # Journals need the cause of each resumption, and traces need the start and end of waits.
         self.observes_tasks = self.needs_causes or records.traces
         self.scheduler = Scheduler(self, method)
         self.requests: deque[tuple[Task, GradientRequest]] = deque()
@@ -208,6 +210,8 @@ class RealExecutor(TaskExecutor):
         if self.on_meet is None:
             raise RunError("modelled collectives are available only in the simulator")
         self.on_meet(task, meet)
+
+    # The scheduler calls these overrides of `TaskExecutor`, which documents them.
 
     def waited(self, task: Task) -> None:
         if self._records.traces:

@@ -82,6 +82,8 @@ def checkpoint_states_for(
 def with_departed_workers(checkpoint: Checkpoint, setup: ExperimentSetup) -> Checkpoint:
     """Return the checkpoint with every previously departed worker rejoined.
 
+    It is unchanged if the method cannot continue without a worker.
+
     Raises:
         CheckpointError, EncodingError: If a node's state cannot be read.
     """
