@@ -147,16 +147,21 @@ def test_server_is_forked_early_only_without_a_gpu_or_new_threads_or_files(
 
 
 def test_forked_server_exits_even_if_the_standard_streams_are_closed(tmp_path: Path) -> None:
-    (tmp_path / "script.py").write_text(FORKED)
+    # The compiler takes seconds to import. The test above forks with the real one.
+    without_compiler = "import sys\nsys.modules['torch._dynamo'] = sys\n"
+    (tmp_path / "script.py").write_text(without_compiler + FORKED)
     command = f"exec {sys.executable} script.py <&- >&- 2>&-"
     assert subprocess.run(["sh", "-c", command], cwd=tmp_path, timeout=60).returncode == -9
     assert_forked(tmp_path)
 
 
 INHERITED = """
-import os
+import os, sys, types
 reading, writing = os.pipe()
-from offbeat.runtime import forks
+import torch  # It is empty, so add the two names that `start_fork_server_early` uses.
+torch.device = lambda name: types.SimpleNamespace(type=name)
+sys.modules["torch._dynamo"] = torch
+from offbeat.system import forks
 
 def closerange(first, last):
     raise TimeoutError(f"{last - first} calls")
@@ -171,7 +176,7 @@ if __name__ == "__main__":
 
 
 def test_forked_server_closes_inherited_descriptors_without_closerange(tmp_path: Path) -> None:
-    ended = run_script(tmp_path, INHERITED)
+    ended = run_script(tmp_path, INHERITED, PYTHONPATH=without_torch(tmp_path))
     assert ended.stderr == ""
     assert ended.stdout == "True\nb''\n"
 
