@@ -5,13 +5,29 @@ import os
 import signal
 import subprocess
 
+from tests.support.commands import Command
 from tests.support.loop_ranks import VARIABLES
+
+
+def _environment(variables):
+    inherited = {name: value for name, value in os.environ.items() if name not in VARIABLES}
+    return inherited | {"GLOO_SOCKET_IFNAME": "lo", **variables}
+
+
+def run_launcher(arguments, directory, script=None, **variables):
+    """Return the output of `offbeat`, or of the launcher `script`, which must succeed.
+
+    The launcher is forked, so it does not import torch again. Its ranks are new interpreters.
+    """
+    launcher = Command(*arguments, cwd=directory, env=_environment(variables), script=script)
+    code, output, errors = launcher.finish()
+    assert code == 0, output + errors
+    return output + errors
 
 
 def run_script(command, directory, **variables):
     """Return the output of a successful command. Its process group is killed afterwards."""
-    env = {name: value for name, value in os.environ.items() if name not in VARIABLES}
-    env |= {"GLOO_SOCKET_IFNAME": "lo", **variables}
+    env = _environment(variables)
     log = directory / "output.txt"
     with log.open("w") as file:
         process = subprocess.Popen(

@@ -28,15 +28,13 @@ from offbeat.methods import (
     StochasticGradientPush,
 )
 from tests.integrations import ddp_scripts as scripts
-from tests.integrations.scripts import run_script
+from tests.integrations.scripts import run_launcher
 from tests.support.examples import EXAMPLES, TEXT
 from tests.support.launching import connect, job, select, start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
 from tests.support.patches import assert_active_patches_are_documented
 from tests.support.runtime import Output, torchrun_variables
-
-LAUNCH = [sys.executable, "-m", "offbeat", "launch"]
 
 
 def launched(script, method, **settings):
@@ -459,8 +457,8 @@ def test_launch_runs_a_spawning_script_with_a_custom_method(options, tmp_path):
         "out/final.pt",
     ]
     paths = os.pathsep.join([str(tmp_path / "site"), *sys.path])
-    command = [*LAUNCH, *options, *own, "train.py", "--method", "x", "--n"]
-    output = run_script(command, tmp_path, PYTHONPATH=paths)
+    command = ["launch", *options, *own, "train.py", "--method", "x", "--n"]
+    output = run_launcher(command, tmp_path, PYTHONPATH=paths)
     printed = re.findall(r"\['--method', 'x', '--n'\] True (\d+)", output)
     assert len(set(printed)) == 1 + len(options)
     assert sorted(re.findall(r"rank \d has (\S+)", output)) == ["-1.0", "-3.0"]

@@ -1,10 +1,12 @@
 """A script under `offbeat launch` sees what it sees under torchrun."""
 
 import sys
+from pathlib import Path
 
 import pytest
+import torch
 
-from tests.integrations.scripts import run_script
+from tests.integrations.scripts import run_launcher, run_script
 
 SCRIPT = """
 import atexit, multiprocessing, os, sys
@@ -24,7 +26,7 @@ if __name__ == "__main__":
         child.join()
     atexit.register(lambda: print("SEEN", sys.modules["__main__"].show is show))
 """
-LAUNCH = [sys.executable, "-m", "offbeat", "launch"]
+TORCHRUN = Path(torch.__file__).parent / "distributed" / "run.py"
 RUNNER = [sys.executable, "-m", "offbeat.integrations.ddp"]
 
 
@@ -34,8 +36,8 @@ def seen(tmp_path):
     for name in ("train.py", "__main__.py"):
         (tmp_path / "project" / name).write_text(SCRIPT)
 
-    def run(*command, **variables):
-        lines = run_script(command, tmp_path, **variables).splitlines()
+    def run(*command, start=run_script, **options):
+        lines = start(command, tmp_path, **options).splitlines()
         return [line for line in lines if line.startswith("SEEN")]
 
     return run
@@ -44,9 +46,11 @@ def seen(tmp_path):
 @pytest.mark.slow
 def test_script_sees_the_same_environment_under_launch_and_torchrun(seen):
     options, script = ["--standalone", "--nproc-per-node=1"], ["project/train.py", "--spawn", "-m"]
-    expected = seen(sys.executable, "-m", "torch.distributed.run", *options, *script)
+    expected = seen(*options, *script, start=run_launcher, script=TORCHRUN)
     assert len(expected) == 3
-    assert seen(*LAUNCH, *options, "--method", "AllReduceSGD", *script) == expected
+    assert (
+        seen("launch", *options, "--method=AllReduceSGD", *script, start=run_launcher) == expected
+    )
 
 
 @pytest.mark.parametrize("arguments", ["-m project.train --spawn", "project x"])
