@@ -16,6 +16,7 @@ COINCIDENCES = {
     "communication": r"1/32 to 1/2|ratio of 1 means at most 1|norm 1|at 1 Gbit",
     "delay": r"batch size (32|64)|delays? 32|32 by default",
     "delay-rule": r"[+\u2212\u2265] 1|1 [+\u2212]|predicts 1|delay 1",
+    "hogwild": "paper trains for 20 epochs",
     "local": r"8 workers|8 channels instead of 64|64 local steps|16\u00d716",
     "one-pass": "64 units",
     "preemption": "min_workers to 2",

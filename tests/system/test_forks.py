@@ -232,12 +232,12 @@ def carry_out_anew(with_thread: bool, found: Connection) -> None:
         threading.Thread(target=ended.wait).start()
     del sys.modules["offbeat.cli.commands.run"]
     code = main(["run", "--nothing"])
-    found.send((code, sys.modules["offbeat.cli.main"].is_alone()))
+    found.send((code, sys.modules["offbeat.cli.main"].is_safe_to_fork()))
     ended.set()
 
 
 @pytest.mark.parametrize("with_thread", [False, True])
-def test_is_alone_is_false_if_the_program_has_other_threads(with_thread: bool):
+def test_forking_is_not_safe_if_the_program_has_other_threads(with_thread: bool):
     context = start_fork_server()
     found, end = context.Pipe(duplex=False)
     process = context.Process(target=carry_out_anew, args=(with_thread, end))
