@@ -10,11 +10,12 @@ from __future__ import annotations
 import dataclasses
 import functools
 import io
+import marshal
 import pickle
 import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import IO, Any, NamedTuple
 
 import cloudpickle
@@ -60,6 +61,8 @@ class Pickler(cloudpickle.Pickler):
         """Choose between pickling by name and by value, and record definitions sent by value."""
         if obj is dataclasses.MISSING:  # Compared by identity.
             return getattr, (dataclasses, "MISSING")
+        if type(obj) is CodeType:  # cloudpickle 3.1.3 drops the file name, which errors report.
+            return marshal.loads, (marshal.dumps(obj),)
         if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
             return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
         if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__" and not self.imports_main:
