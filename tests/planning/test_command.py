@@ -144,6 +144,7 @@ def test_concurrent_plans_cannot_share_an_output_directory(monkeypatch, capsys):
     assert "is still in progress" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_hugging_face_config_alone_gives_the_parameter_count_and_dtype():
     config = {"model_type": "llama", "torch_dtype": "bfloat16", "num_hidden_layers": 2}
     Path("config.json").write_text(json.dumps(config))

@@ -166,7 +166,7 @@ def test_has_unmodified_step_is_true_for_pytorch_optimizers_until_they_are_patch
         *ELEMENTWISE_OPTIMIZERS,
         torch.optim.Adafactor,
         torch.optim.LBFGS,
-        torch.optim.Muon,
+        getattr(torch.optim, "Muon", torch.optim.SGD),  # PyTorch 2.9 added it.
     )
     for kind in kinds:
         assert has_unmodified_step(kind(x, lr=0.1)), kind

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 from torch.nn.utils import parameters_to_vector
-from torch.optim import SGD, Adagrad, AdamW, Muon
+from torch.optim import SGD, Adagrad, AdamW
 
 import offbeat
 from offbeat.cli import main
@@ -17,6 +17,7 @@ from offbeat.optim.combined import Combined
 from offbeat.problems import Digits
 from offbeat.schedule import Cosine
 from tests.support.experiments import NEVER
+from tests.support.versions import needs_muon
 
 
 def grouped(named_parameters, kind=AdamW):
@@ -26,7 +27,7 @@ def grouped(named_parameters, kind=AdamW):
 def muon(named_parameters, lr=0.02):
     weights = [p for name, p in named_parameters if name.endswith("weight")]
     biases = [(name, p) for name, p in named_parameters if name.endswith("bias")]
-    return Combined([Muon(weights, lr=lr), AdamW(biases, lr=lr / 4)])
+    return Combined([torch.optim.Muon(weights, lr=lr), AdamW(biases, lr=lr / 4)])
 
 
 def listed(named_parameters):
@@ -35,7 +36,13 @@ def listed(named_parameters):
 
 @pytest.mark.parametrize("servers", [1, 4])
 @pytest.mark.parametrize(
-    ("factory", "delay"), [(grouped, 0), (partial(grouped, kind=LAMB), 0), (muon, 0), (listed, 3)]
+    ("factory", "delay"),
+    [
+        (grouped, 0),
+        (partial(grouped, kind=LAMB), 0),
+        pytest.param(muon, 0, marks=needs_muon),
+        (listed, 3),
+    ],
 )
 def test_one_worker_matches_a_plain_loop_for_each_optimizer_factory(factory, delay, servers):
     problem = Digits()
