@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -56,7 +56,9 @@ class Layerwise(Optimizer, ABC):
                         k: v.to(p.device, torch.float32, copy=True) for k, v in tensors
                     }
 
-        with self.register_load_state_dict_pre_hook(copy_float32_state):
+        # Newer versions of PyTorch warn about that rounding unless it is requested.
+        preserve_dtypes: Any = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
+        with self.register_load_state_dict_pre_hook(copy_float32_state), preserve_dtypes(False):
             super().load_state_dict(state_dict)
         for parameter, state in float32_states.items():
             self.state[parameter].update(state)
