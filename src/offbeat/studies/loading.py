@@ -7,7 +7,8 @@ values of one scale, validates the result, and applies the user's variables and 
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -70,12 +71,12 @@ def load_study(
     return study if "problem" in study.overrides else render_study_text(study)
 
 
-def reload_study(study: Study, scale: str, overrides: Settings) -> Study:
-    """Read a study again at another scale or with more overrides, and keep the other choices."""
+def reload_study(study: Study, scale: str, overrides: Settings, path: Path | None = None) -> Study:
+    """Read a study again with another scale, more overrides or another file, and keep the rest."""
     default = load_study(study.path, study.scale, parts=study.selected or None)
     has_custom_seeds = any(study.seeds_of(name) != default.seeds_of(name) for name in study.parts)
     return load_study(
-        study.path,
+        path or study.path,
         scale,
         overrides=overrides | study.overrides,
         seeds=study.seeds if has_custom_seeds else None,
@@ -91,6 +92,19 @@ def with_fallback(study: Study) -> Study:
         return study
     study = reload_study(study, study.scale, {"problem": fallback.problem})
     return study.model_copy(update={"changes": [fallback.note, *study.changes]})
+
+
+def earlier_designs(study: Study) -> Iterator[Study]:
+    """Yield a built-in study as earlier releases defined it, with the same scale and choices."""
+    if study.path.parent != CATALOG:
+        return
+    overrides = dict(study.overrides)
+    if study.fallback and overrides.get("problem") == study.fallback.problem:
+        del overrides["problem"]  # `with_fallback` chose it, not the user.
+    study = study.model_copy(update={"overrides": overrides})
+    for path in sorted(CATALOG.glob(f"earlier/*/{study.path.name}"), reverse=True):
+        with suppress(StudyError):  # It may lack a part or variable that the user chose.
+            yield reload_study(study, study.scale, {}, path)
 
 
 def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None) -> Study:

@@ -28,7 +28,7 @@ from .cells import Planner, digest, parse_if_number
 from .claims import decide
 from .curves import FIT_SCORES, column
 from .grid import points, select
-from .loading import load_study
+from .loading import earlier_designs, load_study
 from .measures import Measurements, Observation
 from .results import StudyResult
 from .runners.base import Record
@@ -112,6 +112,9 @@ def write_table(path: Path, rows: Sequence[Row]) -> None:
 def load_results(study: Study | str | Path, directory: Path | str | None = None) -> StudyResult:
     """Read a study's result files and decide its claims, without repeating its runs.
 
+    If a built-in study has been revised since the files were written, the result has the design and
+    the claims of the release that wrote them.
+
     Args:
         study: The result of `load_study`, or a name or path to load at the laptop scale.
         directory: Where the study ran. Default: the results that are included with offbeat.
@@ -123,8 +126,8 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
     folder = INCLUDED_RESULTS / study.name if directory is None else Path(directory)
     try:
         manifest = _read_manifest(folder / MANIFEST)
-        if manifest.design != _design(study):
-            raise ValueError("they are of another scale, or of other settings, seeds or measures")
+        earlier = () if directory is None else map(for_own_problem, earlier_designs(study))
+        study = _with_design(itertools.chain([study], earlier), manifest.design)
         planner, data = Planner(study), Measurements(study)
         tuned = _load_searches(planner, _read_csv(study, manifest, folder / "tuning.csv"))
         _load_runs(planner, data, manifest, folder)
@@ -163,6 +166,14 @@ def _design(study: Study) -> str:
         exclude_defaults=True,
     )
     return digest(content)
+
+
+def _with_design(candidates: Iterable[Study], design: str) -> Study:
+    """Return the first study whose digest is `design`."""
+    for study in candidates:
+        if _design(study) == design:
+            return study
+    raise ValueError("they are of another scale, or of other settings, seeds or measures")
 
 
 def _point_key(part: str, values: Iterable[object]) -> str:
