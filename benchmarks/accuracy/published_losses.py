@@ -26,7 +26,7 @@ from offbeat.studies.runners import runner_named
 QUANTILE = 0.95
 """The share of the fitted results that the range contains. Other sources deviate more."""
 
-ARMS = ("DiLoCo", "Default DiLoCo", "Default DiLoCo (lr only)", "Streaming DiLoCo")
+ARMS = ("DiLoCo", "Default DiLoCo", "Streaming DiLoCo")
 OUTER = ("outer_lr", "outer_momentum", "outer_warmup")
 
 
@@ -105,14 +105,8 @@ def held_out_table(known: Sequence[Result]) -> list[str]:
 
 
 def benchmark_section(study: StudyResult) -> str:
-    """Return the TOML tables with the DiLoCo family's results in the `communication` study.
-
-    They use the test loss, unless the study measures the step ratio by training loss instead.
-    """
-    by_training = "train_ratio" in study.study.parts["main"].measures
-    names = (
-        ("train_loss", "train_gap", "train_ratio") if by_training else ("loss", "gap", "step_ratio")
-    )
+    """Return the TOML tables with the DiLoCo family's test losses in the `communication` study."""
+    names = "loss", "gap", "step_ratio"
     design = study.study.settings["let"]
 
     def over_seeds(values: Sequence[float]) -> list[float]:

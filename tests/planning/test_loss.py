@@ -67,7 +67,7 @@ def test_benchmark_estimate_applies_only_to_similar_jobs_and_settings():
     assert "8 workers" in loss.outside_evidence(replace(small, workers=3), None, "AdamW")
     tuned = m.DiLoCo(local_steps=20, outer_lr=1.0, outer_momentum=0.7, outer_warmup=8)
     default, found = (loss.estimate(each, small) for each in (m.DiLoCo(local_steps=20), tuned))
-    assert found.gap == pytest.approx(1.466 / 1.383 - 1, abs=0.001)  # The mean training losses.
+    assert found.gap == pytest.approx(1.344 / 1.265 - 1, abs=0.001)  # The mean test losses.
     assert 1 < found.steps_range[0] < found.steps_factor < found.steps_range[1]
     assert found.steps_range[1] < default.steps_range[0]
     assert loss.estimate(replace(tuned, outer_lr=0.8), small, "Muon").gap < found.gap

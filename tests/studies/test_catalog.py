@@ -34,7 +34,7 @@ def test_every_study_is_valid_and_has_enough_seeds_at_larger_scales(name, scale)
     assert all(runs > 0 for _, runs in check_study(study).values())
     assert study.claims
     tunings = [part.tune for part in study.parts.values()]
-    seeds = 1 if name == "communication" else 3  # Its thirteen arms take minutes per trial.
+    seeds = 1 if name == "communication" else 3  # Its arms take minutes per trial.
     assert all(t.seeds >= seeds and (t.extend or t.trials) for t in tunings if t != Tuning())
     assert all(len(study.seeds_of(study.part_of(claim.of))) >= 3 for claim in study.claims)
 

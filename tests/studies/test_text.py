@@ -13,7 +13,7 @@ BUILT_IN = r"MNIST|CIFAR|digits|Shakespeare|Multi30k|WMT17|a9a|LeNet|ResNet-20|[
 # Phrases with a number that equals a variable's default, but does not refer to it.
 COINCIDENCES = {
     "bandwidth": "16 workers",
-    "communication": r"1/32 to 1/2|ratio of 1 means at most 1|norm 1|at 1 Gbit",
+    "communication": r"1/8 to 1/2|ratio of 1 means at most 1|means over 8|norm 1|at 1 Gbit",
     "delay": r"batch size (32|64)|delays? 32|32 by default",
     "delay-rule": r"[+\u2212\u2265] 1|1 [+\u2212]|predicts 1|delay 1",
     "hogwild": "paper trains for 20 epochs",
