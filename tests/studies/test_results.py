@@ -1,6 +1,7 @@
 """Result files give the verdicts, tables and figures of the runs that wrote them."""
 
 import functools
+import re
 import shutil
 
 import pytest
@@ -106,7 +107,24 @@ def test_a_long_study_prints_its_estimated_time_before_it_runs(
     monkeypatch.setattr(f"{command}._run", lambda *_: 0)
     assert main(["study", "stragglers", "--num_seeds", "4", "--out", str(tmp_path)]) == 0
     expected = "about 3 h of CPU time in all; --scale quick"
-    assert (expected in capsys.readouterr().err) == warns
+    err = capsys.readouterr().err
+    assert "estimating the CPU time" in err
+    assert (expected in err) == warns
+
+
+def test_a_study_on_its_fallback_problem_takes_its_time_from_the_included_results(
+    tmp_path, monkeypatch, capsys
+):
+    command = "offbeat.cli.commands.study"
+    monkeypatch.setattr("offbeat.studies.loading.find_spec", lambda _: None)
+    monkeypatch.setattr(f"{command}.for_own_problem", lambda study: study)  # It needs the text.
+    monkeypatch.setattr(f"{command}.check_study", lambda _: {})
+    monkeypatch.setattr(f"{command}._run", lambda *_: 0)
+    assert main(["study", "communication", "--out", str(tmp_path)]) == 0
+    out, err = capsys.readouterr()
+    assert "trains on Tiny Shakespeare" in out
+    assert re.search(r"needs about \S+ h of CPU time", err)
+    assert "estimating" not in err
 
 
 @pytest.mark.parametrize("name", publish.published_names())

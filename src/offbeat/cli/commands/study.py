@@ -66,7 +66,7 @@ def study(options: Sequence[str]) -> int:
     overrides = _parse_overrides(other_words[1:])
     entry = _pop_entry_settings(parsed, overrides)
     try:
-        chosen = _load(other_words[0], parsed, overrides)
+        requested = chosen = _load(other_words[0], parsed, overrides)
         device = (chosen.settings | chosen.overrides).get("device", "cpu")
         execution = execution_arguments(parsed, str(device))
         if parsed.print:
@@ -85,7 +85,7 @@ def study(options: Sequence[str]) -> int:
             _print_cost(chosen, execution, counts)
             return 0
         if chosen.scale in ("laptop", "paper") and not entry:
-            _warn_if_long(chosen, execution)
+            _warn_if_long(requested, chosen, execution)
         show = _print_ranking if entry else _print_verdicts
         total_runs = sum(map(sum, counts.values()))
         return _run(chosen, directory, total_runs, train, show)
@@ -249,14 +249,20 @@ def _print_cost(chosen: Study, execution: dict[str, Any], names: Iterable[str]) 
     )
 
 
-def _warn_if_long(chosen: Study, execution: dict[str, Any]) -> None:
-    """Warn if the study needs over an hour, going by its included results or by an estimate."""
+def _warn_if_long(requested: Study, chosen: Study, execution: dict[str, Any]) -> None:
+    """Warn if the study needs over an hour, going by its included results or by an estimate.
+
+    `requested` is the study before a fallback replaced its problem, which keeps about its cost.
+    """
     seconds = 0.0
     try:
-        seconds = load_results(chosen).cpu_seconds
+        has_own_problem = "problem" in requested.overrides
+        seconds = load_results(chosen if has_own_problem else requested).cpu_seconds
     except StudyError:
         if execution["backend"] == "local":
             with suppress(StudyError):  # Running the study reports the error.
+                check_study(chosen, load_data=True)
+                say("estimating the CPU time with short runs")
                 costs = estimate_cost(chosen, replicas=execution["replicas"])
                 seconds = sum(cost.seconds for cost in costs.values())
     if seconds > 3600:
