@@ -1,6 +1,6 @@
 """The result files of a built-in study still load after its design has been revised.
 
-Release 0.4.0 computed the digests in study-designs.json, and wrote study-results.tar.xz.
+Each release computed the digests in its study-designs.json, and 0.4.0 wrote study-results.tar.xz.
 """
 
 import json
