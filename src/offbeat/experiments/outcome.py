@@ -18,6 +18,10 @@ from .metrics import Metrics
 UNFINISHED = "unfinished"
 """The `stop` of a script's job that is still running, or was killed."""
 NEVER_UPDATED, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed the target"
+TARGET_STOPS = ("accuracy", "train_loss")
+"""The `stop` values of runs that met a target of their budget."""
+TARGET_LOSS_RANGE = 0.95
+"""A simulation ends between this fraction of `budget.train_loss` and the target itself."""
 
 EXTERNAL_STOP_LABELS = {
     "interrupted": "interrupted",
@@ -78,7 +82,7 @@ def shortfall_of(run: History) -> Shortfall | None:
             f"the model was never updated in {last.samples:,} samples, so the results are those "
             "of the initial model; raise the budget until a round ends, or check the learning rate",
         )
-    has_reached_target = run.stop in ("accuracy", "train_loss") or any(
+    has_reached_target = run.stop in TARGET_STOPS or any(
         (target_accuracy and row.accuracy >= target_accuracy)
         or (target_loss and row.train_loss <= target_loss)
         for row in run.metrics
@@ -97,6 +101,28 @@ def shortfall_of(run: History) -> Shortfall | None:
     if target_accuracy and not target_loss and math.isnan(last.accuracy):
         text = "budget.accuracy has no effect, since the problem has no accuracy"
     return Shortfall(MISSED_TARGET, text) if missed else None
+
+
+def off_target_note(run: History) -> str | None:
+    """Say where a run ended, if it met its target but its final model is not at that target."""
+    if run.error or run.shortfall or not run.metrics or run.description.is_script:
+        return None
+    last, budget = run.metrics[-1], run.description.config["budget"]
+    is_real = run.mode != "simulated"
+    if run.stop == "accuracy":
+        if last.accuracy >= budget["accuracy"]:
+            return None
+        where = f"accuracy {last.accuracy:.4g}, below its target of {budget['accuracy']:g}"
+    else:
+        target = budget.get("train_loss")
+        has_met = target and (run.stop == "train_loss" or last.train_loss <= target)
+        if not has_met or (not is_real and TARGET_LOSS_RANGE <= last.train_loss / target <= 1):
+            return None
+        where = f"training loss {last.train_loss:.4g}, not at its target of {target:g}"
+    why = (
+        "a real run trains on while it is evaluated" if is_real else "it passed the target too fast"
+    )
+    return f"the run ended at {where}, because {why}"
 
 
 def stop_text(run: History) -> str:

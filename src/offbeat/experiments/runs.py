@@ -36,7 +36,7 @@ from .curves import PROGRESS_COLUMNS, main_metric, metric_label, plot_curves, re
 from .description import Description, describe, describe_saved
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
-from .outcome import EXTERNAL_STOP_LABELS, Shortfall, shortfall_of
+from .outcome import EXTERNAL_STOP_LABELS, Shortfall, off_target_note, shortfall_of
 from .outcome import UNFINISHED as UNFINISHED
 from .parsing.config_file import read_settings
 from .reaching import time_to_target
@@ -92,8 +92,9 @@ class Run:
         if any(len(row.extra) < len(blank) for row in self.metrics):
             self.metrics = [replace(row, extra={**blank, **row.extra}) for row in self.metrics]
         shortfall = None if self.stop in EXTERNAL_STOP_LABELS else self.shortfall
-        if shortfall and shortfall.text not in self.notes:
-            self.notes = [*self.notes, shortfall.text]
+        note = shortfall.text if shortfall else off_target_note(self)
+        if note and note not in self.notes:
+            self.notes = [*self.notes, note]
 
     @property
     def shortfall(self) -> Shortfall | None:

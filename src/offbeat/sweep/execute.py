@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,12 +19,15 @@ from ..grid.manifest import changed_settings, lock_manifest, read_flat, with_sav
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, write_result
 from ..grid.tasks import Outcome, TrialTask
 from ..textio import yaml12
+from ..util.notices import say
 from ..util.progress import count_runs
 from .cells import Cell, grid
 from .results import ROW_METRICS, Row, fill_missing_fields, row_fields, swept_values, write_csv
 from .rows import Rows
 
 MANIFEST = "sweep.yaml"
+_TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
+"""The releases whose final model was not the one that met the budget's target."""
 
 
 def sweep(
@@ -97,6 +101,7 @@ def run_cells(
     if version := max(cell.experiment.data_version or 0 for cell in cells):
         manifest["data_version"] = version
     _require_same_order(directory, list(over))
+    _require_same_stopping(directory, cells)
     tasks = [
         _CellTask(
             name=cell.name,
@@ -145,6 +150,21 @@ def _require_same_order(directory: Path, over: list[str]) -> None:
                 f"{directory} contains a different sweep: saved over {', '.join(saved)}, "
                 f"requested over {', '.join(over)} (order matters); choose another directory"
             )
+
+
+def _require_same_stopping(directory: Path, cells: Sequence[Cell]) -> None:
+    """Raise ValueError if new cells would join those of a release that trained past a target."""
+    budgets = [(cell.experiment.budget, is_done(directory, cell)) for cell in cells]
+    done = {is_saved for budget, is_saved in budgets if budget.accuracy or budget.train_loss}
+    if not done or not (directory / MANIFEST).exists():
+        return
+    release = str(read_flat(directory / MANIFEST).get("versions.offbeat"))
+    if not _TRAINED_PAST_TARGETS.match(release):
+        return
+    cause = f"{directory} is from offbeat {release}, whose runs trained on after their target"
+    if False in done:
+        raise ValueError(f"{cause}, so new cells would not be comparable; choose another directory")
+    say(f"{cause}; for models at the target, run the sweep in another directory")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

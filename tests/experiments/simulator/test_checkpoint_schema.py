@@ -110,7 +110,7 @@ def test_a_checkpoint_resumes_after_attributes_are_renamed(tmp_path, monkeypatch
 
 def test_a_newer_format_is_refused(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 3)
+        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 4)
         save(SIMULATIONS["shared"](), tmp_path)
-    with pytest.raises(checkpoint.CheckpointError, match="format version 3; expected 2"):
+    with pytest.raises(checkpoint.CheckpointError, match="format version 4; expected 3"):
         resumed("shared", tmp_path)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 from array import array
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakSet
 
@@ -33,6 +33,7 @@ from ...tensors.parameters import Dense, as_flat_tensor
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
 from ..experiment import Experiment
+from ..outcome import TARGET_STOPS
 from ..runs import Metrics, Run
 from ..training.determinism import deterministic_kernels
 from ..training.divergence import divergence_error, require_finite, rising_loss_notes
@@ -42,6 +43,7 @@ from .delivery import Post
 from .fault_schedule import FaultSchedule
 from .footprint import explain_out_of_memory, require_memory
 from .gradients import Gradients
+from .loss_checks import LossChecks, check_cost
 from .modelled_collectives import ModelledCollectives
 from .timing.collectives import TimedCollectives
 from .timing.costs import Costs
@@ -145,6 +147,7 @@ class Simulation(Executor):
             self._allowed = float("inf")  # The quota applies; a rejoining worker may repeat steps.
         self._interval = experiment.evaluation_interval
         self._next_evaluation = self._interval
+        self._loss_checks = self._make_loss_checks()
         self.gradients = Gradients(self.setup)
         if self._is_large:
             del self.setup.module  # Free this cached copy of the model.
@@ -169,6 +172,13 @@ class Simulation(Executor):
         model = ModelSizes(cluster, setup.layout, setup.initial.dtype, self.replicas)
         model.partition([layout.size * self.replicas for layout in setup.server_layouts])
         return Costs(cluster, model, self.clock, self.trace)
+
+    def _make_loss_checks(self) -> LossChecks | None:
+        setup, target = self.setup, self.experiment.budget.train_loss
+        if target is None:
+            return None
+        samples = setup.evaluation.train_samples
+        return LossChecks(target, check_cost(setup.layout.size, setup.batch_size, samples))
 
     def _make_post_and_collectives(self) -> tuple[Post, ModelledCollectives]:
         cluster, setup = self.experiment.cluster, self.setup
@@ -225,7 +235,7 @@ class Simulation(Executor):
     @property
     def evaluation(self) -> object:
         """The object that computes metrics."""
-        return self.setup._evaluation
+        return self.setup.evaluation
 
     def shared_state(self) -> Any:
         """Return a copy of the shared parameters (Hogwild!) and their version, or None."""
@@ -313,8 +323,10 @@ class Simulation(Executor):
         self.scheduler.drain()
 
     def step(self) -> bool:
-        """Process the next event. Return False if none is left, or after an error or interrupt."""
-        if self.stop in ("error", "interrupted"):
+        """Process the next event. Return False if none is left, or if the run ends at once."""
+        if not self.method.synchronous:  # Any event may have updated the model.
+            self._check_loss()
+        if self.stop in ("error", "interrupted", *TARGET_STOPS):
             return False
         return self.clock.advance()
 
@@ -383,7 +395,8 @@ class Simulation(Executor):
 
     def _result(self, error: str | None) -> Run:
         """Evaluate the final model, check it for divergence and return the run."""
-        self._evaluate(self._last_change, final=True)
+        if self.stop not in TARGET_STOPS:  # Otherwise the model that met the target is final.
+            self._evaluate(self._last_change, final=True)
         if error is None and (error := divergence_error(self.metrics)) is not None:
             self.stop = "error"
         self.scheduler.close()
@@ -424,7 +437,7 @@ class Simulation(Executor):
             )
         end = self.last_gradient / SECOND
         late = [fault for fault in self.experiment.cluster.faults if fault.at > end]
-        if late and end > 0:
+        if late and end > 0 and self.stop not in ("interrupted", "error"):
             notes.append(
                 f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
@@ -457,8 +470,8 @@ class Simulation(Executor):
             )
         except ModelLost:
             return
-        cluster = self.experiment.cluster
-        if self._is_large and not (final or cluster.faults or cluster.outages):
+        cluster, target = self.experiment.cluster, self.experiment.budget.target_reached(row)
+        if self._is_large and not (final or target or cluster.faults or cluster.outages):
             self._last_model = None  # Free it: without faults, the final evaluation replaces it.
         if self.metrics and _evaluation_key(self.metrics[-1]) == _evaluation_key(row):
             return
@@ -466,8 +479,19 @@ class Simulation(Executor):
         self._next_evaluation = samples + self._interval
         if self._progress is not None:
             self._progress(row)
-        if target := self.experiment.budget.target_reached(row):
+        if target:
             self._end(target)
+
+    def _check_loss(self) -> None:
+        """If a check is due, compute the training loss, and evaluate if it meets the target."""
+        checks = self._loss_checks
+        if checks is None or self.stop or self.computed < checks.due or self.steps == checks.steps:
+            return
+        with suppress(ModelLost):
+            loss = self.setup.evaluation.train_loss(self.method.model(self.nodes))
+            checks.record(self.computed, self.steps, loss)
+            if loss <= checks.target:
+                self._evaluate(self._last_change)
 
     def _time_is_up(self, _: None) -> None:
         if self.clock.idle:
@@ -606,6 +630,9 @@ class Simulation(Executor):
             # Evaluate only now: applying the previous gradients may have required messages and
             # steps on other nodes.
             self._evaluate(self._last_change)
+        self._check_loss()
+        if self.stop in TARGET_STOPS:
+            return
         now, rank = self.clock.now, task.node.rank
         job = self.gradients.take(request)
         if task.node.elastic is None:  # With `min_workers`, the worker does this check itself.

@@ -97,8 +97,7 @@ class Evaluation:
             )
             train = held_out if sample is self._split else {}  # Do not evaluate it twice.
             if sample is not None and not train:
-                size = self._batch_size if isinstance(sample, Split) else problem.batch_size
-                train = mean_metrics(problem, module, sample, size, notes=new_notes)
+                train = self._train_means(module, new_notes)
         if new_notes is not None:
             self._notes += new_notes[:1]
             self._checks_left = 0 if new_notes else self._checks_left - 1
@@ -113,6 +112,22 @@ class Evaluation:
             "distance_to_optimum": math.nan if optimum is None else _distance(vector, optimum),
         }
         return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in held_out.items()}
+
+    @property
+    def train_samples(self) -> int:
+        """The number of samples on which the training loss is computed."""
+        return 0 if self._train_sample is None else len(self._train_sample)
+
+    def train_loss(self, vector: Tensor) -> float:
+        """Return the column `train_loss` alone."""
+        with self._model_with(vector) as module, _eval_mode(module):
+            return self._train_means(module)["loss"]
+
+    def _train_means(self, module: nn.Module, notes: list[str] | None = None) -> dict[str, float]:
+        problem, sample = self._problem, self._train_sample
+        assert sample is not None
+        size = self._batch_size if isinstance(sample, Split) else problem.batch_size
+        return mean_metrics(problem, module, sample, size, notes=notes)
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the state_dict entries other than the trainable parameters."""

@@ -390,16 +390,16 @@ class ExperimentSetup:
     # Evaluation
 
     @cached_property
-    def _evaluation(self) -> Evaluation:
+    def evaluation(self) -> Evaluation:
         return Evaluation(self.experiment, self.models.make(), self.data, self.initial, self.notes)
 
     def evaluate(self, vector: Tensor) -> dict[str, float]:
         """Return the problem's metrics for the parameters (d,)."""
-        return self._evaluation.held_out(vector)
+        return self.evaluation.held_out(vector)
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the other state_dict entries of the model with the parameters (d,)."""
-        return self._evaluation.buffers(vector)
+        return self.evaluation.buffers(vector)
 
     def measure(
         self,
@@ -432,7 +432,7 @@ class ExperimentSetup:
             "epoch": samples / self.epoch_size,
         }
         model = self.experiment.method.model(nodes)
-        row = progress | self._evaluation.columns(model)
+        row = progress | self.evaluation.columns(model)
         recorded = {f"method_{k}" if k in row else k: v for k, v in mean_recorded(nodes).items()}
         return Metrics.from_dict(row | recorded), model
 

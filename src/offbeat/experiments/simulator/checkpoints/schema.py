@@ -30,6 +30,7 @@ from ...training.evaluation import Evaluation
 from ..coordinator import Coordinator
 from ..delivery import Link, Post
 from ..fault_schedule import FaultSchedule
+from ..loss_checks import LossChecks
 from ..modelled_collectives import ModelledCollectives
 from ..network import UnequalNetwork, UniformNetwork
 from ..simulation import Simulation
@@ -53,6 +54,8 @@ FIELDS: dict[type, dict[str, str]] = {}
 """For each class, the attribute that each stored field name stands for."""
 CALLBACKS: dict[type, dict[str, str]] = {}
 """For each class, the method that each stored callback name stands for."""
+ADDED_IN = {"loss_checks": 3}
+"""The format that added each later field. With an older checkpoint, it keeps its initial value."""
 
 
 def declare(cls: type, fields: str, *, callbacks: str = "", name: str | None = None) -> None:
@@ -95,6 +98,8 @@ def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None
     """Invert `fields_of`. Raises KeyError if a field is missing."""
     saved = {stored_name(name, version): value for name, value in saved.items()}
     for name, attribute in declared(FIELDS, type(instance)).items():
+        if version < ADDED_IN.get(name, 1):
+            continue
         current = getattr(instance, attribute, None)
         if isinstance(current, WeakTensorKeyDictionary | defaultdict):  # Refill it in place.
             cast(Any, current).clear()
@@ -110,7 +115,8 @@ def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None
 declare(
     Simulation,
     "steps computed last_gradient stop last_model=_last_model granted=_granted refused=_refused "
-    "wakes=_wakes waiting_since=_waiting_since next_evaluation=_next_evaluation",
+    "wakes=_wakes waiting_since=_waiting_since next_evaluation=_next_evaluation "
+    "loss_checks=_loss_checks",
     callbacks="computed=_computed wake=_wake time_is_up=_time_is_up",
 )
 declare(Scheduler, "nodes tasks mailboxes receivers=_receivers next_id=_next_id")
@@ -154,6 +160,7 @@ declare(ModelSizes, "parts=_parts")
 
 declare(Gradient, "values=_values vector=_vector sparse=_sparse versions loss", name="Gradient")
 declare(SparseVector, "size indices values", name="SparseVector")
+declare(LossChecks, "target cost due count last steps slope", name="LossChecks")
 declare(Mailbox, "by_type counts taken", name="Mailbox")
 declare(Link, "queue waiting last broken", name="Link")
 declare(Transfer, "source to message size sent here there link begun sides", name="Transfer")

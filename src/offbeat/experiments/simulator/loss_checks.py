@@ -1,0 +1,66 @@
+"""When a simulation checks its training loss against `budget.train_loss`.
+
+Evaluations are too far apart to stop just below the target. Checks compute only the training loss,
+and record nothing. Their schedule depends on the losses and not on measured times, so a run stays
+reproducible.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from ..outcome import TARGET_LOSS_RANGE
+
+CAUTION = 4
+"""The next check is due after this fraction (1 / `CAUTION`) of the shortest expected approach."""
+SLOPE_DECAY = 0.9
+"""The factor by which each check discounts the steepest change that was seen before."""
+FREE_CHECKS = 100
+"""Beyond this many, checks may cost at most as much as the gradients."""
+CALL_MULTIPLICATIONS = 3e6
+"""The fixed cost of a gradient or a check, in the multiplications that take as long."""
+
+
+def check_cost(parameters: int, batch_size: int, checked_samples: int) -> float:
+    """Estimate the cost of one check in gradients. A gradient costs three forward passes."""
+    gradient = CALL_MULTIPLICATIONS + 3 * batch_size * parameters
+    return (CALL_MULTIPLICATIONS + checked_samples * parameters) / gradient
+
+
+@dataclass
+class LossChecks:
+    """The schedule of checks. Its times are counts of gradients.
+
+    Args:
+        target: the training loss at which the run stops.
+        cost: the result of `check_cost`.
+        due: the time of the next check.
+        count: the number of checks so far.
+        last: the time and the loss of the latest check.
+        steps: the run's optimizer steps at that check. Without a new step, no check is needed.
+        slope: the steepest recent change of the logarithm of the loss, per gradient.
+    """
+
+    target: float
+    cost: float
+    due: float = 0
+    count: int = 0
+    last: tuple[int, float] | None = None
+    steps: int = 0
+    slope: float = 0.0
+
+    def record(self, gradients: int, steps: int, loss: float) -> None:
+        """Schedule the check after one that found `loss`."""
+        self.count, self.steps = self.count + 1, steps
+        if not self.target < loss < math.inf:  # The run stops, or has diverged.
+            self.due = 2 * gradients
+            return
+        if self.last is not None:
+            change = abs(math.log(loss / self.last[1])) / max(1, gradients - self.last[0])
+            self.slope = max(change, SLOPE_DECAY * self.slope)
+        self.last = gradients, loss
+        # Assume that the loss may fall at its steepest recent slope, and at least like 1 / time.
+        distance = math.log(loss / (TARGET_LOSS_RANGE * self.target))
+        approach = distance / max(self.slope, 1 / max(1, gradients))
+        self.due = max(gradients + approach / CAUTION, (self.count - FREE_CHECKS) * self.cost)
