@@ -106,6 +106,21 @@ def can_offload(method: Method) -> bool:
     return any(is_built_in_type(base) and base.__name__ in OFFLOADING_METHODS for base in bases)
 
 
+def untuned_note(method: Method) -> str | None:
+    """Return a warning if a DiLoCo method has its default outer settings, which suit long runs."""
+    outer = ("outer_lr", "outer_momentum", "outer_warmup")
+    kind = type(method)
+    if not is_one_of(method, ("DiLoCo", "StreamingDiLoCo")):
+        return None
+    if any(getattr(method, name) != getattr(kind, name) for name in outer):
+        return None
+    return (
+        f"the outer settings of {kind.__name__} are untuned defaults, which can lose to LocalSGD "
+        f"on small models; start from '{kind.__name__}(outer_lr=1.0, outer_momentum=0.7)', and "
+        "compare a few values of both and a lower learning rate with offbeat compare"
+    )
+
+
 def allows_backend(method: Method, *, tolerate_failures: bool) -> bool:
     """Return whether all ranks are known to issue the same operations in the same order."""
     if method.server_count or not is_built_in(method):
