@@ -221,7 +221,8 @@ def test_loss_reader_sums_unscaled_losses_and_returns_none_if_unknown():
         assert [*map(float, scales)] == [scaler.get_scale()] * 2
         weight.sum().backward()
         reader.note_other_step()
-        torch.autograd.backward([3 * weight.sum(), weight[0]])
+        with torch.device("cpu"):  # This makes `backward` call itself.
+            torch.autograd.backward([3 * weight.sum(), weight[0]])
         assert reader.take() == 7.0
         (2 * weight).backward(torch.ones(2))
         weight.sum().backward()

@@ -26,7 +26,8 @@ from ...util.errors import RunError
 from ...util.notices import say
 from ...util.patches import wrap
 from ...util.private_names import require
-from ...util.torch_private import KEPT_ITERATOR, current_autograd_node, disable_dynamo
+from ...util.torch_private import KEPT_ITERATOR, disable_dynamo
+from ..backward_calls import outermost
 from ..collective_calls import CollectiveCall, observe_collectives
 from ..monitoring.clock import BusyClock
 from ..monitoring.counters import BalancingStatus
@@ -85,7 +86,7 @@ class Balancer:
         reason = "Exchange the indices of a step's samples between ranks"
         cleanup.enter_context(wrap(DataLoader, "__iter__", self.iterate, reason))
         reason = "Weight the gradient by this rank's share of the samples"
-        patch = wrap(torch.autograd, "backward", self._backward, reason, disable_dynamo)
+        patch = wrap(torch.autograd, "backward", outermost(self._backward), reason, disable_dynamo)
         cleanup.enter_context(patch)
 
     def add_model(self, model: nn.Module) -> None:
@@ -215,9 +216,6 @@ class Balancer:
         self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         """Stand in for `torch.autograd.backward`: weight the loss's gradient and time the step."""
-        if current_autograd_node() is not None:  # Reentrant checkpointing nests backward passes.
-            original(tensors, grad_tensors, *args, **kwargs)
-            return
         roots = tensors if isinstance(tensors, list | tuple) else [tensors]
         losses = [root for root in roots if isinstance(root, Tensor) and root.requires_grad]
         if self.collectives.has_hidden_collectives():

@@ -16,7 +16,8 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from ...util.patches import wrap
-from ...util.torch_private import SCALE, SCALER_STATES, current_autograd_node, disable_dynamo
+from ...util.torch_private import SCALE, SCALER_STATES, disable_dynamo
+from ..backward_calls import outermost
 from ..model.dtensors import local
 from ..output import ErrorGuard
 
@@ -57,7 +58,7 @@ class LossReader:
         """A parameter that got a gradient in this step. If that is None again, `zero_grad` ran."""
         reason = "Read the training loss, without a `GradScaler`'s factor"
         self._patches = [
-            wrap(torch.autograd, "backward", self._backward, reason, disable_dynamo),
+            wrap(torch.autograd, "backward", outermost(self._backward), reason, disable_dynamo),
             wrap(GradScaler, "scale", self._apply_scale, reason),
             wrap(GradScaler, "update", self._update_scale, reason, disable_dynamo),
         ]
@@ -83,11 +84,8 @@ class LossReader:
         self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         """Stand in for `torch.autograd.backward`, and add its `tensors` to the step's losses."""
-        is_nested = current_autograd_node() is not None  # As under reentrant checkpointing.
-        was_zeroed = not is_nested and self._sentinel is not None and self._sentinel.grad is None
+        was_zeroed = self._sentinel is not None and self._sentinel.grad is None
         original(tensors, grad_tensors, *args, **kwargs)
-        if is_nested:
-            return
         with self._error_guard:
             if self._starts_new_step or was_zeroed:
                 self._losses, self._starts_new_step = [], False
