@@ -169,7 +169,9 @@ def like_ddp(out, keeps_ddp):
         (model := scripts.mlp()).load_state_dict(torch.load(out / "fold.2.pt"))
         assert flat(model).equal(last)
     with all_reduce():
-        model = scripts.DDP(torch.nn.Linear(500, 500, bias=False))  # 1 MB
+        layer = torch.nn.Linear(500, 500, bias=False)  # 1 MB
+        layer.unused = torch.nn.Parameter(torch.ones(1))
+        model = scripts.DDP(layer, find_unused_parameters=True)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         for context in (model.no_sync, contextlib.nullcontext) * 3:
             with context():

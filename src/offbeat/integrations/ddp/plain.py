@@ -64,19 +64,32 @@ class _Model:
         ranks = dist.get_world_size(wrapper.process_group)
         self._ring_bytes = 2 * (ranks - 1) / ranks * sum(p.nbytes for p in trained)
         # Only a parameter that requires gradients accepts a hook.
-        with temporarily_unfreeze(trained[-1:]):
-            self.hook = trained[-1].register_post_accumulate_grad_hook(self._on_gradient)
+        with temporarily_unfreeze(trained):
+            self._hooks = {
+                id(p): p.register_post_accumulate_grad_hook(self._on_gradient) for p in trained
+            }
+        self.last_ready: int | None = None
+        """The id of the parameter that got its gradient last. DDP waits when that pass ends."""
+
+    def remove_hooks(self, *, keep: int | None = None) -> None:
+        for key in self._hooks.keys() - {keep}:
+            self._hooks.pop(key).remove()
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
         return not self._parameter_ids.isdisjoint(map(id, parameters_of(optimizer)))
 
     def _on_gradient(self, parameter: Tensor) -> None:
-        """Count a backward pass in which DDP reduces gradients. This hooks one parameter."""
+        """Count a backward pass in which DDP reduces gradients.
+
+        This hooks all parameters in the first such pass, and from then on only `last_ready`. Others
+        may be unused, or get their gradients in a nested pass of reentrant checkpointing.
+        """
         wrapper = None if torch.compiler.is_compiling() else self.wrapper()
         if wrapper is not None and wrapper.require_backward_grad_sync:
             if not self.reductions:  # Announce before the first all-reduce, which all wait for.
                 self.resume_check.announce([*filter(self.is_trained_by, self._optimizers)])
-            self.reductions += 1
+            self.reductions = self.reductions + 1 if len(self._hooks) == 1 else 1
+            self.last_ready = id(parameter)
             after_backward(self._before_wait)
 
     def _before_wait(self) -> None:
@@ -129,6 +142,7 @@ class PlainSession:
             model.has_run_forward = True
             # The first all-reduce is complete, so every rank has announced what it loaded.
             if model.reductions == 1:
+                model.remove_hooks(keep=model.last_ready)
                 model.resume_check.require_agreement(self._reporter.say_once)
 
     def _start_measuring(self, wrapper: DistributedDataParallel) -> _Model | None:
@@ -180,7 +194,7 @@ class PlainSession:
     def _stop_measuring(self, models: list[_Model]) -> None:
         for model in models:
             self._models.remove(model)
-            model.hook.remove()
+            model.remove_hooks()
         self._reporter.save([module for model in models for module in model.to_save])
 
     def finish(self, *, succeeded: bool) -> None:
