@@ -165,6 +165,7 @@ class SubprocessLogger(Logger):
         self._child_stderr = tempfile.TemporaryFile("w+")  # noqa: SIM115
         self._socket, child_end = socket.socketpair()
         self._socket.settimeout(_CHILD_TIMEOUT_SECONDS)
+        child_end.setblocking(True)  # `socket.setdefaulttimeout` makes new sockets non-blocking.
         with child_end:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, log, str(directory)],

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import socket
 from unittest.mock import patch
 
 import pytest
@@ -85,7 +86,9 @@ def own_wandb_runs(out):
             with wandb.init(project="mine") as own:
                 assert (own.project, own.id) == ("mine", "mine")
 
+    socket.setdefaulttimeout(120)  # As scripts do for their downloads.
     train(LocalSGD(), out / "logged", log="wandb", before_step=look)
+    socket.setdefaulttimeout(None)
     wandb.teardown()
     (logged,) = (out / "logged").glob("wandb/offline-run-*/*.wandb")
     assert "mine" not in logged.name
