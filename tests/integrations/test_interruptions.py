@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from offbeat import RunError
 from offbeat.integrations.ddp import hooks
-from offbeat.methods import ADPSGD, AsyncSGD, DiLoCo, LocalSGD
+from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, DiLoCo, LocalSGD
 from tests.integrations import ddp_scripts as scripts
 from tests.support.hosts import wait_until
 from tests.support.launching import connect, job, start
@@ -65,6 +65,17 @@ def interruptions(out):
             wait_until(hooks._session()._all_managed[0].lost_workers)
             hooks.finish(succeeded=False)
     assert signal.getsignal(signal.SIGTERM) is handler
+
+    # Lightning's handler only sets a flag, and its loop exits later.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    with job(AllReduceSGD(), keeps_ddp=True, consensus_file=out / "unfinished.pt"):
+        scripts.train(*fresh())
+        signal.raise_signal(signal.SIGTERM)
+        try:
+            raise SystemExit
+        except SystemExit:
+            hooks.finish(succeeded=True)
+    assert not (out / "unfinished.pt").exists()
 
     # If torchrun will restart the job, a fault-tolerant method stops too.
     os.environ.update(TORCHELASTIC_MAX_RESTARTS="2", TORCHELASTIC_RESTART_COUNT="1")

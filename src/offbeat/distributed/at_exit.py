@@ -40,12 +40,15 @@ class _Handler:
     handle: Callable[..., Any]
     is_exiting: ClassVar[bool] = False
     """Whether such a handler is running, or has raised `SystemExit`."""
+    has_sigterm: ClassVar[bool] = False
+    """Whether SIGTERM has arrived. Its handler may only set a flag, as Lightning's does."""
 
-    def __call__(self, *arguments: Any) -> None:
+    def __call__(self, number: int, *arguments: Any) -> None:
+        _Handler.has_sigterm |= number == signal.SIGTERM
         # Set the flag while the handler runs. Restore it afterwards, unless the handler exits.
         remains_exiting, _Handler.is_exiting = _Handler.is_exiting, True
         try:
-            self.handle(*arguments)
+            self.handle(number, *arguments)
         except SystemExit:
             remains_exiting = True
             raise
@@ -54,8 +57,9 @@ class _Handler:
 
 
 def is_preempted() -> bool:
-    """Return whether a signal handler is ending the program, so that it must not wait for peers."""
-    return _Handler.is_exiting
+    """Return whether a signal is ending the program, so that it must not wait for peers."""
+    is_exiting_later = _Handler.has_sigterm and isinstance(sys.exception(), SystemExit)
+    return _Handler.is_exiting or is_exiting_later
 
 
 def _set_handler(original: Any, number: int, handler: Any, /) -> Any:
@@ -108,7 +112,7 @@ class _OpenBlocks:
 
     def _watch_for_failure(self) -> None:
         """Patch the functions that reveal a failure, until the last block is discarded."""
-        self._has_failed = _Handler.is_exiting = False
+        self._has_failed = _Handler.is_exiting = _Handler.has_sigterm = False
         enter = self._patches.enter_context
         reason = "Learn whether the program has failed, which exit handlers cannot see"
         enter(wrap(sys, "exit", self._exit, reason))  # `mp.spawn` reports errors with it.
@@ -139,8 +143,9 @@ class _OpenBlocks:
         """End the blocks, innermost first, except those of other threads that are still running."""
         if os.getpid() != self._pid:  # A forked child has inherited the exit handler.
             return
+        has_signal = is_preempted() or _Handler.has_sigterm  # A `SystemExit` has left no trace.
         # Python sets `sys.last_value` when it prints an uncaught exception.
-        succeeded = not (self._has_failed or is_preempted() or hasattr(sys, "last_value"))
+        succeeded = not (self._has_failed or has_signal or hasattr(sys, "last_value"))
         for end, thread in reversed(list(self._ends.items())):
             if thread is threading.current_thread() or not thread.is_alive():
                 try:

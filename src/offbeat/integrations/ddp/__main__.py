@@ -72,7 +72,9 @@ def main(arguments: list[str]) -> int:
             if not isinstance(error, SystemExit) or error.code not in (None, 0):
                 _finish(succeeded=False)
                 raise
-        _finish(succeeded=True)
+            _finish(succeeded=True)  # It checks whether this exit follows a signal.
+        else:
+            _finish(succeeded=True)
         has_used_ddp = bool(marker.read(1))
         if has_used_ddp or {"-h", "--help"} & {*arguments}:
             return 0
