@@ -438,7 +438,7 @@ def test_share_handles_ranges_and_validation_and_rejects_unsupported_loops(tmp_p
     assert_fine(ended)
     before, _, output = ended[0].output.partition("notices:\n")
     drift, summary = before.splitlines()[:2]
-    assert re.search("its step 16, .* DDP's step 10, so checkpoints, moving averages", drift)
+    assert re.search("counted 16 steps where DDP would have counted 10. .* checkpoints", drift)
     assert summary.endswith("rank 0 took 16 steps in shared loops, where DDP takes 10")
     assert before.partition("refusals:")[0].count("offbeat:") == 2 * 4
     stopped, short, lost, _, slow = output.splitlines()

@@ -325,7 +325,13 @@ def a_subgroup():
     return train(model, SGD(model.parameters(), 0.1))
 
 
+def throwing_join():
+    with DDP(mlp()).join(throw_on_early_termination=True):
+        raise AssertionError("training has begun")
+
+
 REFUSED = {
+    throwing_join: "throw_on_early_termination=False",
     no_wrapper: "SGD takes a step, but the script has created no DistributedDataParallel",
     no_optimizer: "they would train with plain DDP",
     a_parameter_outside: r"parameter of shape \(3,\) outside the DDP wrappers",

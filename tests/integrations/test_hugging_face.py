@@ -367,6 +367,8 @@ def test_trainer_and_accelerate_scenarios_train_and_save_on_two_ranks(tmp_path):
     losses = re.findall(r"2 ranks, held-out loss ([\d.]+) -> ([\d.]+)", ended[0].output)
     (start, first), (_, second) = losses
     assert ended[0].output.count("save_model() saves this worker's model") == 1
+    assert "the final model is the consensus" in ended[0].output
+    assert "not the consensus of all ranks" not in ended[0].output
     assert float(start) > float(first) > float(second)
     assert (tmp_path / "lora_example/adapter_model.safetensors").exists()
 

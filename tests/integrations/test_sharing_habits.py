@@ -264,7 +264,7 @@ def test_scripts_unsuited_to_batch_sharing_get_an_error_or_a_warning(tmp_path):
     assert_fine(ended)
     said = dict(part.split("\n", 1) for part in ended[0].output.split("## ")[1:])
     assert said["a_slow_first_rank"].count("checkpoints, moving averages") == 1
-    assert re.search(f"step 4, .* DDP's step 12, .*{BALANCE}", said["a_slow_first_rank"])
+    assert re.search(f"counted 4 steps where DDP .* 12. .*{BALANCE}", said["a_slow_first_rank"])
     assert "rank 0 took 12 steps in shared loops, where DDP takes 36" in said["a_slow_first_rank"]
     assert "Traceback" not in said["a_table_of_rates"]
     cause = r"error: list index out of range \(\w+.py:\d+\), after .* len\(loader\) = 12 batches"

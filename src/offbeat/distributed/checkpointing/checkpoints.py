@@ -430,10 +430,7 @@ class Checkpoints:
 
         portable = send_checkpoint(self._channel, self._channel.others, read)
         if "offbeat" in saved and self._channel.size > 1 and not self._method.replicated:
-            say(
-                "all ranks resume from rank 0's state dict; an exact resume needs each rank's own "
-                "state dict from the same step and world size"
-            )
+            say("all ranks resume from rank 0's state, so the differences between them are lost")
         return portable
 
     def _read_portable(self, saved: Mapping[str, Any]) -> Portable:

@@ -22,10 +22,6 @@ from .store import JobStore
 if TYPE_CHECKING:
     from ..rank_trainer import RankTrainer
 
-_WHAT_DRIFTS = (
-    "checkpoints, moving averages, learning rates and limits that go by the script's own count"
-)
-
 
 def require_shareable(method: Method) -> None:
     if not method.can_share_batches:
@@ -92,8 +88,9 @@ class SharingJob:
         if own != ddp and not self.has_drifted:
             self.has_drifted = True
             self.say_on_rank_0(
-                f"rank 0 is at its step {own:,}, while the job is at DDP's step {ddp:,}, so "
-                f"{_WHAT_DRIFTS} drift too; {advice}"
+                f"rank 0 has counted {own:,} steps where DDP would have counted {ddp:,}. This "
+                "shifts whatever the script times by its own count, such as checkpoints, moving "
+                f"averages and learning rates; {advice}"
             )
 
     def end_overrun(self) -> None:

@@ -65,7 +65,7 @@ class UnevenInputs:
             lagging = [block for block in blocks if block.counts.ahead() is not None]
             return lagging if lagging or is_complete else None
 
-        what = "the other ranks to finish their steps (all ranks must make this call)"
+        what = "the other ranks to finish their steps and reach the same call"
         poll = POLL_INTERVAL if len(blocks) > 1 else None  # Other blocks' messages do not wake us.
         with contextlib.ExitStack() as stack:
             # Skip the blocks that are inside consensus().

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from ...util.callers import is_called_from
 from ...util.patches import wrap
 from .._trainer_private import FINALIZE
 
@@ -20,6 +21,13 @@ _END_OF_TRAINING_METHODS = (
     ("lightning.pytorch.strategies.strategy", "Strategy", "on_train_end"),
     ("pytorch_lightning.strategies.strategy", "Strategy", "on_train_end"),
 )
+
+
+def is_framework_training() -> bool:
+    """Return whether the caller runs in a training loop whose end `watch_end_of_training` sees."""
+    return is_called_from(
+        ("transformers.trainer", "lightning.pytorch.loops.", "pytorch_lightning.loops.")
+    )
 
 
 def watch_end_of_training(hook: Callable[..., Any], patches: contextlib.ExitStack) -> None:

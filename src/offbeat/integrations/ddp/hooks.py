@@ -91,7 +91,9 @@ def install() -> None:
     reason = "Warn about weights that are loaded after the last step"
     wrap(nn.Module, "load_state_dict", _load_weights, reason)
     wrap(GradScaler, "step", _scaler_step, "Tell other ranks about an overflow")
-    wrap(Join, "__exit__", _exit_join, "Wait for ranks with more data through the method")
+    reason = "Wait for ranks with more data through the method"
+    wrap(Join, "__enter__", _enter_join, reason)
+    wrap(Join, "__exit__", _exit_join, reason)
     if os.environ.get(SHARES_BATCHES):
         wrap(DataLoader, "__iter__", _iterate_shared, "Turn each training epoch into a shared loop")
     if os.environ.get(WORKER_SIZE_VARIABLE):
@@ -253,6 +255,12 @@ def _scaler_step(
     if managed is None:
         return original(scaler, optimizer, *args, **kwargs)
     return managed.scaled_step(scaler, optimizer, lambda: optimizer.step(*args, **kwargs))
+
+
+def _enter_join(original: Any, join: Join, /) -> None:
+    if JOIN_ENABLED.of(join):
+        _session().require_joinable(join)
+    original(join)
 
 
 def _exit_join(original: Any, join: Join, error_type: Any, *error: Any) -> None:

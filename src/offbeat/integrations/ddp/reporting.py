@@ -26,6 +26,7 @@ from ...util.notices import say
 from ...util.torch_private import unwrap_compiled
 from .environment import Settings
 from .failures import describe_lost_rank
+from .frameworks import is_framework_training
 from .managed_optimizer import ManagedOptimizer
 
 
@@ -71,7 +72,14 @@ class Reporter:
             else f"worker{plural} of {ranks_per_worker} ranks"
         )
         self.say_once(f"training with {self.name} on {size} {unit}")
-        if size > 1 and not self._method.replicated:
+        if size == 1 or self._method.replicated:
+            return
+        if is_framework_training():
+            self.say_once(
+                "the model that the script evaluates and saves during training is one worker's; "
+                "the final model is the consensus of all ranks"
+            )
+        else:
             self.say_once(
                 "the model that the script evaluates and saves on rank 0 is one worker's, not the "
                 "consensus of all ranks; "

@@ -173,6 +173,17 @@ class Session:
             self._reporter.say_once(nothing_shared_warning())
         return loss
 
+    def require_joinable(self, context: Join) -> None:
+        """Raise RunError at the start of a `Join` context if a method cannot follow its options."""
+        for wrapper in self._script.wrappers:
+            if wrapper not in JOINABLES.of(context):
+                continue
+            if JOIN_THROWS.of(context) or not DIVIDES_BY_WORLD.of(wrapper):
+                raise RunError(
+                    "offbeat launch supports join() only with divide_by_initial_world_size=True "
+                    "and throw_on_early_termination=False; use these defaults"
+                )
+
     def join(self, context: Join) -> bool:
         """Handle the end of a `Join` context for DDP. Return False if no wrapper is managed."""
         wrappers = [each for each in self._script.wrappers if each in JOINABLES.of(context)]
@@ -180,11 +191,6 @@ class Session:
             self._open_new_optimizers(wrapper)  # This rank may have had no data.
         if not (all_managed := self._all_managed_of(wrappers)):
             return False
-        if JOIN_THROWS.of(context) or not all(map(DIVIDES_BY_WORLD.of, wrappers)):
-            raise RunError(
-                "offbeat launch supports join() only with divide_by_initial_world_size=True and "
-                "throw_on_early_termination=False; use these defaults"
-            )
         for managed in reversed(all_managed):
             with managed.distributed.join():  # Leaving this context waits for the other ranks.
                 pass
