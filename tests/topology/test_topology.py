@@ -560,6 +560,9 @@ def test_invalid_topology_settings_are_refused(make, text):
         ("0 1\n\n# x\n1 2 3\n", "line 4: 3 values; expected 2"),
         ("0 -1\n", "line 1: expected two ranks such as `0 1`, got 0 and -1"),
         ("# nothing\n", "has no edges"),
+        ("id,u,v\n0,0,1\n1,1,2\n", "line 2: expected two nodes and an optional weight"),
+        ("1,2,3\n,3,1\n3,4,1\n", "line 2: expected a number in column 3"),
+        ("from,to\na,b\nb,\n", "line 3: expected two nodes, got only 'b'"),
         ("% path\n2\n0 1\n1 2\n", "line 4: rank 2 does not fit the node count 2"),
     ],
 )
@@ -576,6 +579,46 @@ def test_an_edge_list_names_its_file_in_errors(tmp_path):
     (tmp_path / "edges.txt").write_text("0 1\n1 7  # far\n")
     with pytest.raises(ValueError, match=r"edges.txt has an edge \(1, 7\) but 3 workers"):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(3)
+    with pytest.raises(ValueError, match=r"edges.txt has 3 nodes but there are 8 workers"):
+        EdgeList(path=str(tmp_path / "edges.txt")).validate(8)
+
+
+@pytest.mark.parametrize(
+    ("text", "notice"),
+    [
+        ("1 2\n2 3\n3 4\n4 1\n", ""),
+        ("4\n1 2\n2 3\n3 4\n4 1\n", ""),
+        ("Source,Target\nb,c\nc,d\nd,a\na,b\n", "ranks 0 to 3 are a, b, c, d"),
+        ("u,v\nb,c\nc,d\nd,a\na,b\n", "ranks 0 to 3 are a, b, c, d"),
+        ("n8 n9\nn9 n10\nn10 n11\nn11 n8\n", "ranks 0 to 3 are n8, n9, n10, n11"),
+        ("0 1 1\n1 2 1\n2 3 1\n3 0 1\n", "ignoring weights"),
+        ("EU NA 0.5\nNA OC 2\nOC SA 1\nSA EU 1\n", "ignoring weights"),
+        ("u;v;weight\n1;2;0,5\n2;3;1\n3;4;1\n4;1;2\n", "ignoring weights"),
+    ],
+)
+def test_edge_lists_may_count_from_one_name_nodes_or_have_weights(tmp_path, capsys, text, notice):
+    (path := tmp_path / f"{tmp_path.name}.txt").write_text(text)
+    ring = EdgeList(path=str(path), directed=True)
+    ring.validate(4)
+    assert [ring.out_neighbors(rank, 4, 0) for rank in range(4)] == [(1,), (2,), (3,), (0,)]
+    assert [ring.in_neighbors(rank, 4, 0) for rank in range(4)] == [(3,), (0,), (1,), (2,)]
+    said = capsys.readouterr().err
+    assert notice in said if notice else not said
+
+
+def test_rounds_of_edge_lists_keep_one_numbering(tmp_path):
+    def rounds(*texts):
+        for k, text in enumerate(texts):
+            (tmp_path / str(k)).write_text(text)
+        files = [EdgeList(path=str(tmp_path / str(k))) for k in range(len(texts))]
+        return TimeVarying(topologies=files)
+
+    path = rounds("0 1\n2 3\n", "1 2\n")
+    path.validate(4)
+    assert path.out_neighbors(1, 4, 1) == (2,)
+    for texts in (("1 2\n3 4\n", "2 3\n"), ("from,to\na,b\nc,d\n", "from,to\nb,c\n")):
+        with pytest.raises(ValueError, match="0, 1 do not list the same nodes"):
+            rounds(*texts).validate(4)
 
 
 @pytest.mark.parametrize(

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from pathlib import Path
 
-from ..textio.tables import parse_table, without_comments
+from ..textio.tables import Table, parse_table, without_comments
 from ..textio.text import DataError, read_text
+from ..util.notices import say
+
+Edges = tuple[tuple[int, int], ...]
+
+_say_once = functools.cache(say)
 
 
-def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
-    """Return the (source, target) ranks in a file, or raise DataError with the invalid line."""
-    text = re.sub(r"\{.*\}", "", read_text(path, "edge list"))  # Drop networkx attributes.
+def read_edges(path: Path) -> tuple[Edges, list[str]]:
+    """Return the (source, target) numbers in a file, or raise DataError with the invalid line.
+
+    Named nodes are numbered from 0 in sorted order, and their names are returned too.
+    """
+    text, attributes = re.subn(r"\{.+\}", "", read_text(path, "edge list").replace("{}", ""))
     # Treat lines that start with % as comments too.
     text = without_comments(re.sub(r"(?m)^([ \t]*)%", r"\1#", text))
     # The file may begin with the number of nodes on a line of its own.
@@ -20,24 +29,76 @@ def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
         text = text[: node_count.start(1)] + text[node_count.end() :]
     # Files typed by hand mix separators, so turn them into spaces. Leave a CSV file from pandas
     # alone, because its header ",0,1" begins with an empty name.
-    if re.fullmatch(r"[\d,\s]*", text) and not text.startswith(",0,1\n"):
+    if re.fullmatch(r"[\d,\s]*", text) and not re.match(r",0,1(,2)?\n", text):
         text = re.sub(r"[,\t]", " ", text)
     table = parse_table(text, str(path))
+    # A first row of node names looks like a header, but its names recur in a connected graph.
+    if table.has_header and _header_has_nodes(table):
+        table = parse_table(text, str(path), header=False)
     if not len(table):
         raise DataError(f"edge list {path} has no edges: expected lines such as `0 1`")
+    columns = _node_columns(table)
+    if any(map(table.is_numeric, columns)):
+        names = []
+        edges = _numbered_edges(table, columns, int(node_count[1]) if node_count else None)
+    else:
+        edges, names = _named_edges(table, columns)
+    if attributes or sum(map(bool, table.names)) > 2:
+        _say_once(
+            f"{path.name}: ignoring weights and other attributes, so each row is one unweighted "
+            "edge; to set mixing weights, use WeightedGraph"
+        )
+    return edges, names
+
+
+def _header_has_nodes(table: Table) -> bool:
+    nodes = {node for k in range(len(table.names)) for node in table.cells(k).values if node}
+    return len(table.names) == 2 and not nodes.isdisjoint(table.names)
+
+
+def _node_columns(table: Table) -> list[int]:
+    """Return the positions of the source and target columns."""
     source, target = table.find("source", "src", "from"), table.find("target", "dst", "to")
-    if source is None or target is None:
-        columns = [k for k, name in enumerate(table.names) if name]
-        if len(columns) != 2:
-            raise table.error(
-                0, "expected two ranks such as `0 1`, or columns named source and target"
-            )
-        source, target = columns
-    edges = list(zip(table.numbers(source).tolist(), table.numbers(target).tolist(), strict=True))
+    if source is not None and target is not None:
+        return [source, target]
+    columns = [k for k, name in enumerate(table.names) if name]
+    if len(columns) == 3 and table.is_numeric(columns[2]):
+        # A header may show that the third column is a node, as in `id,u,v`.
+        name = table.names[columns[2]]
+        if name.isdecimal() or re.search(r"(?i)^w$|weight|value|cost|distance", name):
+            table.numbers(columns[2])  # A row with only two values may lack a node instead.
+            return columns[:2]
+    if len(columns) != 2:
+        expected = "two nodes and an optional weight, such as `0 1` or `a b 0.5`"
+        raise table.error(0, f"expected {expected}, or columns named source and target")
+    return columns
+
+
+def _numbered_edges(table: Table, columns: list[int], node_count: int | None) -> Edges:
+    sources, targets = (table.numbers(k).tolist() for k in columns)
+    edges = list(zip(sources, targets, strict=True))
+    first = 0 if 0 in sources + targets else 1
     for row, (i, j) in enumerate(edges):
         if min(i, j) < 0 or i % 1 or j % 1:
             raise table.error(row, f"expected two ranks such as `0 1`, got {i:g} and {j:g}")
-        if node_count and max(i, j) >= int(node_count[1]):
-            reason = f"rank {max(i, j):g} does not fit the node count {node_count[1]} at the start"
-            raise table.error(row, f"{reason}; ranks begin at 0")
+        if node_count is not None and max(i, j) >= first + node_count:
+            reason = f"rank {max(i, j):g} does not fit the node count {node_count} at the start"
+            raise table.error(row, f"{reason}; ranks begin at {first}")
     return tuple((int(i), int(j)) for i, j in edges)
+
+
+def _named_edges(table: Table, columns: list[int]) -> tuple[Edges, list[str]]:
+    sources, targets = (table.text(k) for k in columns)
+    edges = list(zip(sources, targets, strict=True))
+    for row, edge in enumerate(edges):
+        if not all(edge):
+            raise table.error(row, f"expected two nodes, got only {''.join(edge)!r}")
+    # Pad numbers, so that node2 sorts before node10.
+    names = sorted(
+        dict.fromkeys(sources + targets),
+        key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name),
+    )
+    listed = ", ".join(names[:8]) + (", ..." if len(names) > 8 else "")
+    _say_once(f"{Path(table.source).name}: ranks 0 to {len(names) - 1} are {listed}")
+    ranks = {name: rank for rank, name in enumerate(names)}
+    return tuple((ranks[i], ranks[j]) for i, j in edges), names

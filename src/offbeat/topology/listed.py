@@ -89,10 +89,12 @@ class Graph(Listed):
 class EdgeList(Listed):
     """A static graph read from a text file with one line `i j` per edge from rank i to rank j.
 
-    The file is a table with an optional header, or the output of networkx's `write_edgelist`, whose
-    attributes are ignored. It may begin with the number of nodes. `#` starts a comment, as does
-    `%` at the start of a line. Edges are bidirectional unless `directed`. The file is read once,
-    at construction, and `path` is made absolute. Equality compares the path and the edges.
+    The file is a table with an optional header, or the output of networkx's `write_edgelist`.
+    Nodes are numbered from 0 or from 1, or have names, which are ranked in sorted order. Weights
+    and other attributes are ignored. The file may begin with the number of nodes. `#` starts a
+    comment, as does `%` at the start of a line. Edges are bidirectional unless `directed`. The
+    file is read once, at construction, and `path` is made absolute. Equality compares the path and
+    the edges.
 
     Raises ValueError, with the line number, if the file is malformed.
     """
@@ -104,7 +106,7 @@ class EdgeList(Listed):
         path = Path(self.path).expanduser().absolute()
         object.__setattr__(self, "path", str(path))
         # Not a dataclass field, so that a saved config has the path but not the edges.
-        object.__setattr__(self, "_edges", read_edges(path))
+        vars(self)["_edges"], vars(self)["_names"] = read_edges(path)
 
     @property
     def edges(self) -> tuple[tuple[int, int], ...]:
@@ -123,8 +125,47 @@ class EdgeList(Listed):
     def _directed_edges(self) -> Iterable[tuple[int, int]]:
         return self.edges if self.directed else _both_ways(self.edges)
 
+    @cached_property
+    def _nodes(self) -> list[int]:
+        return sorted({node for edge in self.edges for node in edge})
+
+    def _first_number(self, size: int) -> int:
+        """Return the number of rank 0 in the file: 1 if its nodes are exactly 1 to `size`.
+
+        The absence of node 0 is not enough, since one round of `TimeVarying` may leave it out.
+        """
+        return int(self._nodes[0] == 1 and self._nodes[-1] == len(self._nodes) == size)
+
+    def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
+        first = self._first_number(size)
+        return tuple(node - first for node in super().out_neighbors(rank + first, size, round))
+
+    def in_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
+        first = self._first_number(size)
+        return tuple(node - first for node in super().in_neighbors(rank + first, size, round))
+
     def require_size(self, size: int) -> None:
-        _require_ranks(Path(self.path).name, self.edges, size)
+        if not self._first_number(size):
+            _require_ranks(Path(self.path).name, self.edges, size)
+
+    def validate(self, size: int) -> None:
+        if size > 1 and (count := len(self._nodes)) != size:
+            raise ValueError(
+                f"{Path(self.path).name} has {count} nodes but there are {size} workers: use "
+                f"{count} workers, or change the file"
+            )
+        super().validate(size)
+
+
+def require_same_numbering(topologies: Iterable[Topology], size: int) -> None:
+    """Raise ValueError if the edge lists among `topologies` may give one node different ranks."""
+    files = [topology for topology in topologies if isinstance(topology, EdgeList)]
+    nodes = {tuple(vars(file)["_names"] or file._nodes) for file in files}
+    if len(nodes) > 1 and any(vars(file)["_names"] or file._first_number(size) for file in files):
+        raise ValueError(
+            f"{', '.join(Path(file.path).name for file in files)} do not list the same nodes, so "
+            "their ranks are ambiguous: number the nodes from 0 in every file"
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

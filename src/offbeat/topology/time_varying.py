@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from .base import Topology
+from .listed import require_same_numbering
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,5 +54,6 @@ class TimeVarying(Topology):
         return self.topologies[k], inner_round
 
     def require_size(self, size: int) -> None:
+        require_same_numbering(self.topologies, size)
         for topology in self.topologies:
             topology.require_size(size)
