@@ -90,12 +90,14 @@ class Table(ABC):
         delimiter: the column separator; a space stands for any number of spaces.
         decimal: the decimal separator, or None to detect it.
         codes: the names of integer columns that the source declares to be categories.
+        missing_labels: the values, in lower case, that stand for a missing category.
         on_mixed_decimals: if set, a column may use both decimal separators where no number is
             ambiguous, and this receives a notice.
     """
 
     has_header = True
     codes: frozenset[str] = frozenset()
+    missing_labels = MISSING - {"-", "none"}  # These two may be real categories.
     on_mixed_decimals: Callable[[str], None] | None = None
     delimiter = ","
     _extended = True

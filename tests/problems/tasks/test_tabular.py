@@ -210,6 +210,15 @@ def test_a_numbered_header_is_not_a_class_and_test_labels_may_end_with_a_period(
     assert CSV(path=train, test=test).data().test.targets.tolist() == [0, 1, 0, 1]
 
 
+def test_a_class_can_be_called_na(tmp_path, capsys):
+    rows = [f"{k / 4 if k % 9 else 'NA'},{('EU', 'NA', 'SA')[k % 3]}\n" for k in range(90)]
+    (path := tmp_path / "regions.csv").write_text("".join(["x,region\n", *rows, "1.5,\n"]))
+    assert CSV(path=str(path)).classes == ["EU", "SA"]
+    assert "if 'NA' is a class, set problem.missing to ''" in capsys.readouterr().err
+    assert CSV(path=str(path), missing="").classes == ["EU", "NA", "SA"]
+    assert "(3 classes) from 90 rows\n  numbers: x" in capsys.readouterr().err
+
+
 def test_missing_option_adds_markers_for_missing_values(tmp_path):
     def row(text, number):
         return lambda k: f"{k if k % 9 else text},{k if k % 7 else number},{k % 2}"

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.problems.problem import DataError
-from offbeat.textio.number_text import MISSING, is_number, replace_typography
+from offbeat.textio.number_text import is_number, replace_typography
 from offbeat.textio.tables import Cells, Table, is_missing
 
 MAX_LABELS = 20
@@ -24,7 +24,6 @@ MAX_LABELS = 20
 IDENTIFIER_NAME = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
 """Matches column names that suggest identifiers, such as id, user_id and HouseId."""
 _PREFIXED_ID = re.compile(r"[A-Z][A-Za-z]{0,3}[-_/]?\d{3,}")  # Such as C536379 or INV-001.
-_MISSING_TEXT = MISSING - {"-", "none"}  # These two may be real categories.
 _CURRENCY = r"(?:[A-Z]{0,2}[$€£¥₹₩₽₺]|USD|EUR|GBP|CHF|JPY|CNY|INR|Rs\.?)"
 # A capital letter or an ordinal suffix right after the digits makes a code, as in 12A and 3rd.
 _UNIT = r"%|(?<= )[A-Z]|(?!(?:[A-JLN-Z]|st|nd|rd|th)$)°?[^\W\d_]{1,10}(?:/[a-z]+)?"
@@ -152,7 +151,7 @@ class Categories:
 
     def read(self, table: Table) -> Cells:
         """Return the cells, with "" for missing values and 1.0 written as 1."""
-        return table.cells(self.name).map(_normalize_category)
+        return table.cells(self.name).map(lambda text: _normalize_category(text, table))
 
     def __str__(self) -> str:
         return self.name
@@ -248,10 +247,10 @@ def _is_code(text: str) -> bool:
     return text.isdecimal() or not (is_number(text) or text[0] in "<>~≤≥")
 
 
-def _normalize_category(text: str) -> str:
+def _normalize_category(text: str, table: Table) -> str:
     if text.endswith((".0", ",0")) and text[:-2].removeprefix("-").isdecimal():
         return text[:-2]
-    return "" if text.lower() in _MISSING_TEXT else text
+    return "" if text.lower() in table.missing_labels else text
 
 
 def _cell_error(table: Table, name: str, k: int, reason: str, remedy: str) -> DataError:

@@ -79,7 +79,8 @@ class CSV(UserData, Problem):
         delimiter: the column separator. Detected by default.
         decimal: the decimal separator. Detected by default.
         dayfirst: whether 01/02/2024 is in February. Detected by default.
-        missing: further values that mean a missing cell, such as unknown or -999.
+        missing: further values that mean a missing cell, such as unknown or -999. With "", only
+            empty cells of text columns are missing, so a class can be called NA.
         group: the column that partition ByGroup splits by. It is an input only if in `features`.
 
     Raises:
@@ -130,6 +131,8 @@ class CSV(UserData, Problem):
             raise ValueError(f"task must be one of {', '.join(get_args(Task))}, not {self.task!r}")
         for name in ("features", "ignore", "categorical", "missing"):
             value = getattr(self, name)
+            if name == "missing" and isinstance(value, str) and not value:
+                continue  # Unlike (), it turns the usual markers off.
             columns = filter(None, value.split(",")) if isinstance(value, str) else value
             object.__setattr__(self, name, tuple(columns))
 
@@ -224,7 +227,9 @@ def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
         table.on_mixed_decimals = partial(note, once=True)
     if not len(table):
         raise DataError(f"{table.source} has no data rows")
-    if problem.missing:
+    if problem.missing == "":
+        table.missing_labels = frozenset()
+    elif problem.missing:
         table.mark_missing([str(value).removesuffix(".0") for value in problem.missing])
     return table
 
@@ -312,7 +317,14 @@ def _labeled_rows(table: Table, target: Target) -> Split:
     """Return row numbers as inputs, with their targets."""
     rows = Split(*target.encode(table))
     if skipped := len(table) - len(rows):
-        note(f"{table.source}: skipping {skipped:,} of {len(table):,} rows without {target.name!r}")
+        text = (
+            f"{table.source}: skipping {skipped:,} of {len(table):,} rows without {target.name!r}"
+        )
+        if target.classes and isinstance(target.classes[0], str):
+            labels = filter(None, table.cells(target.name).values)
+            if marker := next((t for t in labels if t.lower() in table.missing_labels), None):
+                text += f"; if {marker!r} is a class, set problem.missing to ''"
+        note(text)
     return rows
 
 
