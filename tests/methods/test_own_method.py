@@ -5,6 +5,7 @@ import re
 import sys
 from dataclasses import replace
 
+import numpy as np
 import pandas as pd
 import pytest
 import torch
@@ -19,6 +20,7 @@ from offbeat.core.messages import MessageError, codec_of, unpack
 from offbeat.encoding import decode, encode
 from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
 from offbeat.problems import Digits
+from offbeat.schedule import Cosine
 from offbeat.testing import check_method, check_resume
 from tests.support.examples import EXAMPLES
 from tests.support.loop_ranks import assert_fine, run_ranks
@@ -142,14 +144,35 @@ def test_compare_tunes_an_object_valued_setting_from_the_command_line(tmp_path, 
             "topology is Ring; pass a Topology instance",
         ),
         ("ChocoSGD", {"compressor": "topk"}, r"such as compressor=TopK\(\)"),
-        ("CompressedAllReduceSGD", {"compressor": "topk"}, r"such as compressor=TopK\(\)"),
-        ("DiLoCo", {"compressor": "topk"}, r"such as compressor=TopK\(\)"),
+        ("DiLoCo", {"compressor": 0.1}, r"such as compressor=TopK\(\)"),
+        ("DPSGD", {"topology": [(0, 1)]}, r"such as topology=Ring\(\)"),
+        ("SoftsyncSGD", {"rule": lambda tau: 1}, "rule is a function; pass a StalenessRule"),
+        ("LocalSGD", {"local_steps": lambda step: 4}, "local_steps is a function; pass an integer"),
+        ("DiLoCo", {"outer_lr": Cosine()}, r"outer_lr is .*Cosine.*; pass a number"),
+        ("FedBuff", {"buffer_size": "4"}, "buffer_size is '4'; pass an integer"),
+        ("SyncSGD", {"servers": 1.5}, "servers is 1.5; pass an integer"),
+        ("DANA", {"momentum": None}, "momentum is None; pass a number"),
+        ("DESLOC", {"state_steps": 4}, "state_steps is 4; pass a dict"),
         ("SlowMo", {"inner": "SGP"}, r"such as inner=LocalSGD\(\)"),
     ],
 )
-def test_a_string_or_class_setting_is_rejected_with_an_example(method, settings, message):
+def test_a_setting_of_the_wrong_type_is_rejected_by_name(method, settings, message):
     with pytest.raises(ValueError, match=message):
         getattr(offbeat.methods, method)(**settings)
+
+
+def test_numbers_of_any_type_and_schedules_of_own_methods_are_accepted():
+    methods = offbeat.methods
+    for four in (4.0, np.int64(4), np.float32(4), torch.tensor(4)):
+        assert repr(methods.PowerSGD(rank=four)) == repr(methods.PowerSGD(rank=4))
+    assert methods.DiLoCo(outer_lr=np.float32(0.5)).outer_lr == 0.5
+    assert methods.StaleSynchronousSGD(bound=float("inf")).bound == float("inf")
+    methods.FedAvg(local_steps=None, local_epochs=1).validate(4)
+
+    class Scheduled(methods.LocalSGD):
+        pass
+
+    assert Scheduled(local_steps=abs).local_steps is abs
 
 
 @pytest.mark.parametrize("name", ["Clique", "FullyConnected"])

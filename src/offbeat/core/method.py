@@ -19,13 +19,11 @@ from torch import Tensor
 from ..tensors.vectors import stacked_mean
 from ..topology import Topology
 from .invariants import Ledger
+from .method_settings import check_settings
 from .node import Node
 from .suspensions import Suspension
 
 S = TypeVar("S")
-
-_EXAMPLES = {"Topology": "Ring()", "Compressor": "TopK()", "Method": "LocalSGD()"}
-"""Example values by field type, for the error raised when a field is given a name or a class."""
 
 
 class Holder(Protocol):
@@ -139,15 +137,8 @@ class Method(ABC):
         cls.supports_replicas = vars(cls).get("supports_replicas", False)
 
     def __post_init__(self) -> None:
-        """Reject a name or class in place of an instance, such as `topology=Ring` for `Ring()`."""
-        for field in dataclasses.fields(self):
-            type_name = getattr(field.type, "__name__", field.type)  # It may already be a string.
-            value = getattr(self, field.name, None)
-            if type_name in _EXAMPLES and isinstance(value, str | type):
-                raise ValueError(
-                    f"{field.name} is {getattr(value, '__name__', None) or repr(value)}; pass a "
-                    f"{type_name} instance, such as {field.name}={_EXAMPLES[type_name]}"
-                )
+        """Reject a setting of the wrong type, such as `topology=Ring` for `Ring()`."""
+        check_settings(self)
 
     @abstractmethod
     async def step(self, node: Node) -> None:

@@ -94,7 +94,7 @@ class FedAvg(ServerMethod):
     """
 
     fraction: float = 1.0
-    local_steps: int = 8
+    local_steps: int | None = 8
     local_epochs: int | None = None
     outer_optimizer: Literal["sgd", "adam"] = field(default="sgd", metadata=OMIT_DEFAULT)
     outer_lr: float | None = field(default=None, metadata=OMIT_DEFAULT)
@@ -114,6 +114,8 @@ class FedAvg(ServerMethod):
     def validate(self, workers: int) -> None:
         super().validate(workers)
         require_fraction(self.fraction)
+        if self.local_steps is None and self.local_epochs is None:
+            raise ValueError("local_steps is None; pass an integer, or set local_epochs")
         for name, count in (("local_steps", self.local_steps), ("local_epochs", self.local_epochs)):
             if count is not None and count < 1:
                 raise ValueError(f"{name} is {count}; it must be at least 1")
@@ -179,7 +181,7 @@ class FedAvg(ServerMethod):
         if not client.remaining:
             await self.begin(node)
             node.optimizer.reset()
-            client.remaining = self.local_steps
+            client.remaining = self.local_steps or 0
             if self.local_epochs is not None:
                 client.remaining = self.local_epochs * node.local_data.batches
             return

@@ -83,6 +83,7 @@ class FedBuff(ServerMethod):
     keeps_small_shards: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.concurrency is not None:  # Override the class variable: only sampled workers train.
             object.__setattr__(self, "unequal_rounds", True)
 

@@ -52,6 +52,7 @@ class SyncSGD(ServerMethod):
     supports_replicas: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         # Override the class attribute, because returning gradients requires all workers.
         object.__setattr__(self, "survives_loss", self.returns == "parameters")
 

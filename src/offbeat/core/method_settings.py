@@ -1,0 +1,57 @@
+"""Check the types of a method's settings when it is created, so that none fails during training."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from numbers import Real
+from typing import Any, cast
+
+_OBJECTS = {
+    "Topology": ("out_neighbors", "Ring()"),
+    "Compressor": ("compress", "TopK()"),
+    "Method": ("step", "LocalSGD()"),
+    "StalenessRule": ("weight", "InverseStaleness()"),
+}
+"""For each type of object, an attribute that its instances have, and an example."""
+_SIZES = ("servers", "k", "block", "rank", "fragments", "bits", "group_size", "local_accumulation")
+"""Integer settings that cannot be fractions. The others are bounds and periods, which can."""
+
+
+def check_settings(method: Any) -> None:
+    """Raise ValueError for a field of the wrong type, and convert 4.0 to 4 in integer fields."""
+    # A user's method may accept more than its annotations say, such as a schedule for a number.
+    is_built_in = type(method).__module__.startswith("offbeat.")
+    for field in dataclasses.fields(method):
+        name, value = field.name, cast(Any, getattr(method, field.name, None))
+        annotation = str(getattr(field.type, "__name__", field.type))  # It may be a string already.
+        if annotation in _OBJECTS:
+            attribute, example = _OBJECTS[annotation]
+            if isinstance(value, str | type) or (is_built_in and not hasattr(value, attribute)):
+                raise _error(name, value, f"a {annotation} instance, such as {name}={example}")
+        if not is_built_in or (value is None and annotation.endswith(" | None")):
+            continue
+        kind = annotation.removesuffix(" | None")
+        if kind in ("int", "float") and not _is_number(value):
+            raise _error(name, value, "an integer" if kind == "int" else "a number")
+        if kind == "int" and not isinstance(value, int) and float(value).is_integer():
+            object.__setattr__(method, name, int(value))
+        elif kind == "int" and name in _SIZES and float(value) % 1 > 0:
+            raise _error(name, value, "an integer")
+        if kind == "Mapping[str, int]" and not isinstance(value, Mapping):
+            raise _error(name, value, "a dict of integers by name")
+
+
+def _is_number(value: Any) -> bool:
+    """Return whether a value is a real number, or an array or tensor that holds one."""
+    try:
+        return isinstance(value, Real) or isinstance(value.item(), Real)
+    except (AttributeError, RuntimeError, ValueError):
+        return False
+
+
+def _error(name: str, value: Any, expected: str) -> ValueError:
+    shown = value.__name__ if isinstance(value, type) else repr(value)
+    if len(shown) > 60 or shown.startswith("<"):
+        shown = f"a {type(value).__name__}"
+    return ValueError(f"{name} is {shown}; pass {expected}")
