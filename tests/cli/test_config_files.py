@@ -8,6 +8,7 @@ import pytest
 import yaml
 
 from offbeat.cli import main
+from offbeat.cli.errors import UsageError
 from offbeat.cli.machines import nodes_file
 from offbeat.cli.machines import options as machine_options
 from offbeat.cli.training import add_checkpoint_options, training_parser
@@ -161,3 +162,12 @@ def test_options_forwarded_to_remote_machines_omit_nodes_checkpoint_and_plots(tm
     forwarded = nodes_file._remote_options(read_arguments(parser, options))
     files = ["--config={seed: 3}", f"--config={plain}"]
     assert forwarded == [*files, "--tls=certificates", "--workers=2"]
+
+
+def test_a_host_with_a_colon_is_not_silently_given_one_slot(tmp_path, capsys):
+    (hosts := tmp_path / "hosts").write_text("fe80::1 slots=2\na:4\n")
+    with pytest.raises(UsageError, match="line 2: 'a:4' is not a host name; for 4 slots, write"):
+        nodes_file.read_machines(hosts)
+    machines = nodes_file.read_machines(hosts, uses_ssh=False)
+    assert [(machine.name, machine.slots) for machine in machines] == [("fe80::1", 2), ("a:4", 1)]
+    assert "write `a slots=4`" in capsys.readouterr().err

@@ -5,6 +5,7 @@ import lzma
 import numpy as np
 import pytest
 
+from offbeat.textio import yaml12
 from offbeat.textio.csv_output import read_rows, write_rows
 from offbeat.textio.tables import parse_table, read_table
 from offbeat.textio.text import DataError, read_lines, read_text
@@ -123,3 +124,8 @@ def test_rows_beyond_the_layout_sample_are_parsed_and_checked_for_width():
     np.testing.assert_array_equal(table.numbers("a", missing=True)[-3:], [1, 3, np.nan])
     with pytest.raises(DataError, match="line 302: 3 values; expected 2"):
         parse_table(start + "3,4,5\n", "f")
+
+
+def test_no_break_spaces_lay_out_yaml_but_stay_in_values():
+    text = "a:~1~\nb~:\n~~c:~[2]~# note\nd:\n-~x~y\n- 'p:~q'\n".replace("~", "\u00a0")
+    assert yaml12.load(text) == {"a": 1, "b": {"c": [2]}, "d": ["x\u00a0y", "p:\u00a0q"]}

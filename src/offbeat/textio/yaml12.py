@@ -17,7 +17,9 @@ _NUMBER = re.compile(
 """Matches floats such as `1e-3`, `1.5e3` and `.5`."""
 _FALSE_NUMBER = re.compile(r"\._[0-9_]*$")
 """Matches strings such as `._1`, which jsonargparse takes for numbers and then fails to parse."""
-
+_WIDE_SPACE = "[\u00a0\u2007\u202f\u3000]"
+_LAYOUT = re.compile(r"""(?m)("[^"\n]*"|'[^'\n]*')|^(?:-|[^\S\n])+|[^\S\n]*(?:[:#][^\S\n]*|$)""")
+"""Matches indentation, and spaces around a colon or at the end of a value. Group 1 is quoted."""
 
 MAX_DEPTH = 64
 """The deepest nesting of mappings and lists."""
@@ -110,11 +112,13 @@ _FastDumper: Any = type(
 
 
 def load(text: str | bytes) -> Any:
-    """Parse a YAML document.
+    """Parse a YAML document. No-break spaces, as in text from web pages, may lay it out.
 
     Raises:
         yaml.YAMLError: if it is invalid, has a duplicate key or exceeds a limit.
     """
+    if isinstance(text, str) and re.search(_WIDE_SPACE, text):
+        text = _LAYOUT.sub(lambda match: match[1] or re.sub(_WIDE_SPACE, " ", match[0]), text)
     return yaml.load(text, _Loader)
 
 

@@ -101,6 +101,19 @@ def test_settings_without_effect_get_a_notice(tmp_path, capsys):
     assert accuracy == "budget.accuracy has no effect, since the problem has no accuracy"
 
 
+def test_an_interrupted_simulation_does_not_blame_a_later_fault():
+    @dataclass(frozen=True, kw_only=True)
+    class Interrupted(offbeat.Method):
+        async def step(self, node):
+            node.apply(await node.gradient())
+            if node.round == 3:
+                raise KeyboardInterrupt
+
+    late = (Fault(kind="slow", rank=0, at=50, factor=2),)
+    run = simulate(Interrupted(), late, 2, LeastSquares(), seconds=100)
+    assert (run.stop, list(run.notes)) == ("interrupted", [])
+
+
 def test_a_recorded_metric_is_nan_before_its_first_value():
     first, last = (row["gradient_norm"] for row in simulate(Recording(), samples=128).metrics)
     assert math.isnan(first)

@@ -30,6 +30,7 @@ from ...experiments.training.experiment_setup import ExperimentSetup
 from ...textio.text import DataError, read_lines
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
+from ...util.notices import say
 from ..errors import UsageError
 from .credentials import read_certificates
 from .joining import LIFELINE_VARIABLE, resolve_join_address, tcp_address
@@ -52,7 +53,7 @@ def remote_shells(
     parsed: Namespace, experiment: Experiment, arguments: Arguments
 ) -> Generator[RendezvousSettings]:
     """Yield settings with which the coordinator starts the remote shells. Stop them on exit."""
-    machines = read_machines(Path(parsed.nodes))
+    machines = read_machines(Path(parsed.nodes), _split_rsh(parsed.rsh)[:1] == ["ssh"])
     needed = ExperimentSetup(experiment).host_count()
     offered = sum(machine.slots for machine in machines)
     if offered < needed:
@@ -153,7 +154,7 @@ def _stop_shells(shells: Sequence[subprocess.Popen[bytes]]) -> None:
                 process.wait()
 
 
-def read_machines(path: Path) -> list[Machine]:
+def read_machines(path: Path, uses_ssh: bool = True) -> list[Machine]:
     """Read a host file with one `name` or `name slots=4` per line. `#` starts a comment.
 
     Raises:
@@ -170,6 +171,15 @@ def read_machines(path: Path) -> list[Machine]:
             continue
         if not words[0].isprintable():
             raise UsageError(f"{path}, line {number}: {words[0]!r} is not a valid host name")
+        if suffix := re.fullmatch(r"([^:]+):(\d+)", words[0]):
+            remedy = f"for {suffix[2]} slots, write `{suffix[1]} slots={suffix[2]}`"
+            if uses_ssh:
+                raise UsageError(
+                    f"{path}, line {number}: {words[0]!r} is not a host name; {remedy}, and for a "
+                    f"port, pass --rsh 'ssh -p {suffix[2]}'"
+                )
+            if len(words) == 1:  # Another remote shell may accept such a name.
+                say(f"{path}, line {number}: {words[0]!r} is read as a name with 1 slot; {remedy}")
         machine = Machine(name=words[0], slots=1)
         for word in words[1:]:
             slots = re.fullmatch(r"slots=([1-9]\d*)", word)
