@@ -56,13 +56,14 @@ def _collisions_by_parameter(rows: Sequence[Row]) -> Chart:
         if row.outcome.settings.scheme == "hogwild":
             name = row.outcome.label.removeprefix("hogwild, ")
             lines.setdefault(row.outcome.problem, []).append(_line(name, _by_percentile(row)))
+    log = _spans_decade([m.mean for each in lines.values() for line in each for m in line.marks])
     return Chart(
         title="Collisions by parameter",
         caption="Each point shows how often writes to that share of the most often written "
         "parameters collide. Parameters that were never written are left out.",
-        x="most often written parameters (%)",
+        x="most written parameters (%)",
         panels=[
-            Panel(title=name, y=WRITES_AXIS, series=each, log=True) for name, each in lines.items()
+            Panel(title=name, y=WRITES_AXIS, series=each, log=log) for name, each in lines.items()
         ],
         log=True,
         discrete=True,
@@ -75,7 +76,8 @@ def _progress(rows: Sequence[Row]) -> Chart:
         for row in rows
     ]
     title = f"Objective after each epoch: {rows[0].outcome.problem}"
-    return _chart(title, "seconds", "objective", lines, log=False)
+    clocks = {"simulated" if row.outcome.simulated else "wall-clock" for row in rows}
+    return _chart(title, f"{' or '.join(sorted(clocks))} time (s)", "objective", lines, log=False)
 
 
 def _speedup_by_delay(rows: Sequence[Row]) -> Chart:
@@ -101,7 +103,7 @@ def _speedup_by_workers(rows: Sequence[Row]) -> Chart:
         _workers_of,
         lambda row: row.speed_up,
     )
-    return _chart("Speedup vs. workers", "workers", "speed-up", lines)
+    return replace(_chart("Speedup vs. workers", "workers", "speed-up", lines), discrete=True)
 
 
 def _collisions_by_workers(rows: Sequence[Row]) -> Chart:
@@ -135,9 +137,12 @@ def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
 def _chart(title: str, x: str, y: str, lines: list[Series], *, log: bool = True) -> Chart:
     """Return a line chart. An axis that spans a decade is logarithmic; y also requires `log`."""
     marks = [mark for line in lines for mark in line.marks]
-    xs, ys = [float(mark.x) for mark in marks] or [0], [mark.mean for mark in marks] or [0]
-    panel = Panel(y=y, series=lines, log=log and max(ys) >= 10 * min(ys) > 0)
-    return Chart(title=title, x=x, panels=[panel], log=max(xs) >= 10 * min(xs) > 0)
+    panel = Panel(y=y, series=lines, log=log and _spans_decade([mark.mean for mark in marks]))
+    return Chart(title=title, x=x, panels=[panel], log=_spans_decade([float(m.x) for m in marks]))
+
+
+def _spans_decade(values: Sequence[float]) -> bool:
+    return bool(values) and max(values) >= 10 * min(values) > 0
 
 
 def _line(name: str, points: Iterable[tuple[float, float]]) -> Series:

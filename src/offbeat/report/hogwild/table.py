@@ -10,10 +10,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import numpy as np
 from rich.console import Console
 from rich.markup import escape
 
+from ...charts.model import EMPTY_CELL
 from ...hogwild import Outcome
 from ..columns import Column, fit_tables
 
@@ -26,32 +26,43 @@ class Row:
     speed_up: float
     """The time of the matching serial run divided by this run's, or NaN if there is none."""
 
-    def cells(self) -> dict[str, str]:
-        """Return the text of each column, with "" for a missing value."""
+    def cells(self) -> dict[str, str | float]:
+        """Return the value of each column, with "" for a missing one. `columns` formats floats."""
         outcome, settings = self.outcome, self.outcome.settings
         threads = "thread" if settings.workers == 1 else "threads"
         kind = "simulated" if outcome.simulated else threads
-        cells = {
+        cells: dict[str, str | float] = {
             "scheme": settings.scheme,
             "workers": f"{settings.workers} {kind}",
             "delay": f"{settings.delay * 1e6:g} us" if settings.delay else "",
-            "seconds": f"{outcome.seconds:.3g}",
+            "seconds": outcome.seconds,
             "speed-up": "" if math.isnan(self.speed_up) else f"{self.speed_up:.2f}",
-            "objective": f"{outcome.objective:.4g}",
+            "objective": outcome.objective,
         }
-        cells |= {name: f"{value:.4g}" for name, value in outcome.errors.items()}
+        cells |= outcome.errors
         collisions = outcome.collisions
         if collisions is not None:
             gradients = collisions.gradient_collision_rate
-            cells["gradients collided"] = "" if gradients is None else _percentage(gradients)
-            cells["writes collided"] = _percentage(collisions.collision_rate)
-            cells["writes lost"] = _percentage(collisions.loss_rate)
+            cells["gradients collided"] = "" if gradients is None else percentage(gradients)
+            cells["writes collided"] = percentage(collisions.collision_rate)
+            cells["writes lost"] = percentage(collisions.loss_rate)
             cells["staleness"] = f"{collisions.mean_lag:.2f}"
         return cells
 
 
-def _percentage(fraction: float) -> str:
-    return f"{np.format_float_positional(100 * fraction, 3, fractional=False, trim='-')}%"
+def percentage(fraction: float) -> str:
+    """Format a share with two decimals, without rounding a positive one to zero."""
+    if math.isnan(fraction):
+        return EMPTY_CELL
+    return "<0.01%" if 0 < fraction < 5e-5 else f"{fraction:.2%}"
+
+
+def with_one_precision(cells: Sequence[str | float]) -> list[str]:
+    """Format the numbers of a column alike, with three significant digits for the smallest."""
+    sizes = [abs(cell) for cell in cells if not isinstance(cell, str) and 0 < abs(cell) < math.inf]
+    decimals = max(0, 2 - math.floor(math.log10(min(sizes, default=1))))
+    form = f".{decimals}f" if decimals <= 6 and max(sizes, default=0) < 1e6 else ".2e"
+    return [cell if isinstance(cell, str) else format(cell, form) for cell in cells]
 
 
 def rows(outcomes: Sequence[Outcome]) -> list[Row]:
@@ -89,9 +100,10 @@ def columns(group: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
     titles = [
         title
         for title in dict.fromkeys(title for row in cells for title in row)
-        if any(row.get(title) for row in cells)
+        if any(row.get(title, "") != "" for row in cells)
     ]
-    return titles, [[row.get(title, "") for title in titles] for row in cells]
+    texts = [with_one_precision([row.get(title, "") for row in cells]) for title in titles]
+    return titles, [list(line) for line in zip(*texts, strict=True)]
 
 
 def describe_problem(outcome: Outcome) -> str:
