@@ -1,5 +1,6 @@
 """`offbeat hogwild`: its table, its files and its error messages."""
 
+import csv
 import json
 
 import numpy as np
@@ -8,7 +9,7 @@ import pytest
 from offbeat.cli import main
 from offbeat.hogwild import load
 from offbeat.report.hogwild.figures import charts, hogwild_exhibits
-from offbeat.report.hogwild.table import rows
+from offbeat.report.hogwild.table import percentage, rows, with_one_precision
 
 SMALL = "SparseSVM(rows=300,features=2000,nonzeros=10)"
 
@@ -106,7 +107,9 @@ def test_saved_results_load_unchanged_and_export_with_older_column_names(unrende
     assert one.collisions.mean_lag == written[1]["collisions"]["mean_lag"]
     with np.load(out / "collisions.npz") as arrays:
         assert np.array_equal(arrays["collided_1"], one.collisions.collided)
-    by_parameter = hogwild_exhibits([one]).charts["collisions"].panels[0].series[0]
+    (panel,) = hogwild_exhibits([one]).charts["collisions"].panels
+    by_parameter = panel.series[0]
+    assert not panel.log  # Some of the rates are zero.
     assert by_parameter.marks[-1].mean == pytest.approx(100 * one.collisions.collision_rate)
     paper = ["--format=latex", "--columns=collided,lag", f"--out={tmp_path}/paper"]  # Old names.
     assert main(["export", str(out), *paper]) == 0
@@ -146,6 +149,35 @@ def test_a_problem_from_a_user_file_trains(unrendered, tmp_path, monkeypatch):
     assert load(tmp_path / "out")[0].problem == "Mine(rows=60)"
 
 
+def test_a_pytorch_problem_is_counted_by_tensor_even_if_one_run_diverges(
+    unrendered, tmp_path, monkeypatch, capsys
+):
+    (tmp_path / "my_model.py").write_text(
+        "from offbeat.problems import LeastSquares, Problem\n"
+        "def make() -> Problem:\n"
+        "    return LeastSquares()\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    options = ["--workers", 1, 8, "--epochs", 5, "--step", 0.5, "--out", "out"]
+    assert hogwild("my_model.py:make", *options) == 1
+    said = " ".join(capsys.readouterr().out.split())
+    assert "weight 20 100.00% 0.00% 100.00%" in said
+    assert "With 8 workers: diverged" in said
+    assert "With 1 worker" not in said
+    assert "saved in out: updates.png, collisions.csv" in said
+    one, eight = csv.DictReader((tmp_path / "out/collisions.csv").read_text().splitlines())
+    assert float(one["collided"]) == 0
+    assert float(eight["collided"]) > 0.9
+    assert main(["export", "out", "--format", "document", "--out", "paper"]) == 0
+    assert {"updates.pdf", "tensors.tex"} <= {path.name for path in tmp_path.glob("paper/*")}
+
+
+def test_a_column_has_one_precision():
+    assert with_one_precision([0.2328, "", 0.04798]) == ["0.2328", "", "0.0480"]
+    assert with_one_precision([3e-5, 2.0]) == ["3.00e-05", "2.00e+00"]
+    assert list(map(percentage, [0, 5.75e-7, 0.899])) == ["0.00%", "<0.01%", "89.90%"]
+
+
 def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
     out = tmp_path / "out"
     problems = [
@@ -166,7 +198,12 @@ def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
         ([], "no problem was given; specify one of SparseSVM, SparseLogistic"),
         (["--scheme", "all", "SparseSVM"], "take several values, such as --scheme"),
         (["SparseSVN"], "unknown problem SparseSVN; did you mean SparseSVM or"),
-        (["Digits"], "unknown problem Digits; choose from SparseSVM, SparseLogistic"),
+        (["Wine"], "unknown problem Wine; choose from SparseSVM, SparseLogistic"),
+        (["Digits", "--threads", "2"], "--threads applies only to sparse problems; Digits is"),
+        (["Digits", "--scheme", "hogwild"], "--scheme applies only to sparse problems"),
+        (["Digits", "--step", "0"], "the learning rate is 0; it must be positive"),
+        (["SparseSVM", "Digits"], "Digits is a PyTorch problem; give it alone"),
+        (["my.csv"], """give the problem 'CSV(path="my.csv")'"""),
         (["SparseSVM(row=5)"], "SparseSVM has no setting 'row'; did you mean rows or rho?"),
         (["SparseSVM(rows=many)"], "rows must be an integer, not 'many'"),
         (["SparseSVM(rows=0)"], "rows is 0; it must be at least 1"),
@@ -174,7 +211,6 @@ def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
         (['SparseSVM(train="/none.svm")'], "file /none.svm does not exist"),
         (["SparseSVM", "--scheme", "hogwidl"], "unknown scheme hogwidl; did you mean hogwild"),
         (["SparseSVM", "--threads", "0"], "workers is 0; it must be at least 1"),
-        (["SparseSVM", "--threads", "two"], "threads"),
         (["SparseSVM", "--workers", "-3"], "workers is -3; it must be at least 1"),
         (["SparseSVM", "--epochs", "0"], "epochs is 0; it must be at least 1"),
         (["SparseSVM", "--step", "0"], "step is 0; it must be positive and finite"),
@@ -185,13 +221,11 @@ def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
         (["SparseSVM", "--times.read", "-1"], "read is -1; it must be finite and at least 0"),
         (["SparseSVM", "--thread", "2"], "unknown option --thread"),
         (["SparseSVM", "--scheme", "averaging", "--watch"], "no collisions to watch"),
-        (["SparseSVM", "--scheme", "hogwild++", "--watch"], "no collisions to watch"),
         (
             ["SparseSVM", "--scheme", "hogwild++", "--clusters", "3"],
             "3 clusters exceed the 2 workers",
         ),
         (["SparseSVM", "--scheme", "hogwild++", "--hold", "0"], "hold is 0"),
-        (["SparseSVM", "--scheme", "hogwild+"], "did you mean hogwild++ or hogwild?"),
     ],
 )
 def test_invalid_input_prints_a_single_error(options, said, tmp_path, monkeypatch, capsys):

@@ -190,9 +190,13 @@ COMMANDS = {
         },
     ),
     "hogwild": CommandHelp(
-        summary="Train sparse models with threads that share their parameters.",
+        summary="Train on shared parameters, and count the collisions of updates.",
         synopsis="PROBLEM ... [OPTIONS]",
-        examples=("SparseSVM --scheme all", "'SparseSVM(skew=0.75)' --workers 4,16 --epochs 5"),
+        examples=(
+            "SparseSVM --scheme all",
+            "'SparseSVM(skew=0.75)' --workers 4,16 --epochs 5",
+            "Digits --workers 2,8",
+        ),
         common={
             "--scheme serial,hogwild": "Update schemes to compare, or all.",
             "--threads 1,2": "Thread counts to compare.",

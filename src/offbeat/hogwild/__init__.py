@@ -1,8 +1,8 @@
 """Hogwild! as published: multithreaded SGD on sparse separable cost functions.
 
 A sparse update takes less than a microsecond, so gradients and training loops are compiled with
-Numba instead of using PyTorch. For multiprocess training of dense models, see
-`offbeat.methods.Hogwild`.
+Numba instead of using PyTorch. PyTorch models are trained by `offbeat.methods.Hogwild`, and
+`count_collisions` counts their collisions.
 
 As in the paper, a problem is a hypergraph. An edge is one term of the objective, such as a sample,
 and its vertices are the coordinates of the parameters x, or blocks of them, that the term uses.
@@ -14,6 +14,7 @@ from .cut import GraphCut, cut_instance
 from .graphs import Graph
 from .hypergraph import Hypergraph, Sparsity, circulant, pattern_for, random_edges
 from .linear import Samples, SparseLeastSquares, SparseLogistic, SparseSVM, linear_instance
+from .models import CountedRun, ModelCollisions, count_collisions
 from .outcome import Collisions, Epoch, Outcome, load, save
 from .perceptron import Perceptron, perceptron_instance
 from .problem import Instance, SparseProblem
@@ -22,6 +23,7 @@ from .simulated import AccessTimes, simulate
 from .theory import Conditions, step_size, updates
 from .threads import train
 from .training import Diverged
+from .write_counter import WriteRates
 
 PROBLEMS: dict[str, type[SparseProblem]] = {
     problem.__name__: problem
@@ -44,6 +46,7 @@ __all__ = [
     "AccessTimes",
     "Collisions",
     "Conditions",
+    "CountedRun",
     "Diverged",
     "Epoch",
     "Graph",
@@ -51,6 +54,7 @@ __all__ = [
     "Hypergraph",
     "Instance",
     "MatrixCompletion",
+    "ModelCollisions",
     "Outcome",
     "Perceptron",
     "Samples",
@@ -61,7 +65,9 @@ __all__ = [
     "SparseProblem",
     "SparseSVM",
     "Sparsity",
+    "WriteRates",
     "circulant",
+    "count_collisions",
     "cut_instance",
     "linear_instance",
     "load",

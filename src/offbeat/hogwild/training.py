@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..problems import Problem
 from ..util.labels import label
 from .kernels.kinds import CutCosts
 from .kernels.loops import LOCK_NOTHING, Rules, Shared, Watch, work
@@ -35,6 +36,8 @@ def instance_for(problem: SparseProblem, settings: Settings) -> Instance:
     Raises:
         ValueError: if the data is missing or corrupt, or does not support the settings.
     """
+    if isinstance(problem, Problem):
+        raise ValueError("problem is a PyTorch problem; use offbeat.hogwild.count_collisions")
     instance = problem.instance()
     if settings.adds == "atomic" and isinstance(instance.costs, CutCosts):
         raise ValueError(

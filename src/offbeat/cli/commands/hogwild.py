@@ -1,7 +1,8 @@
-"""`offbeat hogwild PROBLEM...`: compare ways for threads to update one sparse model.
+"""`offbeat hogwild PROBLEM...`: compare ways for threads to update one model.
 
-It trains every combination of problem, update scheme, delay and number of workers. The workers are
-real threads with `--threads`, and simulated ones with `--workers`.
+For sparse problems, it trains every combination of problem, update scheme, delay and number of
+workers. The workers are real threads with `--threads`, and simulated ones with `--workers`. A
+PyTorch problem is only simulated, to count its collisions.
 """
 
 from __future__ import annotations
@@ -11,8 +12,14 @@ import shlex
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+from jsonargparse import ArgumentParser
+
+from ...experiments.experiment import Budget
+from ...experiments.parsing.classes import SettingError, find_class
+from ...experiments.parsing.options import read_options
 from ...hogwild import (
     ABOUT,
     PROBLEMS,
@@ -23,14 +30,18 @@ from ...hogwild import (
     Outcome,
     Settings,
     SparseProblem,
+    count_collisions,
     save,
     simulate,
     train,
 )
+from ...hogwild.models import DEFAULT_LR, DEFAULT_WORKERS
 from ...hogwild.threads import require_threads
 from ...hogwild.training import instance_for
+from ...problems import PROBLEMS as MODEL_PROBLEMS
+from ...problems import Problem
 from ...system.cores import available_cores
-from ...util.call_syntax import did_you_mean
+from ...util.call_syntax import call_to_config, did_you_mean
 from ...util.labels import label
 from ...util.notices import say
 from ...util.progress import counting_progress
@@ -41,6 +52,8 @@ from ..parsers import add_names, command_parser, parse_command
 from ..spec import build_from_spec
 
 ALL_SCHEMES = "all"
+MODEL_OPTIONS = ("workers", "epochs", "step", "seed", "out")
+"""The options that also apply to a PyTorch problem."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,13 +67,20 @@ class RequestedRun:
 
 def hogwild(options: Sequence[str]) -> int:
     """Run `offbeat hogwild` and return its exit code."""
-    parsed = _parse_options(options)
+    parser = _parser()
+    with usage_errors():
+        parsed = parser.instantiate(parse_command(parser, options))
     if not parsed.problems:
         raise UsageError(
             f"no problem was given; specify one of {', '.join(PROBLEMS)} before options that take "
             "several values, such as --scheme"
         )
-    problems = [_parse_problem(text) for text in parsed.problems]
+    built = [_parse_problem(text) for text in parsed.problems]
+    problems = [problem for problem in built if isinstance(problem, SparseProblem)]
+    for text, problem in zip(parsed.problems, built, strict=True):
+        if isinstance(problem, Problem):
+            given = [name for name, _ in read_options(parser, options) if name != "problems"]
+            return _count_model_collisions(text, problem, parsed, given)
     runs = list(_requested_runs(problems, parsed))
     if not runs:  # `--watch` has excluded every scheme.
         raise UsageError(
@@ -78,24 +98,57 @@ def hogwild(options: Sequence[str]) -> int:
         save(outcomes, directory)
         command = shlex.join(["offbeat", "hogwild", *options])
         written = write_pages(outcomes, directory, command)
-    out = console()
-    print_outcomes(outcomes, out)
+    print_outcomes(outcomes, console())
     for failure in failures:
         say(failure)
-    names = ", ".join(path.name for path in written)
-    out.print(f"saved in {directory}: {names}", markup=False, highlight=False, soft_wrap=True)
+    _print_saved(directory, written)
     return 1 if failures else 0
 
 
-def _parse_options(options: Sequence[str]) -> Any:
+def _count_model_collisions(name: str, problem: Problem, parsed: Any, given: Sequence[str]) -> int:
+    """Run the command for a PyTorch problem. `given` has the names of the user's options."""
+    if len(parsed.problems) > 1:
+        raise UsageError(f"{name} is a PyTorch problem; give it alone, without other problems")
+    for option in given:
+        if option not in MODEL_OPTIONS:
+            raise UsageError(
+                f"--{option} applies only to sparse problems; {name} is simulated by the Hogwild "
+                f"method with plain SGD, and takes --{', --'.join(MODEL_OPTIONS)}"
+            )
+    # Imported here: `--help` does not need Matplotlib.
+    from ...report.hogwild.models import print_collisions, write_collisions
+
+    with locked_output_directory(parsed.out, "hogwild") as directory, usage_errors():
+        result = count_collisions(
+            problem,
+            parsed.workers or DEFAULT_WORKERS,
+            lr=DEFAULT_LR if parsed.step is None else parsed.step,
+            budget=Budget(epochs=parsed.epochs) if "epochs" in given else None,
+            seed=parsed.seed,
+            progress=True,
+        )
+        written = write_collisions(result, directory)
+    print_collisions(result, console())
+    _print_saved(directory, written)
+    return int(any(run.error for run in result.runs))
+
+
+def _print_saved(directory: Path, written: Sequence[Path]) -> None:
+    text = f"saved in {directory}: {', '.join(path.name for path in written)}"
+    console().print(text, markup=False, highlight=False, soft_wrap=True)
+
+
+def _parser() -> ArgumentParser:
     scheme_help = "; ".join(f"{name}: {text}" for name, text in ABOUT.items())
     parser = command_parser("hogwild")
     add = parser.add_argument
     add_names(
         parser,
         "problems",
-        f"Problems to train: {', '.join(PROBLEMS)} or my_file.py:MyProblem. Pass settings as "
-        "in 'SparseSVM(skew=0.75)' or 'SparseSVM(train=\"my.svm\")'.",
+        f"Sparse problems to train: {', '.join(PROBLEMS)} or my_file.py:MyProblem. Pass settings "
+        "as in 'SparseSVM(skew=0.75)' or 'SparseSVM(train=\"my.svm\")'. Or one problem of "
+        "`offbeat simulate`, such as my_file.py:make, to count the collisions in each of its "
+        f"tensors; it takes only --{', --'.join(MODEL_OPTIONS)}.",
     )
     add(
         "--scheme",
@@ -117,18 +170,20 @@ def _parse_options(options: Sequence[str]) -> Any:
         nargs="+",
         default=[],
         help="Simulated worker counts to compare, with one virtual core per worker. Real threads "
-        "then run only if --threads is also given.",
+        "then run only if --threads is also given. Defaults to 1, 4 and 16 for a PyTorch problem.",
     )
     add(
         "--epochs",
         type=int,
         default=20,
-        help="Number of passes over the edges (training examples).",
+        help="Number of passes over the edges (training examples). A PyTorch problem trains on "
+        "30,000 samples unless this is given.",
     )
     add(
         "--step",
         type=float | None,
-        help="Initial learning rate (gamma). The default depends on the problem.",
+        help="Initial learning rate (gamma). The default depends on the problem. A PyTorch problem "
+        f"has a constant rate, by default {DEFAULT_LR}.",
     )
     add("--decay", type=float, default=0.9, help="Learning rate decay factor per epoch.")
     add(
@@ -162,7 +217,7 @@ def _parse_options(options: Sequence[str]) -> Any:
         help="Edges a hogwild++ cluster processes after synchronizing before it passes the token "
         "on. The default keeps synchronization overhead low.",
     )
-    add("--seed", type=int, default=0, help="Random seed for the edge order.")
+    add("--seed", type=int, default=0, help="Random seed for the edge order, or for a PyTorch run.")
     add(
         "--watch",
         action="store_true",
@@ -171,16 +226,27 @@ def _parse_options(options: Sequence[str]) -> Any:
     )
     parser.add_class_arguments(AccessTimes, "times")
     add("--out", type=str | None, help="Output directory. Defaults to runs/<time>-hogwild.")
+    return parser
+
+
+def _parse_problem(text: str) -> SparseProblem | Problem:
+    name, names = text.partition("(")[0], [*PROBLEMS, *MODEL_PROBLEMS]
+    if name.lower().endswith((".csv", ".tsv")):
+        raise UsageError(f"to train on the table {name}, give the problem 'CSV(path=\"{name}\")'")
+    if "." not in name and name not in names:
+        known = f"; choose from {', '.join(names)}"
+        raise UsageError(f"unknown problem {name}{did_you_mean(name, names, known)}")
     with usage_errors():
-        return parser.instantiate(parse_command(parser, options))
-
-
-def _parse_problem(text: str) -> SparseProblem:
-    name = text.partition("(")[0]
-    if "." not in name and name not in PROBLEMS:
-        known = f"; choose from {', '.join(PROBLEMS)}"
-        raise UsageError(f"unknown problem {name}{did_you_mean(name, PROBLEMS, known)}")
-    return build_from_spec(text, SparseProblem)
+        path = call_to_config(text)["class_path"]
+    base: type = SparseProblem
+    try:
+        find_class(path, base, "problem")
+    except SettingError:
+        base = Problem
+    problem = build_from_spec(text, base)
+    if not isinstance(problem, SparseProblem | Problem):
+        raise UsageError(f"{text} returned {type(problem).__name__}; it must return a Problem")
+    return problem
 
 
 def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[RequestedRun]:
