@@ -30,13 +30,12 @@ def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
     monkeypatch.setitem(vars(JOINABLES), "name", "_renamed")
     assert main(["doctor"]) == 1
     output = " ".join(capsys.readouterr().out.split())
-    assert output.count("offbeat needs") == 2  # It is repeated in the report.
+    assert output.count("offbeat needs") == 1
     assert "private names FAILED offbeat needs torch.distributed.algorithms.join" in output
     assert " torch 2." in output
     assert "local updates ok, 1 of 1 methods match faulty FAILED, 0 of 1 methods match" in output
-    assert output.endswith("```")
+    assert output.endswith("Paste this output into a bug report.")
     assert "jobs untested" in output
-    assert "faulty FAILED" in output.partition("bug report: ``` offbeat")[2]
     assert "Unrepeatable: the parameters on cpu differ from the CPU's by" in output
 
 

@@ -11,7 +11,7 @@ import importlib.util
 import platform
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from importlib import metadata
 
 import torch
@@ -42,8 +42,6 @@ PRIVATE_NAMES = {
 """Maps a library to the module whose `LIBRARY` lists the private names that offbeat uses in it."""
 TIMEOUT = 180
 """Seconds after which a check prints the stacks of all threads and exits."""
-Report = Callable[[str, str], None]
-"""A function that prints a name and a text, and keeps them for the final report."""
 
 
 def doctor(options: Sequence[str]) -> int:
@@ -55,15 +53,10 @@ def doctor(options: Sequence[str]) -> int:
         type=int | None,
         help="Ranks of the training jobs, or 0 for no jobs. Default: 2 to 4 on GPUs, 0 on the CPU.",
     )
-    parsed, lines = parse_command(parser, options), list[str]()
+    parsed = parse_command(parser, options)
     if parsed.ranks is not None and (parsed.ranks < 0 or parsed.ranks == 1):
         raise UsageError(f"--ranks is {parsed.ranks}; it must be 0 or at least 2")
-
-    def report(name: str, text: str) -> None:
-        lines.append(f"{name:<18}{text}")
-        print(lines[-1], flush=True)
-
-    _report_versions(report)
+    _report_versions()
     with usage_errors():
         require_device(parsed.device)
     device = torch.device(parsed.device)
@@ -72,20 +65,24 @@ def doctor(options: Sequence[str]) -> int:
     if ranks is None:
         ranks = 0 if device.type == "cpu" else min(4, max(2, torch.accelerator.device_count()))
     # Use `&` instead of `and`, so that every check runs.
-    passes = _check_private_names(report) & _check_methods(parsed.device, report)
+    passes = _check_private_names() & _check_methods(parsed.device)
     if ranks and sys.platform == "linux":
-        passes &= _check_jobs(device.type, ranks, report)
+        passes &= _check_jobs(device.type, ranks)
     elif sys.platform == "linux":
         report("jobs", "untested; add --ranks 2 to check launch and distribute")
     else:
         report("jobs", "untested, because they require Linux")
     if device.type != "cpu":
         print("\noffbeat's own tests have never run on a GPU, so a report helps even if all is ok.")
-    print("\nPaste this into a bug report:", "```", *lines, "```", sep="\n")
+    print("\nPaste this output into a bug report.")
     return int(not passes)
 
 
-def _check_private_names(report: Report) -> bool:
+def report(name: str, text: str) -> None:
+    print(f"{name:<18}{text}", flush=True)
+
+
+def _check_private_names() -> bool:
     missing = [str(name.error()) for name in TORCH.missing()]
     for package, module in PRIVATE_NAMES.items() if sys.platform == "linux" else ():
         if importlib.util.find_spec(package) is not None:
@@ -99,7 +96,7 @@ def _check_private_names(report: Report) -> bool:
     return not missing
 
 
-def _check_methods(device: str, report: Report) -> bool:
+def _check_methods(device: str) -> bool:
     print(f"\nSimulating each method twice on {device} and comparing with the CPU's serial result:")
     families = defaultdict[str, list[str]](list)
     for name, method in METHODS.items():
@@ -127,7 +124,7 @@ def _method_error(name: str, device: str) -> str | None:
     return None
 
 
-def _check_jobs(device_type: str, ranks: int, report: Report) -> bool:
+def _check_jobs(device_type: str, ranks: int) -> bool:
     print(f"\nTraining on {ranks} ranks, saving before a barrier, and raising on one rank:")
     backend, passes = backend_for(device_type, ranks), True
     report("backend", f"{backend} on {ranks} ranks")
@@ -144,7 +141,7 @@ def _check_jobs(device_type: str, ranks: int, report: Report) -> bool:
     return passes
 
 
-def _report_versions(report: Report) -> None:
+def _report_versions() -> None:
     report("offbeat", __version__)
     report("Python", f"{platform.python_version()} on {platform.platform()}")
     for package in PACKAGES:
