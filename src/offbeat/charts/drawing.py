@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import textwrap
 from collections.abc import Iterable
 from typing import Any
@@ -12,15 +13,20 @@ import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import RendererAgg
+from matplotlib.colors import LogNorm, Normalize
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
 
 from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, escape_label
 from .model import Chart, Mark, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
+from .raster import draw_raster
 
 MISSING_LEGEND = "a seed diverged or missed the target"
 PARTIAL_LEGEND = "hollow: mean of the other seeds"
+SEED_LEGEND = "thin line: one seed"
+_NO_VALUE_COLOR = "#dddddd"
 _CHARACTERS_PER_INCH = 16
 _MIN_LEGEND_ENTRY_INCHES = 0.6
 _EXISTING_AXES_CHARS = 44
@@ -52,11 +58,13 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
             axes.tick_params(which="both", labelsize=FONT_SIZE - 1)
             _set_labels(axes, chart, panel, x_chars, y_chars)
             if chart.is_map:
-                image = _draw_map(axes, chart, panel, x_chars)
+                image = _draw_map(axes, chart, panel, x_chars, symbols)
                 if index == len(panels):  # All panels share one color bar.
-                    label = _wrap(chart.value, y_chars * rows)
+                    label = _wrap(axis_label(chart.value, log=panel.has_log_y), y_chars * rows)
                     bar = figure.colorbar(image, ax=figure.axes, label=label, aspect=25 * rows)
                     bar.ax.tick_params(which="both", labelsize=FONT_SIZE - 1)
+                    if panel.has_log_y:
+                        _set_log_ticks(bar.ax.yaxis, *bar.ax.get_ylim())
                 continue
             legend |= _draw_panel(axes, chart, panel, symbols)
             _set_scales(axes, chart, panel, x_chars)
@@ -81,19 +89,20 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
 def draw_on(axes: Axes, chart: Chart) -> None:
     """Add a one-panel chart to existing axes, keeping their fonts and using unused styles."""
     (panel,) = chart.panels
+    symbols: Handles = {}
     if chart.is_map:
-        image = _draw_map(axes, chart, panel, _EXISTING_AXES_CHARS)
-        axes.figure.colorbar(image, ax=axes, label=escape_label(chart.value))
+        image = _draw_map(axes, chart, panel, _EXISTING_AXES_CHARS, symbols)
+        label = axis_label(chart.value, log=panel.has_log_y)
+        axes.figure.colorbar(image, ax=axes, label=escape_label(label))
     else:
         styles_in_use = sum(artist.get_gid() == "series" for artist in axes.get_children())
-        symbols: Handles = {}
         _draw_panel(axes, chart, panel, symbols, styles_in_use)
         _set_scales(axes, chart, panel, _EXISTING_AXES_CHARS)
         if limits := panel.limits or chart.limits:
             axes.set_ylim(*limits)
-        handles, names = axes.get_legend_handles_labels()
-        if names or symbols:
-            axes.legend([*handles, *symbols.values()], [*names, *symbols])
+    handles, names = axes.get_legend_handles_labels()
+    if names or symbols:
+        axes.legend([*handles, *symbols.values()], [*names, *symbols])
     _set_labels(axes, chart, panel, x_chars=80, y_chars=60)
 
 
@@ -119,7 +128,9 @@ def _has_many_categories(chart: Chart) -> bool:
 
 
 def _wrap(text: str, width: int) -> str:
-    return escape_label(textwrap.fill(text, width, break_long_words=False))
+    """Wrap a label, but not inside parentheses that fit on one line."""
+    joined = re.sub(rf"\([^()]{{0,{width}}}\)", lambda m: m[0].replace(" ", "\0"), text)
+    return escape_label(textwrap.fill(joined, width, break_long_words=False).replace("\0", " "))
 
 
 def _set_labels(axes: Axes, chart: Chart, panel: Panel, x_chars: int, y_chars: int) -> None:
@@ -186,12 +197,14 @@ def _draw_panel(
         # Prepend a space, because Matplotlib omits labels that start with an underscore.
         name = f" {series.label}" if series.label.startswith("_") else series.label
         x = np.array([positions.index(m.x) if categorical else m.x for m in marks], dtype=float)
-        if chart.kind == "bar":  # Put the series side by side within each category.
+        if chart.has_categories:  # Put the series side by side within each category.
             x += (slot - (len(panel.series) - 1) / 2) * slot_width
             axes.set_xlim(-0.5, len(positions) - 0.5)
         handle = _draw_marks(axes, chart, panel, marks, x, index, slot_width if uses_bars else None)
         if any(mark.is_partial for mark in marks) and chart.kind != "curve":
             symbols[PARTIAL_LEGEND] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
+        if chart.kind == "paired":
+            symbols[SEED_LEGEND] = Line2D([], [], color=GREY, linewidth=0.5)
         handle.set_label(escape_label(name))
         # Tag one artist per series, which `draw_on` counts to find the styles in use.
         (handle[0] if isinstance(handle, tuple) else handle).set_gid("series")
@@ -204,7 +217,7 @@ def _draw_panel(
         missing = x[np.array([math.isnan(mark.mean) or mark.is_partial for mark in marks])]
         if len(missing) and chart.kind != "curve":
             # Bars are offset sideways, so their crosses can share a row.
-            cross_rows = _mark_missing(axes, missing, style, cross_rows, chart.kind == "bar")
+            cross_rows = _mark_missing(axes, missing, style, cross_rows, chart.has_categories)
             symbols[MISSING_LEGEND] = Line2D([], [], ls="", marker="x", color=GREY)
     for name, height in panel.references.items():
         symbols[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
@@ -253,6 +266,9 @@ def _draw_marks(
     else:
         line: Any = _line_options(style) | ({} if chart.kind == "line" else {"linestyle": "none"})
         spread = error if error.any() else None
+        if chart.kind == "paired":
+            axes.plot(x, [m.values for m in marks], color=style.color, linewidth=0.5, alpha=0.4)
+            spread, line = None, line | {"markersize": 5}
         handle = axes.errorbar(x, complete_y, spread, marker=style.marker, elinewidth=0.8, **line)
         axes.plot(x[partial], y[partial], style.marker, color=style.color, mfc="white")
     return handle
@@ -336,9 +352,11 @@ def _set_log_ticks(axis: Any, low: float, high: float) -> None:
         axis.set_major_locator(steps if high > 5 * low else ticker.MaxNLocator(5))
 
 
-def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> Any:
+def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Handles) -> Any:
     """Draw a heat map or contour plot, and return the artist to pass to `colorbar`."""
     low, high = chart.limits or _range_of_means(chart.panels)
+    if chart.kind == "raster":
+        return draw_raster(axes, chart, panel, high)
     rows, columns, cells = panel.grid()
     values = np.full((len(rows), len(columns)), math.nan)
     for cell, mark in cells.items():
@@ -346,15 +364,23 @@ def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> Any:
     if chart.kind == "contour":
         levels = ticker.MaxNLocator(20).tick_values(low, high)
         return axes.contourf(columns, rows, values, levels=levels)
+    norm = LogNorm(low, high) if panel.has_log_y and low > 0 else Normalize(low, high)
     digits = 2 if len(columns) > 7 else 3
     for (row, column), mark in cells.items():
         mean = values[row, column]
         text = f"{mean:,.0f}" if 10**digits - 0.5 <= abs(mean) < 1e6 else f"{mean:#.{digits}g}"
         text = escape_label(mark.note) if math.isnan(mean) else text.rstrip(".")
-        color = "white" if mean < (low + high) / 2 else "black"
+        if text.endswith("div."):
+            symbols["div.: diverged"] = Patch(color=_NO_VALUE_COLOR)
+        color = "white" if math.isfinite(mean) and norm(mean) < 0.5 else "black"
         axes.text(column, row, text, ha="center", va="center", color=color, fontsize="small")
+    dot: Any = {"marker": "o", "color": "black", "mfc": "white", "mew": 0.6, "ls": ""}
+    for series in panel.series:
+        for event in series.events:  # Put a dot in the corner of the cell.
+            axes.plot(columns.index(event.x) + 0.35, rows.index(series.name) + 0.33, **dot)
+            symbols[event.note] = Line2D([], [], **dot)
     _set_category_ticks(axes, columns, x_chars)
     axes.set_yticks(range(len(rows)), [escape_label(position_text(row)) for row in rows])
-    axes.set_facecolor("#dddddd")
+    axes.set_facecolor(_NO_VALUE_COLOR)
     edges = [np.arange(count + 1) - 0.5 for count in (len(columns), len(rows))]
-    return axes.pcolormesh(*edges, values, vmin=low, vmax=high)
+    return axes.pcolormesh(*edges, values, norm=norm)

@@ -46,7 +46,9 @@ def plotly_figure(chart: Chart) -> Spec:
         "shapes": [_reference_line(*item) for item in panel.references.items()],
         "height": 340 + 19 * legend_entries,
         "showlegend": legend_entries > 0,
-        "legend": {"orientation": "h", "x": 0, "y": 1.02, "yanchor": "bottom", "maxheight": 0.6},
+        # The legend is at the bottom, because Plotly's toolbar is at the top.
+        "legend": {"orientation": "h", "x": 0, "y": 0, "yref": "container", "maxheight": 0.6},
+        "modebar": {"bgcolor": "rgba(0,0,0,0)", "color": TEXT_COLOR, "activecolor": TEXT_COLOR},
         "hoverlabel": {"namelength": -1},
         "paper_bgcolor": "rgba(0,0,0,0)",
         "plot_bgcolor": "rgba(0,0,0,0)",
@@ -94,13 +96,11 @@ def _traces(chart: Chart, panel: Panel, series: Series) -> list[Spec]:
     y, low, high = np.array([[mark.mean, *panel.band(mark)] for mark in marks]).T
     traces: list[Spec] = []
     if (low < high).any():
-        # The band is the fill between two invisible lines. On a log axis, limit it to one decade
-        # below the mean, because its lower edge may be 0.
+        # The band is the fill between two invisible lines.
         edge = common | {"x": x, "mode": "lines", "line": {"width": 0}}
         edge |= {"showlegend": False, "hoverinfo": "skip"}
-        lower = np.maximum(low, y / 10) if panel.has_log_y else low
         fill = {"fill": "tonexty", "fillcolor": f"{style.color}2E"}  # 2E is 18% opacity.
-        traces += [edge | {"y": _json_values(lower)}, edge | fill | {"y": _json_values(high)}]
+        traces += [edge | {"y": _json_values(low)}, edge | fill | {"y": _json_values(high)}]
     dash = ",".join(f"{2 * length:g}px" for length in style.dashes) or "solid"
     mode = "lines" if chart.kind == "curve" and len(marks) > 3 else "lines+markers"
     line = {"color": style.color, "dash": dash, "width": 2}

@@ -24,7 +24,7 @@ from .summary import Summary
 EXHIBITS_FILE = "exhibits.json"
 
 Position = str | bool | int | float
-Kind = Literal["line", "bar", "scatter", "heatmap", "curve", "contour"]
+Kind = Literal["line", "bar", "paired", "scatter", "heatmap", "curve", "contour", "raster"]
 EMPTY_CELL = "\u2013"
 """The text of a table cell without a value."""
 
@@ -105,7 +105,7 @@ class Panel:
 
     Args:
         y: the label of the vertical axis.
-        log: whether the vertical axis is logarithmic.
+        log: whether the vertical axis, or the color scale of a heat map, is logarithmic.
         percent: whether the values are fractions that are labeled as percentages.
         ceiling: the largest value that the quantity can have, which bands do not exceed.
         references: the heights of dashed horizontal lines, by name.
@@ -137,8 +137,14 @@ class Panel:
         return low, math.inf if any(value > high for value in values) else high
 
     def band(self, mark: Mark) -> tuple[float, float]:
-        """Return a mark's band, clipped at 0 and at the ceiling unless the data cross them."""
+        """Return a mark's band, clipped at 0 and at the ceiling unless the data cross them.
+
+        On a logarithmic axis, a band that would reach far below all seeds ends at the lowest one.
+        """
         low, high = self._bounds
+        lowest = min((value for value in mark.values if 0 < value <= mark.mean), default=mark.mean)
+        if self.has_log_y and mark.band[0] < lowest / 2:
+            low = lowest
         return max(mark.band[0], low), min(mark.band[1], high)
 
     def grid(self) -> tuple[list[Any], list[Any], dict[tuple[int, int], Mark]]:
@@ -158,6 +164,7 @@ class Chart:
 
     Args:
         kind: "line" joins a few marks that have error bars. "curve" joins many, with a band.
+            "paired" is like "bar", but joins the values of each seed instead of drawing error bars.
         x: the label of the horizontal axes.
         value: the label of the color scale.
         log: whether the horizontal axes are logarithmic.
@@ -180,7 +187,12 @@ class Chart:
 
     @property
     def is_map(self) -> bool:
-        return self.kind in ("heatmap", "contour")
+        return self.kind in ("heatmap", "contour", "raster")
+
+    @property
+    def has_categories(self) -> bool:
+        """Whether even numbers on the horizontal axis are treated as categories."""
+        return self.kind in ("bar", "paired")
 
     @cached_property
     def names(self) -> list[Position]:
@@ -188,7 +200,7 @@ class Chart:
         return list(dict.fromkeys(series.name for panel in self.panels for series in panel.series))
 
     def is_categorical(self, panel: Panel) -> bool:
-        return self.kind == "bar" or any(isinstance(x, str) for x in panel.positions)
+        return self.has_categories or any(isinstance(x, str) for x in panel.positions)
 
     def has_log_x(self, panel: Panel) -> bool:
         is_numeric = not self.is_map and not self.is_categorical(panel)

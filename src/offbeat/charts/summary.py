@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+import statistics
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
@@ -35,3 +36,29 @@ class Summary:
         """Return "mean ± deviation" in a format such as ".2f", or the mean of a single seed."""
         spread = "" if math.isnan(self.deviation) else f" ± {self.deviation:{form}}"
         return f"{self.mean:{form}}{spread.removesuffix('%')}"
+
+
+def format_alike(summaries: Sequence[Summary], digits: int) -> list[str]:
+    """Format the values of one quantity with equally many decimals, unless they differ widely.
+
+    Their median gets `digits` significant digits, and one more if that reveals a deviation.
+    """
+    typical = statistics.median(
+        [abs(s.mean) for s in summaries if 1e-4 <= abs(s.mean) < 1e6] or [1]
+    )
+
+    def decimals(size: float) -> int:
+        return max(0, digits - 1 - math.floor(math.log10(size)))
+
+    half_unit = 0.5 * 10.0 ** -decimals(typical)
+    extra = any(half_unit / 10 <= each.deviation < half_unit for each in summaries)
+
+    def text(summary: Summary) -> str:
+        size = abs(summary.mean)
+        if size and not 1e-4 <= size < 1e6:
+            return summary.text(".3g")
+        # A value that is over 100 times larger or smaller than the median needs other decimals.
+        reference = min(max(typical, size / 100), 100 * size or typical)
+        return summary.text(f",.{decimals(reference) + extra}f")
+
+    return list(map(text, summaries))

@@ -180,7 +180,7 @@ class PublishedData(Section):
 class Figure(Section):
     """A chart of one part."""
 
-    kind: Literal["line", "bar", "scatter", "heatmap", "curve"] = "line"
+    kind: Literal["line", "bar", "paired", "scatter", "heatmap", "curve"] = "line"
     title: str = ""
     caption: str = ""
     of: Selector = {}

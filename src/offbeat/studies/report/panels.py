@@ -43,6 +43,9 @@ def chart_of(data: Measurements, figure: Figure) -> Chart:
         marks = _read_published(study, figure, figure.published, measures)
         panels += _arrange(data, figure, marks, published=True)
     source = f"Published values: {figure.published.source}." if figure.published else ""
+    setup = setup_caption(data, part)
+    if figure.kind in ("paired", "heatmap"):  # These have no error bars.
+        setup = setup.replace(" ± standard deviation", "")
     return Chart(
         kind=figure.kind,
         x=_axis_title(study, figure, figure.x),
@@ -52,7 +55,7 @@ def chart_of(data: Measurements, figure: Figure) -> Chart:
         discrete=x_axis is not None,
         limits=figure.limits,
         title=figure.title,
-        caption=" ".join(filter(None, [figure.caption, setup_caption(data, part), source])),
+        caption=" ".join(filter(None, [figure.caption, setup, source])),
     )
 
 
@@ -133,7 +136,7 @@ def _arrange(
                 )
                 for name, line in series.items()
             ],
-            log=bool({"y", measure} & set(figure.log)),
+            log=bool({"y", measure} & set(figure.log)) and figure.kind != "heatmap",
             group=origin,
             ceiling=100 if _multiplier(study, study.part_of(figure.of), measure) == 100 else None,
         )
