@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import matplotlib as mpl
 from matplotlib import pyplot
@@ -15,20 +15,22 @@ from matplotlib.figure import Figure
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
 from .charts.model import Chart, Exhibits
-from .report.publication import reject_run_options, saved_exhibits, select_figures
-from .report.runs.curves import chart_of
+from .report.publication import NOT_A_SWEEP, reject_run_options, saved_exhibits, select_figures
+from .report.runs.curves import FINAL_PREFIX, chart_of, final_chart
 from .report.runs.ranking import rankings
 from .report.runs.sources import Sources
 from .sweep import Rows
 
 if TYPE_CHECKING:
+    from .hogwild import ModelCollisions
     from .studies import StudyResult
 
 
 def plot(
-    results: Sources | Rows | StudyResult,
+    results: Sources | Rows | StudyResult | ModelCollisions,
     metrics: str | Sequence[str] | None = None,
     *,
+    kind: Literal["heatmap"] | None = None,
     x: str | None = None,
     xscale: Scale | None = None,
     yscale: Scale | None = None,
@@ -43,11 +45,14 @@ def plot(
 
     Args:
         results: a run, comparison, sweep or study, or its directory; or several runs, in a list
-            or by name.
-        metrics: one panel for each. Defaults to the main metric. A sweep takes one metric, and a
-            study or an analysis the name of one of its figures.
-        x: the horizontal axis of runs: "seconds" (the default), "samples", "epoch", "steps",
-            "bytes" or another metric.
+            or by name; or the result of `hogwild.count_collisions`.
+        metrics: one panel for each. Defaults to the main metric. If runs vary a numeric setting,
+            a name such as "final-loss" plots the final value against it. A study or an analysis
+            takes the name of one of its figures.
+        kind: "heatmap" draws a sweep over its first two numeric settings, with a panel for each
+            value of any others.
+        x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
+            metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
             factor of 50.
@@ -66,7 +71,7 @@ def plot(
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
-    chart = look.apply(_chart(results, names, x, target, labels, overlay=ax is not None))
+    chart = look.apply(_chart(results, names, kind, x, target, labels, overlay=ax is not None))
     if ax is not None:
         if len(chart.panels) > 1:
             raise ValueError(f"this figure has {len(chart.panels)} panels; call plot without ax")
@@ -83,6 +88,7 @@ def plot(
 def _chart(
     results: Any,
     metrics: Sequence[str] | None,
+    kind: Literal["heatmap"] | None,
     x: str | None,
     target: float | str | None,
     labels: Labels | None,
@@ -90,39 +96,47 @@ def _chart(
     overlay: bool,
 ) -> Chart:
     """Return the chart to draw: a ready-made one if the results have any, or else run curves."""
-    exhibits = _exhibits(results, metrics, {"x": x, "target": target})
+    figure_names = ["+".join(metrics)] if metrics else None
+    exhibits = _exhibits(results, figure_names, kind, {"x": x, "target": target})
     if exhibits is None:
         ranking, *others = rankings(results, target, labels=labels)
         if others:
             raise ValueError("these runs have different problems or splits; plot them separately")
-        return chart_of(
-            ranking, metrics or [ranking.target.metric], x or "seconds", overlay=overlay
-        )
+        if metrics and all(name.startswith(FINAL_PREFIX) for name in metrics):
+            return final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics])
+        return chart_of(ranking, metrics or [ranking.target.metric], x, overlay=overlay)
     if not exhibits.charts:
         raise ValueError("these results have no figures")
-    if metrics and len(metrics) > 1:
-        raise ValueError(
-            f"these results are plotted one figure at a time; got {', '.join(metrics)}"
-        )
     return next(iter(relabel_exhibits(exhibits, labels).charts.values()))
 
 
 def _exhibits(
-    results: Any, metrics: Sequence[str] | None, run_options: dict[str, object]
+    results: Any,
+    metrics: Sequence[str] | None,
+    kind: Literal["heatmap"] | None,
+    run_options: dict[str, object],
 ) -> Exhibits | None:
     """Return the ready-made charts and tables of a sweep, study or analysis, or None for runs.
 
     `run_options` are the arguments that apply only to runs. Setting one for other results raises.
     """
     if isinstance(results, Path | str):
-        return saved_exhibits([Path(results)], metrics, **run_options)
+        return saved_exhibits([Path(results)], metrics, kind, **run_options)
     if isinstance(results, Rows):
         reject_run_options(run_options)
-        return results.exhibits(metrics)
+        return results.exhibits(metrics, kind)
+    if kind is not None:
+        raise ValueError(NOT_A_SWEEP)
     # Avoid the slow import of `offbeat.studies`. If it is not loaded, no `StudyResult` exists.
     if (studies := sys.modules.get("offbeat.studies")) and isinstance(results, studies.StudyResult):
         from .studies.report.panels import study_charts
 
         reject_run_options(run_options)
         return select_figures(Exhibits(study_charts(results.data), {}), metrics)
+    hogwild = sys.modules.get("offbeat.hogwild")
+    if hogwild and isinstance(results, hogwild.ModelCollisions):
+        from .report.hogwild.models import collision_exhibits
+
+        reject_run_options(run_options)
+        return select_figures(collision_exhibits(results), metrics)
     return None

@@ -237,7 +237,7 @@ def test_the_common_time_defaults_to_the_end_of_the_shortest_run():
 
 def test_tables_are_split_to_fit_the_terminal_width():
     result = compare({"async": AsyncSGD()}, BRIEF, tune="none", seeds=(0, 1))
-    for width, count in ((130, 1), (80, 2), (60, 3)):
+    for width, count in ((130, 1), (80, 2), (50, 3)):
         tables = comparison_tables(result, width)
         assert len(tables) == count
         for table in tables:
@@ -416,7 +416,8 @@ def test_the_command_accepts_run_directories_and_rejects_invalid_arguments(
         ("table",): "no runs found in table",
         ("SGD", "--varying", "seed"): "--varying seed: expected NAME=VALUES",
         ("SGD", "--varying", "optimizer.lr=1,2"): "cannot vary optimizer.lr; it is tuned",
-        ("DPSGD", "--varying", "method.topology=Ring,Star"): "list each variant as a method",
+        ("SGD", "--varying", "method.local_steps=1,2"): "it is not a setting of SGD",
+        ("LocalSGD(local_steps=3)", "--varying", "method.local_steps=1,2"): "both varied and set",
         ("LARS", "lamb"): "use `offbeat compare AllReduceSGD --varying optimizer=LARS,LAMB`",
         ("DiLoCo", "Adam"): "use `offbeat compare DiLoCo --optimizer Adam`",
         ("SGD", "--tune", "best"): "tune must be one of",

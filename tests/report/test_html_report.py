@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 import json
 import shutil
 from base64 import b64decode
@@ -12,8 +13,10 @@ import pytest
 import torch
 from markupsafe import escape
 from playwright.sync_api import expect, sync_playwright
+from plotly.offline import get_plotlyjs
 
 from offbeat import Budget, Cluster, simulate
+from offbeat.charts.model import Chart, Mark, Panel, Series
 from offbeat.cli import main
 from offbeat.cluster import Fault
 from offbeat.compare import compare_runs
@@ -21,6 +24,7 @@ from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD, Stoch
 from offbeat.problems import LeastSquares
 from offbeat.report.html import find_runs, write_report
 from offbeat.report.html.arrays import bin_totals
+from offbeat.report.html.document import embed
 from offbeat.report.html.network import network_data
 from offbeat.report.html.staleness import gradient_owners
 from offbeat.report.html.timeline import timeline_data
@@ -343,6 +347,17 @@ def ranked(runs, tmp_path_factory):
     return write_report(made, tmp_path_factory.mktemp("ranked") / "r.html", target="loss=1")
 
 
+def test_the_toolbar_is_above_a_chart_and_its_legend_below(opened, tmp_path):
+    series = [Series(f"a long name, number {k}", [Mark(1, [k]), Mark(2, [1])]) for k in range(6)]
+    chart = embed(Chart(x="x", panels=[Panel(y="y", series=series)]))
+    page = f"<html data-ready><script>{get_plotlyjs()}</script><body>{chart}"
+    (tmp_path / "chart.html").write_text(page, "utf-8")
+    page = opened(500, path=tmp_path / "chart.html")
+    boxes = [page.locator(name).bounding_box() for name in (".modebar", ".xtitle", ".legend")]
+    for upper, lower in itertools.pairwise(boxes):
+        assert upper["y"] + upper["height"] <= lower["y"] + 1
+
+
 def test_report_opens_with_a_sortable_ranking(opened, ranked):
     page = opened(path=ranked)
     assert page.locator(".answer").inner_text() == (
@@ -508,11 +523,12 @@ def test_run_names_include_the_settings_that_differ():
     other = run_of(ADPSGD(), budget=Budget(samples=320))
     assert [entry.name for entry in named_runs([plain, slow, real, other])] == [
         "AsyncSGD, lr 0.1",
-        "AsyncSGD, slow {2: 4}, lr 0.03",
-        "AsyncSGD, slow {2: 4}, lr 0.03 (real)",
+        "AsyncSGD, worker 2 is 4\u00d7 slower, lr 0.03",
+        "AsyncSGD, worker 2 is 4\u00d7 slower, lr 0.03 (real)",
         "ADPSGD",
     ]
     assert [entry.name for entry in named_runs({"mine": real})] == ["mine (real)"]
+    assert named_runs({"mine (balanced)": real})[0].name == "mine (balanced, real)"
     assert [entry.name for entry in named_runs([slow, slow])] == ["AsyncSGD (1)", "AsyncSGD (2)"]
 
 

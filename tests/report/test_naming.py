@@ -3,17 +3,23 @@
 import csv
 import re
 import statistics
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
+from matplotlib.figure import Figure
 
+import offbeat
 from offbeat.charts.look import relabel_exhibits
 from offbeat.cli import main
+from offbeat.cluster import Constant
 from offbeat.compare import compare, compare_runs
-from offbeat.experiments.naming import group_runs
+from offbeat.experiments.naming import group_runs, value_key, value_label
 from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
+from offbeat.report.html.progress import progress_view
+from offbeat.report.html.summary import ranking_view
 from offbeat.report.publication import saved_exhibits
 from offbeat.report.runs.curves import final_exhibits
 from offbeat.report.runs.ranking import rankings
@@ -72,12 +78,100 @@ def test_run_names_show_the_setting_that_differs_even_if_it_has_its_default_valu
     assert ranking.table.setup.startswith("Method: DPSGD. ")
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "words"),
+    [
+        ("cluster.slow", "{}", "no slow workers"),
+        ("cluster.slow", "{0: 4.0, 3: 4}", "workers 0, 3 are 4\u00d7 slower"),
+        ("cluster.slow", "{1: 2, 2: 8}", "workers 1, 2 are 2\u00d7, 8\u00d7 slower"),
+        ("cluster.faults", "[{kind: crash, at: 1}, {at: 2}]", "faults: kind crash, at 1; at 2"),
+    ],
+)
+def test_mappings_are_put_into_words_except_in_the_names_of_folders(name, text, words):
+    assert value_label(name, text) == words
+    assert value_key(name, text) == f"{name.removeprefix('cluster.')} {text}"
+
+
+def test_batch_sizes_are_compared_in_epochs_unless_each_has_its_own_time():
+    base = simulated(small_experiment(SGD(), steps=2))
+
+    def run(size, seconds):
+        problem = replace(base.experiment.problem, batch_size=size)
+        cluster = replace(base.experiment.cluster, compute=Constant(seconds=seconds))
+        # A larger batch reaches the target in less time, but in more epochs.
+        made = with_losses(base, [4, 1], interval=1 / size, problem=problem, cluster=cluster)
+        made.metrics = [replace(row, epoch=k * size) for k, row in enumerate(made.metrics)]
+        return made
+
+    runs = [run(size, 0.01) for size in range(1, 7)]
+    (ranking,) = rankings(runs, "loss=2")
+    assert ranking.answer.startswith("SGD, batch size 1 reaches test loss 2 in 1.00 epochs.")
+    assert ranking.table.table().keys == [
+        "learning_rate",
+        "test_loss",
+        "f1",
+        "epochs_to_2",
+        "sent_mb",
+    ]
+    assert next(iter(progress_view(ranking)["axes"])) == "epoch"
+    assert [row["shown"] for row in ranking_view(ranking)["rows"]] == [True] * 6
+    axes = Figure().subplots()
+    offbeat.plot(runs, ax=axes)
+    assert axes.get_xlabel() == "epochs"
+    (ranking,) = rankings([run(1, 0.01), run(2, 0.02)], "loss=2")
+    assert "0.50 simulated seconds" in ranking.answer
+
+
+def test_tables_and_legends_show_runs_that_ended_off_their_training_loss():
+    base = simulated(small_experiment(SGD(), steps=2))
+
+    def run(train_loss, **settings):
+        budget = replace(base.experiment.budget, train_loss=0.2)
+        made = with_losses(base, [4, 1], budget=budget, **settings)
+        rows = [made.metrics[0], replace(made.metrics[1], train_loss=train_loss)]
+        return replace(made, metrics=rows, stop="train_loss")
+
+    (ranking,) = rankings([run(0.199), run(0.15, delay=2)])
+    table = ranking.table.table()
+    assert [row[1 + table.keys.index("training_loss")] for row in table.rows] == [
+        "0.1990",
+        "0.1500",
+    ]
+    assert "SGD, delay 2: the run ended at training loss 0.15, not at its target" in table.note
+    assert "training loss" in ranking_view(ranking)["columns"]
+    (chart,) = final_exhibits(ranking).charts.values()
+    assert "Final training loss: 0.150 to 0.199." in chart.caption
+    assert chart.caption.endswith("1 of 2 ended off the target.")
+
+
+@pytest.mark.slow
+def test_a_comparison_varies_a_setting_of_the_methods_that_have_it(capsys):
+    line = f"compare LocalSGD DiLoCo SGD --workers 2 --tune none {SMALL} --out out"
+    default = LocalSGD().local_steps
+    assert main([*line.split(), "--varying", f"method.local_steps=2,{default}"]) == 0
+    assert capsys.readouterr().err.count("outer settings of DiLoCo are untuned") == 1
+    (ranking,) = rankings("out")
+    steps = {
+        n: getattr(r.experiment.method, "local_steps", 0) for n, (r,) in ranking.groups.items()
+    }
+    assert steps == {
+        f"{name}, local steps {k}": k for name in ("LocalSGD", "DiLoCo") for k in (2, default)
+    } | {"SGD": 0}
+    (chart,) = final_exhibits(ranking).charts.values()
+    assert (chart.x, chart.names) == ("local steps", ["LocalSGD", "DiLoCo"])
+    assert main([*line.split(), "--varying", "method.outer_lr=0.7,1"]) == 2  # Another comparison.
+    assert "untuned" not in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
     line = f"compare AllReduceSGD --workers 1 --rates 0.01,0.1 --extend 0 {SMALL} --out out"
     varying = "--varying optimizer=LARS,LAMB --varying problem.batch_size=32,64"
     assert main([*line.split(), *varying.split(), "--trials", "3"]) == 0
-    assert "--trials has no effect with --tune grid" in capsys.readouterr().err
+    said = capsys.readouterr()
+    assert "--trials has no effect with --tune grid" in said.err
+    assert "compared in epochs" in said.out
+    assert not re.search(r"\bseconds\s|consensus| at [\d.]+ s", said.out)
     assert Path("out/final-accuracy.png").is_file()
     finals, trials = rows_of("out/comparison.csv"), rows_of("out/grid.csv")
     saved = compare_runs("out")
@@ -121,24 +215,27 @@ def test_the_grid_is_extended_to_the_best_learning_rate_of_each_optimizer():
 
 
 def test_a_sweep_shows_default_learning_rates_missed_targets_and_any_metric(capsys):
-    over = "--over optimizer=LARS,LAMB --over problem.batch_size=32,64 --budget.train_loss 0.01"
+    over = "--over optimizer=LARS(lr=1),LAMB --over problem.batch_size=32,64"
+    over += " --budget.train_loss 0.01"
     assert main(f"sweep --method SGD --workers 1 {over} {SMALL} --out out".split()) == 0
     said = capsys.readouterr().out
-    rates = "Learning rate: 1 for LARS (untuned default), 0.001 for LAMB (untuned default)."
-    assert rates in said
+    assert "Untuned default learning rate: 0.001 for LAMB. Add" in said
+    assert "\ntraining loss\n" in said
+    rates = "Learning rate: 1 for LARS, 0.001 for LAMB."
     assert "runs that fell short: missed the target" in said
     rows = rows_of("out/sweep.csv")
     assert rows[0]["stop"] == "sample budget reached before the target"
     exhibits = saved_exhibits([Path("out")], ["parameter_norm"])
-    (chart,), (table,) = exhibits.charts.values(), exhibits.tables.values()
-    assert (chart.kind, chart.x, chart.names) == ("line", "batch size", ["LARS", "LAMB"])
+    (chart,), (table, losses) = exhibits.charts.values(), exhibits.tables.values()
+    assert losses.title == "Final training loss"
+    assert (chart.kind, chart.x, chart.names) == ("line", "batch size", ["LARS(lr=1)", "LAMB"])
     first = chart.panels[0].series[0]
     assert [mark.mean for mark in first.marks] == [float(r["parameter_norm"]) for r in rows[:2]]
     assert [event.note for event in first.events] == ["a run missed the target"] * 2
     assert table.rows[0][1].endswith(", missed the target")
     assert f"128 samples or training loss 0.01, whichever comes first. {rates}" in table.note
-    for labels in (["a", "LAMB"], {"optimizer=LARS": "a"}):
-        (table,) = relabel_exhibits(exhibits, labels).tables.values()
+    for labels in (["a", "LAMB"], {"optimizer=LARS(lr=1)": "a"}):
+        table, _ = relabel_exhibits(exhibits, labels).tables.values()
         assert table.head == ["batch size", "a", "LAMB"]
 
 

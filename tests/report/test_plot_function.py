@@ -19,6 +19,7 @@ from offbeat.experiments.reaching import time_to_target
 from offbeat.experiments.scripts import script_run
 from offbeat.methods import SGD
 from offbeat.report.publication import export_results
+from offbeat.report.runs.ranking import rankings
 from offbeat.testing import simulated, small_experiment
 from tests.support.curves import with_losses
 
@@ -115,6 +116,8 @@ def test_series_differ_in_color_and_in_greyscale():
         ({"metrics": "bleu"}, "'bleu' was not recorded; choose from"),
         ({"labels": ["a", "b"]}, "expected 1 labels, for SGD; got 2"),
         ({"labels": {"Ring": "a"}}, "no series is named 'Ring'; choose from SGD"),
+        ({"metrics": "final-loss"}, "needs runs that form a grid over a numeric setting"),
+        ({"kind": "heatmap"}, "only a sweep can be drawn as a heat map"),
         ({"yscale": "logit"}, "choose linear or log"),
         ({"size": "3x2"}, "size is '3x2'; expected two numbers"),
         ({"ax": [None, None]}, "ax is of type list; pass one Axes"),
@@ -141,6 +144,12 @@ def test_a_run_with_only_a_training_loss_is_reported_and_exported(base, tmp_path
     assert "training loss" in offbeat.compare_runs(tmp_path)._repr_html_()
 
 
+def test_a_loss_gap_of_rounding_error_is_shown_as_zero(base):
+    rows = [dataclasses.replace(row, extra={"loss_gap": -1.449e-09}) for row in base.metrics]
+    (ranking,) = rankings(dataclasses.replace(base, metrics=rows))
+    assert ranking.table.columns["loss_gap"].cells[0][0] == "0.0000"
+
+
 def test_runs_of_one_script_share_figures_and_are_named_by_what_differs(
     base, tmp_path, monkeypatch
 ):
@@ -165,9 +174,8 @@ def test_runs_of_one_script_share_figures_and_are_named_by_what_differs(
     ]
     with pytest.raises(ValueError, match="different problems"):
         offbeat.plot([*runs, job("other.py")])
-    assert "offbeat run --config" not in offbeat.write_report(runs, tmp_path / "r").read_text(
-        "utf-8"
-    )
+    page = offbeat.write_report(runs, tmp_path / "r").read_text("utf-8")
+    assert not any(text in page for text in ("offbeat run --config", "seed 0", "seed: 0"))
     for k, run in enumerate(runs):
         run.save(tmp_path / str(k))
     (path,) = export_results(tmp_path, "latex", tmp_path / "out", target="loss=2")

@@ -16,7 +16,7 @@ from offbeat.cli import main
 from offbeat.cli.output import summary_lines
 from offbeat.experiments.runs import load_run
 from offbeat.methods import DPSGD, SGD
-from offbeat.report.publication import export_results
+from offbeat.report.publication import export_results, saved_exhibits
 from offbeat.sweep import sweep
 from offbeat.testing import small_experiment
 from offbeat.topology import Complete, Ring
@@ -112,7 +112,7 @@ def test_a_sweep_exports_its_pivot_table():
     )
     table = Path("latex", *export("out", "latex")).read_text("utf-8")
     table = re.sub(r"\\phantom{.*?}", "", table)
-    assert f"0.1 & {rows[0].loss:.3g} & {rows[1].loss:.3g}" in table
+    assert f"0.1 & {rows[0].loss:.4f} & {rows[1].loss:.4f}" in table
     assert "1e+30 & diverged & diverged" in table
     saved = Path("out/sweep.csv")
     saved.write_text(saved.read_text("utf-8").replace(",0.1,", ",1E-01,"), "utf-8")
@@ -141,13 +141,27 @@ def test_bands_stay_within_the_range_of_a_metric(values, percent, band):
     assert [trace["y"][0] for trace in plotly_figure(chart)["data"][:2]] == pytest.approx(band)
 
 
+def test_an_error_bar_on_a_logarithmic_axis_ends_at_the_lowest_seed_instead_of_zero():
+    marks = [Mark(1, [2, 3, 400]), Mark(2, [10, 12])]
+    panel = Panel(y="top Hessian eigenvalue", series=[Series("", marks)], log=True)
+    assert [panel.band(mark)[0] for mark in marks] == pytest.approx([2, 11 - 2**0.5])
+    (axes,) = draw(Chart(x="", panels=[panel])).axes
+    assert 1 < axes.get_ylim()[0] < 2
+    assert axes.get_ylabel() == "top Hessian eigenvalue\n(log scale)"
+
+
 def test_an_analysis_exports_each_figure():
     options = "--method SGD --workers 1 --problem.hidden 2 --budget.samples 32 --out run"
     assert main(["simulate", *options.split()]) == 0
     options = "--measures [eigenvalues,surface] --samples 16 --eigenvalues 2 --out out"
     assert main(["analyze", "run", *options.split()]) == 0
     assert export("out", "svg") == ["1-largest-hessian-eigenvalues.svg", "2-sgd.svg"]
-    assert "top Hessian eigenvalue & " in Path("latex", *export("out", "latex")).read_text("utf-8")
+    table = Path("latex", *export("out", "latex")).read_text("utf-8")
+    assert "top Hessian eigenvalue & " in table
+    assert "final test accuracy" in table
+    for text in (chart.caption for chart in saved_exhibits([Path("out")], None).charts.values()):
+        assert text.startswith(("Hessian eigenvalues are", "Loss on a plane"))
+        assert "Sensitivity" not in text
 
 
 @pytest.mark.parametrize(
@@ -162,6 +176,7 @@ def test_an_analysis_exports_each_figure():
         ("other", "export out --format pdf --size big", "such as 3.3x2.5"),
         ("other", "export out --format pdf --size 0x2", "1 to 40 inches"),
         ("exhibits.json", "export out --format pdf --x epoch", "only to runs"),
+        ("other", "export out --format pdf --kind heatmap", "only a sweep"),
         ("other", "report out --out r.pdf", "offbeat export out --format pdf"),
     ],
 )

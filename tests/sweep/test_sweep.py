@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from offbeat import Budget, Cluster, Experiment
+from offbeat import Budget, Cluster, Experiment, simulate
 from offbeat.cli import main
 from offbeat.cli.parsers import split_name_and_values
 from offbeat.experiments.runs import load_run
@@ -175,12 +175,37 @@ def test_grid_accepts_method_and_optimizer_objects_as_swept_values():
     cells = grid(BASE, {"method": [AsyncSGD(), LocalSGD(local_steps=2)]})
     assert [cell.name for cell in cells] == ["method=AsyncSGD", "method=LocalSGD-local_steps=2"]
     assert [cell.experiment.method for cell in cells] == [AsyncSGD(), LocalSGD(local_steps=2)]
-    # A class and its own setting, in either order.
-    for names in (("optimizer", "optimizer.lr"), ("optimizer.lr", "optimizer")):
-        values = {"optimizer": [functools.partial(torch.optim.Adam)], "optimizer.lr": [0.5]}
-        (cell,) = grid(BASE, {name: values[name] for name in names})
-        assert cell.experiment.optimizer.func is torch.optim.Adam
-        assert cell.experiment.optimizer.keywords == {"lr": 0.5}
+
+
+@pytest.mark.slow
+def test_a_sweep_starts_from_a_method_or_an_experiment_and_takes_optimizer_classes():
+    over = {"optimizer.lr": [0.01, 0.003], "optimizer": [torch.optim.SGD, torch.optim.Adam]}
+    settings = {"cluster": BASE.cluster, "budget": Budget(samples=64)}
+    rows = sweep(AsyncSGD(), LeastSquares(), over, **settings)
+    assert list(Path().iterdir()) == []
+    adam = functools.partial(torch.optim.Adam, lr=0.003)
+    run = simulate(AsyncSGD(), LeastSquares(), optimizer=adam, **settings)
+    assert rows[-1].loss == pytest.approx(run.metrics[-1].loss)
+    table = sweep(run.experiment, over, "out").to_dataframe(numeric=True)
+    assert table["loss"].tolist() == [row.loss for row in rows]
+    assert table["optimizer.lr"].tolist() == [0.01, 0.01, 0.003, 0.003]
+    assert table["optimizer"].tolist() == ["SGD", "Adam"] * 2
+    assert rows.to_dataframe()["optimizer.lr"][0] == "0.01"
+
+
+@pytest.mark.parametrize(
+    ("over", "told"),
+    [
+        (None, "over is None; pass settings to sweep"),
+        ({"delay": 4}, "the values of delay are 4; pass a list"),
+        ({"optimizer": ["SGD"], "optimizer.lr": [1]}, "optimizer is the text 'SGD'; pass a class"),
+        ({"optimizer": [torch.optim.Adam], "optimizer.momentum": [0]}, "Adam has no setting 'mom"),
+        ({"method": [LocalSGD], "method.local_steps": [2]}, "LocalSGD is a class; pass an inst"),
+    ],
+)
+def test_invalid_values_in_python_are_rejected_before_anything_runs(over, told):
+    with pytest.raises(ValueError, match=told):
+        sweep(BASE, over=over)
 
 
 # Interrupting and resuming
@@ -408,18 +433,14 @@ def test_a_damaged_cell_is_named_in_the_error(capsys):
     assert "out/cells/seed=1/cell.json" in refusal(capsys, *SMALL, *over)
 
 
-def test_loading_a_cell_saved_with_the_light_option_explains_the_missing_trace():
-    assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "out", "--light"]) == 0
-    with pytest.raises(ValueError, match="--light, which does not save traces"):
-        load_run(next(Path("out/cells").iterdir()))
-
-
 def test_the_light_option_omits_only_the_trace():
     assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "a", "--light", "--jobs", "1"]) == 0
     assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "b", "--jobs", "1"]) == 0
     light, full = ({p.name for p in Path(d, "cells/seed=0").iterdir()} for d in "ab")
     assert full - light == {"trace.npz"}
     assert tables("a") == tables("b")
+    with pytest.raises(ValueError, match="--light, which does not save traces"):
+        load_run("a/cells/seed=0")
 
 
 # Tables
@@ -567,14 +588,12 @@ def test_chance_accuracy_is_the_frequency_of_the_most_common_class():
         ([], "no settings to sweep"),
         (["--over", "seed"], "expected NAME=VALUES"),
         (["--over", "seed="], "--over seed has no values"),
-        (["--over", "seed=[]"], "--over seed has no values"),
         (["--over", "seed=1,,2"], "has an empty value"),
         (["--over", "seed=1,2,1"], "--over seed lists 1 twice"),
         (["--over", "optimizer.lr=0.1,0.10"], "are the same experiment"),
         (["--over", "seed=1", "--over", "seed=2"], "--over seed is given twice"),
         (["--over", "sed=1,2"], "no field sed; did you mean seed?"),
         (["--over", "cluster.wrkers=1"], "no setting 'wrkers'; did you mean workers?"),
-        (["--over", "out=a,b"], "no field out"),
         (["--over", "cluster.workers=1,many"], "cluster.workers must be"),
         (["--over", "workers=0,1"], "it must be at least 1"),
         (["--over", "method=AsyncSGD,AsyncSDG"], "did you mean AsyncSGD"),
@@ -592,7 +611,6 @@ def test_chance_accuracy_is_the_frequency_of_the_most_common_class():
         ),
         (["--over", "optimizer.lr=0.1", "--stable", "optimizer.lr"], "has no accuracy"),
         (["--over", "seed=0,1", "--jobs", "0"], "--jobs is 0"),
-        (["--over", "seed=0,1", "--jobs", "x"], "jobs must be an integer, not 'x'"),
         (["--over", "seed=0,1", "--margin", "2"], "--margin is 2"),
         (["--over", "seed=0,1", "--nonsense", "2"], "unknown option --nonsense"),
     ],

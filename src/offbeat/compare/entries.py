@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from ..charts.summary import Summary
@@ -116,6 +116,7 @@ class Entry:
             "samples": last.samples,
             "seconds_to_target": reached.seconds if reached else math.nan,
             "samples_to_target": reached.samples if reached else math.nan,
+            "epochs_to_target": reached.epoch if reached else math.nan,
             "bytes": last.bytes,
             "staleness_mean": float(staleness.mean()) if len(staleness) else 0.0,
             "staleness_max": int(staleness.max()) if len(staleness) else 0,
@@ -148,11 +149,15 @@ class Entry:
         return sum(self.goal.first(run) is not None for run in self.runs)
 
 
+def tuned_settings(entries: Iterable[Entry]) -> list[str]:
+    """Return the settings that names omit: those that were tuned, if others were varied."""
+    return [name for entry in entries if entry.key for name in (LR_SETTING, *entry.tuned)]
+
+
 def entry_names(entries: Sequence[Entry]) -> list[str]:
     """Return the name of each entry in tables and legends."""
     with_runs = [entry for entry in entries if entry.runs]
-    # If settings were varied, names show those settings and omit the tuned learning rate.
-    tuned = [LR_SETTING] if any(entry.key for entry in entries) else []
+    tuned = tuned_settings(entries)
     groups = group_runs(
         [e.runs[0] for e in with_runs], [e.label for e in with_runs], tuned=tuned, by_problem=False
     )

@@ -100,7 +100,8 @@ def compare(
             `{"method.local_steps": [4, 16], "optimizer.momentum": [0, 0.9]}`. A method that lacks
             a setting gets a finer grid of learning rates, so that all have equally many trials.
         varying: settings to compare, such as `{"optimizer": [LARS, LAMB], "problem.batch_size":
-            [64, 256]}`. Each method is tuned and reported for every combination.
+            [64, 256]}` or `{"method.local_steps": [1, 4]}`. Each method is tuned and reported for
+            every combination of the settings that it has.
 
     Raises:
         ValueError: if a setting is invalid or the target's metric is not recorded.
@@ -216,7 +217,7 @@ class _ComparisonRunner:
         trials, outcomes = self._trials[name], self._outcomes[name]
         return Entry(
             label=candidate.label,
-            key=name if candidate.values else "",
+            key=name if any(each.values for each in self._plan.entries.values()) else "",
             varied=tuple(candidate.values),
             family=candidate.method.family,
             rate=rate,

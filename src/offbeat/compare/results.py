@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Table
-from ..experiments.curves import main_metric, plot_curves, recorded_columns
+from ..experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
 from .entries import Entry as Entry
@@ -66,7 +66,8 @@ class Comparison:
             parts.append(f"target={str(self.goal)!r}")
         always_reached = [e for e in self.entries if e.runs and e.reached == len(e.runs)]
         if always_reached:
-            fastest = min(always_reached, key=lambda entry: entry.mean()["seconds_to_target"])
+            column = self.summary.to_target
+            fastest = min(always_reached, key=lambda entry: entry.mean()[column])
             parts.append(f"fastest={fastest.key or fastest.label!r}")
         if self.interrupted:
             parts.append("interrupted=True")
@@ -152,17 +153,19 @@ class Comparison:
         self,
         metric: str | Sequence[str] | None = None,
         *,
-        x: str = "seconds",
+        x: str | None = None,
         ax: Axes | None = None,
     ) -> Axes:
         """Plot each method's mean over seeds with a band of one standard deviation.
 
         Args:
             metric: one or more columns of metrics.csv. Defaults to the target's metric.
-            x: the horizontal axis: "seconds", "samples", "epoch", "steps" or "bytes".
+            x: the horizontal axis: "seconds", "samples", "epoch", "steps" or "bytes". Defaults to
+                seconds, or to epochs if simulated times ignore the batch size.
             ax: the Matplotlib axes to draw on. Defaults to a new figure.
         """
         targets = {self.metric: self.target} if self.has_target else {}
+        x = x or progress_axis(run for entry in self.entries for run in entry.runs)
         return plot_curves(self.runs, metric or self.measure, x, ax, targets)
 
     @property

@@ -9,15 +9,16 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product, starmap
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..core.method import Method
 from ..experiments.experiment import Experiment
-from ..experiments.naming import LR_SETTING, value_label
+from ..experiments.naming import LR_SETTING, value_key
 from ..experiments.overrides import replaced
 from ..util.labels import label, optimizer_class
 
@@ -27,7 +28,7 @@ Space = dict[str, list[Any]]
 """The values to try for each tuned setting."""
 MISSING = object()
 _NOT_VARIABLE = {
-    "method": "list each variant as a method, such as 'DPSGD(topology=Complete)'",
+    "method": "list the methods themselves, or vary a setting such as method.local_steps",
     LR_SETTING: "it is tuned, so list its values as rates",
     "seed": "results are averaged over the seeds, so list its values as seeds",
     "evaluate_on": "it tunes on the validation set and reports on the test set",
@@ -35,13 +36,15 @@ _NOT_VARIABLE = {
 """The settings that cannot be varied, with the advice for the error message."""
 
 
-class Variant(Protocol):
-    """An experiment, and its value of each varied setting as text."""
+class Variant(NamedTuple):
+    """One combination of the varied settings, with the value of each as text.
 
-    @property
-    def values(self) -> Mapping[str, str]: ...
-    @property
-    def experiment(self) -> Experiment: ...
+    `experiment` has all but the `method_settings`, which apply to each method that has them.
+    """
+
+    values: Mapping[str, str]
+    experiment: Experiment
+    method_settings: Settings = ()
 
 
 Varying = Mapping[str, Sequence[Any]] | Sequence[Variant]
@@ -65,30 +68,59 @@ def build_candidates(
     Raises:
         ValueError: if a setting cannot be varied, or its values are invalid.
     """
-    names = list(varying if isinstance(varying, Mapping) else varying[0].values)
-    check_varied(names)
     if isinstance(varying, Mapping):
-        for name, values in varying.items():
-            _require_distinct(name, values)
-        combinations = [tuple(zip(names, row, strict=True)) for row in product(*varying.values())]
+        check_varied(varying)
+        shared = {name: v for name, v in varying.items() if not name.startswith("method.")}
         variants = [
-            (settings_as_text(settings), replaced(experiment, dict(settings)))
-            for settings in combinations
+            Variant(settings_as_text(settings), replaced(experiment, dict(settings)))
+            for settings in _combinations(shared)
         ]
-    else:
-        variants = [(variant.values, variant.experiment) for variant in varying]
+        varying = with_method_settings(
+            variants, {n: varying[n] for n in varying if n not in shared}
+        )
     by_key: dict[str, Candidate] = {}
-    for name, method in methods.items():
-        for value_texts, varied_experiment in variants:
-            key = ", ".join([name, *starmap(value_label, value_texts.items())])
-            by_key[key] = Candidate(name, method, value_texts, varied_experiment)
+    for (name, method), variant in product(methods.items(), varying):
+        candidate = _apply_variant(name, method, variant)
+        by_key[", ".join([name, *starmap(value_key, candidate.values.items())])] = candidate
+    for setting in varying[0].values:
+        if not any(setting in candidate.values for candidate in by_key.values()):
+            raise ValueError(f"cannot vary {setting}; it is not a setting of {', '.join(methods)}")
     return by_key
+
+
+def with_method_settings(
+    variants: Sequence[Variant], values: Mapping[str, Sequence[Any]]
+) -> list[Variant]:
+    """Combine each variant with all `values` of settings such as "method.local_steps"."""
+    return [
+        Variant({**variant.values, **settings_as_text(settings)}, variant.experiment, settings)
+        for variant, settings in product(variants, _combinations(values))
+    ]
+
+
+def _combinations(values: Mapping[str, Sequence[Any]]) -> list[Settings]:
+    for name, listed in values.items():
+        _require_distinct(name, listed)
+    return [tuple(zip(values, row, strict=True)) for row in product(*values.values())]
+
+
+def _apply_variant(name: str, method: Method, variant: Variant) -> Candidate:
+    """Return the method with those of a variant's settings that it has."""
+    values = dict(variant.values)
+    for setting, value in variant.method_settings:
+        if get_method_setting(method, setting) is MISSING:
+            del values[setting]
+        elif re.search(rf"\b{setting.rpartition('.')[2]}=", name):
+            raise ValueError(f"{setting} is both varied and set in {name}; remove one of them")
+        else:
+            method = replace_nested(method, setting.removeprefix("method."), value)
+    return Candidate(name, method, values, variant.experiment)
 
 
 def check_varied(names: Iterable[str]) -> None:
     """Raise ValueError for a setting that a comparison sets itself."""
     for name in names:
-        if advice := _NOT_VARIABLE.get(name) or _NOT_VARIABLE.get(name.partition(".")[0]):
+        if advice := _NOT_VARIABLE.get(name):
             raise ValueError(f"a comparison cannot vary {name}; {advice}")
 
 

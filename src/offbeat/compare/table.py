@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ..charts.model import EMPTY_CELL, Table
-from ..charts.summary import Summary
+from ..charts.summary import Summary, format_alike
 from ..experiments.curves import (
+    EPOCHS_NOTE,
     PERCENT_METRICS,
     PROGRESS_COLUMNS,
+    budget_miss,
     extra_metric_names,
     failure_label,
     metric_label,
+    progress_axis,
     recorded_columns,
 )
 from ..experiments.description import has_staleness
-from ..experiments.naming import setting_label
+from ..experiments.naming import setting_label, value_words
 from ..experiments.outcome import shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
@@ -28,6 +30,8 @@ from .target import Target
 GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
 BASELINES = ("AllReduceSGD", "SGD")
 """Default baselines, in order of preference. Without either, the first method is used."""
+FORMATS = {"loss_gap": "z.4f"}
+"""Fixed formats of metrics. A script's gap to another method is often only rounding error."""
 
 Cell = tuple[str, float]
 """A table cell's text and sort value. If the value is NaN, a numeric text is used to sort."""
@@ -56,6 +60,9 @@ class ResultsTable:
         columns: every column, by the name that selects it.
         own: the names of the metrics that the problem or method added, other than `measure`.
         varying: the names of the settings that were tuned or allowed to differ.
+        stopped_at: ["train_loss"] if a budget has a training loss, and otherwise [].
+        axis: what progress is measured in: "seconds", or "epoch" if times are not comparable.
+        to_target: the name of the column with the seconds or epochs to the target.
     """
 
     def __init__(
@@ -70,6 +77,9 @@ class ResultsTable:
         self.entries, self.measure, self.split = entries, measure, split
         self.goal, self.seconds = goal, seconds
         self.runs = [run for entry in entries for run in entry.runs]
+        self.axis = progress_axis(self.runs)
+        self.to_target = "seconds_to_target" if self.axis == "seconds" else "epochs_to_target"
+        self.stopped_at = ["train_loss"] * any(r.description.stops_at_loss for r in self.runs)
         self._summaries = [entry.summaries() for entry in entries]
         self.baseline = _choose_baseline(entries, baseline)
         last_rows = [final_metrics(run) for run in self.runs if run.metrics]
@@ -81,9 +91,8 @@ class ResultsTable:
         self.columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
         for name in self.varying:
-            self.columns[name] = Column(
-                setting_label(name), [(e.varying.get(name, EMPTY_CELL), math.nan) for e in entries]
-            )
+            texts = [value_words(name, e.varying.get(name, EMPTY_CELL)) for e in entries]
+            self.columns[name] = Column(setting_label(name), [(text, math.nan) for text in texts])
 
     def nonempty_columns(self, *names: str) -> list[str]:
         """Return the given names whose columns exist and are not empty."""
@@ -103,10 +112,10 @@ class ResultsTable:
         if unknown := set(columns or ()) - self.columns.keys():
             name = next(iter(unknown))
             raise ValueError(f"unknown column {name!r}; choose from {', '.join(self.columns)}")
-        main_columns = ["lr", self.measure, "loss", *self.own]
+        main_columns = ["lr", self.measure, "loss", *self.stopped_at, *self.own]
         if any(entry.reached for entry in self.entries):
-            main_columns.append("seconds_to_target")
-            if len(self.entries) > 1:
+            main_columns.append(self.to_target)
+            if len(self.entries) > 1 and self.axis == "seconds":
                 main_columns.append("speedup")
         # The varied settings follow the method's label, and identify a row together with it.
         key_columns = self.varying if self._has_repeated_labels or not columns else []
@@ -125,6 +134,8 @@ class ResultsTable:
         sentences = [self.setup, self.seeds_note, *(f"{note}." for note in self.shortfall_notes)]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
             sentences += [f"Target: {self.goal.describe(self.split)}.", *target_notes]
+        if self.axis != "seconds" and self.to_target in names:
+            sentences.append(EPOCHS_NOTE.partition(" To ")[0])
         if "speedup" in names:
             sentences.append(f"Speedups refer to {self.baseline.label}.")
         if "*" in cell_text:
@@ -151,14 +162,14 @@ class ResultsTable:
 
     @property
     def shortfall_notes(self) -> list[str]:
-        """A note for each entry with a run that fell short of its budget or target."""
+        """A note for each entry with a run that did not end at its budget or target."""
         labels = [entry.label for entry in self.entries]
         names = entry_names(self.entries) if self._has_repeated_labels else labels
         return [
             note
             for name, entry in zip(names, self.entries, strict=True)
             if not entry.error
-            for note in shortfall_note(name, [run.shortfall for run in entry.runs])
+            for note in shortfall_note(name, list(map(budget_miss, entry.runs)))
         ]
 
     @property
@@ -219,12 +230,13 @@ class ResultsTable:
             # A replay follows the order of events, not their times.
             return run.seconds > 0 and run.mode != "replay" and len(run.trace.gradients) > 0
 
+        megabytes = [Summary([self.summary(entry, "bytes").mean / 1e6]) for entry in self.entries]
         return {
             "lr": Column("learning rate", list(map(_rate_cell, self.entries))),
             "seconds": column("seconds", "seconds", "{:,.3f}".format),
             "samples": column("samples", "samples", "{:,.0f}".format, has_samples),
             "steps": column(metric_label("steps", self.split), "steps", "{:,.0f}".format),
-            "sent": column("sent (MB)", "bytes", _format_megabytes),
+            "sent": Column("sent (MB)", _number_cells(megabytes, 3)),
             "staleness_mean": column("staleness mean", "staleness_mean", "{:.1f}".format, is_stale),
             "staleness_max": column("staleness max", "staleness_max", "{:.0f}".format, is_stale),
             "idle": column("idle share", "idle_share", "{:.0%}".format, is_timed),
@@ -240,14 +252,20 @@ class ResultsTable:
     def _target_columns(self) -> dict[str, Column]:
         if self.goal is None:
             return {}
+        threshold = self.goal.threshold
 
-        def seconds(entry: Entry) -> Cell:
-            summary = self.summary(entry, "seconds_to_target")
-            reached, seeds = len(summary.finite.values), len(entry.runs)
-            if not reached:
-                return "not reached", math.nan
-            text = format_duration(summary) if reached == seeds else f"{reached} of {seeds} seeds"
-            return text, summary.mean
+        def duration(unit: str) -> Column:
+            summaries = [self.summary(entry, f"{unit}_to_target") for entry in self.entries]
+            shortest = min((each.mean for each in summaries if each.mean > 0), default=1)
+
+            def cell(entry: Entry) -> Cell:
+                summary = self.summary(entry, f"{unit}_to_target")
+                reached, seeds = len(summary.finite.values), len(entry.runs)
+                if reached < seeds:
+                    return f"{reached} of {seeds} seeds" if reached else "not reached", math.nan
+                return format_duration(summary, shortest), summary.mean
+
+            return self._column(f"{unit} to {threshold}", cell)
 
         def samples(entry: Entry) -> Cell:
             summary = self.summary(entry, "samples_to_target")
@@ -259,8 +277,9 @@ class ResultsTable:
 
         unit = metric_label("samples", self.split)
         return {
-            "seconds_to_target": self._column(f"seconds to {self.goal.threshold}", seconds),
-            "samples_to_target": self._column(f"{unit} to {self.goal.threshold}", samples),
+            "seconds_to_target": duration("seconds"),
+            "epochs_to_target": duration("epochs"),
+            "samples_to_target": self._column(f"{unit} to {threshold}", samples),
             "speedup": self._column("speedup", speedup),
         }
 
@@ -289,28 +308,21 @@ def _choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
     return next(iter([*requested, *preferred, *with_runs, *entries]))
 
 
-def format_duration(seconds: Summary) -> str:
-    """Format seconds with two decimals, or more if two significant digits need them."""
-    decimals = 1 - math.floor(math.log10(seconds.mean)) if 0 < seconds.mean < 0.1 else 2
-    return seconds.text(f".{decimals}f")
+def format_duration(duration: Summary, shortest: float) -> str:
+    """Format with two decimals, or more if two significant digits of `shortest` need them."""
+    decimals = 1 - math.floor(math.log10(shortest)) if 0 < shortest < 0.1 else 2
+    return duration.text(f".{decimals}f")
 
 
 def _metric_cells(metric: str, column: Sequence[Summary]) -> list[Cell]:
-    """Format a metric with equally many decimals in each row, unless magnitudes differ widely."""
-    typical = statistics.median([abs(s.mean) for s in column if 1e-4 <= abs(s.mean) < 1e6] or [1])
+    if (form := ".1%" if metric in PERCENT_METRICS else FORMATS.get(metric)) is None:
+        return _number_cells(column, 4)
+    return [_BLANK if math.isnan(each.mean) else (each.text(form), each.mean) for each in column]
 
-    def text(stats: Summary) -> str:
-        if metric in PERCENT_METRICS:
-            return stats.text(".1%")
-        if stats.mean and not 1e-4 <= abs(stats.mean) < 1e6:
-            return stats.text(".3g")
-        # Use the decimals that give the column's median four digits, after clamping that median
-        # to within a factor of 100 of this value.
-        reference = min(max(typical, abs(stats.mean) / 100), 100 * abs(stats.mean) or typical)
-        decimals = max(0, 3 - math.floor(math.log10(reference)))
-        return stats.text(f",.{decimals}f")
 
-    return [_BLANK if math.isnan(stats.mean) else (text(stats), stats.mean) for stats in column]
+def _number_cells(column: Sequence[Summary], digits: int) -> list[Cell]:
+    texts = zip(format_alike(column, digits), column, strict=True)
+    return [_BLANK if math.isnan(each.mean) else (text, each.mean) for text, each in texts]
 
 
 def _rate_cell(entry: Entry) -> Cell:
@@ -318,10 +330,6 @@ def _rate_cell(entry: Entry) -> Cell:
         return "interrupted" if entry.error == "interrupted" else "failed", math.nan
     star = "*" if entry.at_edge else ""
     return _BLANK if math.isnan(entry.rate) else (f"{entry.rate:g}{star}", entry.rate)
-
-
-def _format_megabytes(count: float) -> str:
-    return format(count / 1e6, ".2g" if 0 < count < 1e6 else ",.1f")
 
 
 def _format_seconds(seconds: float) -> str:

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 from ..charts.look import Look
 from ..charts.model import Chart, Mark, Panel, Series
 from ..charts.summary import Summary
-from .description import SCRIPT_SPLIT
+from .config_diff import settings
+from .description import SCRIPT_SPLIT, default_of
 from .metrics import Metrics, ceiling_of, higher_is_better
-from .outcome import History, summarize_labels
+from .outcome import History, Shortfall, off_target_note, summarize_labels
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -37,6 +38,14 @@ DIAGNOSTIC_METRICS = (
 
 UNMEASURED_MODES = ("simulated", "predicted")
 """The modes of runs whose times were not measured."""
+
+OFF_TARGET = "ended off the target"
+"""The label of a run that met its budget's target, but whose final model is not at that target."""
+EPOCHS_NOTE = (
+    "A simulated gradient takes equally long at every batch size, so runs are compared in epochs. "
+    "To compare times, run each batch size with its own cluster.compute.seconds, and report the "
+    "results together."
+)
 
 _MEASURED_ON_SPLIT = ("loss", "accuracy", "perplexity", "bleu")
 _DISPLAY_NAMES = {
@@ -82,14 +91,32 @@ def metric_label(metric: str, split: str = "") -> str:
     return f"{split} {name}" if split and metric in _MEASURED_ON_SPLIT else name
 
 
+def progress_axis(runs: Iterable[History]) -> str:
+    """Return "seconds", or "epoch" if a simulated gradient takes as long at several batch sizes."""
+    sizes_by_time: dict[str, set[object]] = {}
+    for run in runs:
+        if run.mode == "simulated" and "epoch" in recorded_columns(run.metrics[-1:]):
+            flat = settings(run.description.config)
+            size = flat.get("problem.batch_size") or default_of(flat, "problem.batch_size")
+            times = [value for name, value in flat.items() if name.startswith("cluster.compute")]
+            sizes_by_time.setdefault(repr(times), set()).add(size)
+    return "epoch" if any(len(sizes) > 1 for sizes in sizes_by_time.values()) else "seconds"
+
+
+def budget_miss(run: History) -> Shortfall | None:
+    """Return a run's shortfall, or else where it ended if that was off its target."""
+    note = off_target_note(run)
+    return Shortfall(OFF_TARGET, note) if note else run.shortfall
+
+
 def failure_label(runs: Sequence[History]) -> str:
     """Return a phrase such as "diverged" or "1 of 3 never updated", or "" if all ended well."""
     errors = [run.error for run in runs if run.error]
     word = "diverged" if all(error.startswith("diverged") for error in errors) else "failed"
     labels: list[str | None] = []
     for run in runs:
-        if run.shortfall:  # It ended without an error, but did not reach its budget or target.
-            labels.append(run.shortfall.label)
+        if miss := budget_miss(run):  # It ended without an error, but not at its budget or target.
+            labels.append(miss.label)
         else:
             labels.append(word if run.error else None)
     return summarize_labels(labels)

@@ -69,6 +69,16 @@ class Description:
         return self.evaluate_on == SCRIPT_SPLIT
 
     @property
+    def has_seed(self) -> bool:
+        """Whether `seed` was applied. A script seeds itself, unless a comparison passes {seed}."""
+        return not self.is_script or "{seed}" in str(self.config["problem"])
+
+    @property
+    def stops_at_loss(self) -> bool:
+        """Whether the budget has a training loss, which tables then show."""
+        return bool((self.config.get("budget") or {}).get("train_loss"))
+
+    @property
     def has_consensus(self) -> bool:
         """Whether there are several models whose consensus distance could be above 0."""
         return self.workers > 1 and self.family != "shared memory"

@@ -18,7 +18,7 @@ from .config_diff import format_setting, is_within, settings, without_folders
 from .description import config_label, default_of
 from .outcome import History
 
-LR_SETTING = "optimizer.lr"
+LR_SETTING, SLOW_SETTING = "optimizer.lr", "cluster.slow"
 NOT_IN_NAMES = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.arguments")
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
 MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
@@ -77,9 +77,16 @@ def group_runs(
         firsts = [runs[members[0]] for members in index_lists]
         names, values = _name_groups(firsts, [labels[members[0]] for members in index_lists], tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
-            suffix = MODE_SUFFIXES.get(run.mode)
-            groups.append(Group(f"{name} ({suffix})" if suffix else name, problem, members, varied))
+            groups.append(Group(_with_mode(name, run.mode), problem, members, varied))
     return sorted(groups, key=lambda group: group.members[0])
+
+
+def _with_mode(name: str, mode: str) -> str:
+    """Add a mode's suffix to a name, as in "SGD (real)" or "SGD (balanced, real)"."""
+    if mode not in MODE_SUFFIXES:
+        return name
+    has_remark = re.search(r" \([a-z]+\)$", name)
+    return (f"{name[:-1]}, " if has_remark else f"{name} (") + f"{MODE_SUFFIXES[mode]})"
 
 
 def settings_of(run: History) -> dict[str, Any]:
@@ -98,13 +105,41 @@ def problem_key(run: History) -> str:
 
 def setting_label(name: str) -> str:
     """Return a setting's name in words, such as "batch size" for "problem.batch_size"."""
+    return "worker speeds" if name == SLOW_SETTING else _short_name(name)
+
+
+def _short_name(name: str) -> str:
     return _SETTING_LABELS.get(name) or name.rpartition(".")[2].replace("_", " ")
 
 
-def value_label(name: str, text: str) -> str:
-    """Return a setting's value in words, such as "batch size 64", "lr 0.1" or "Ring"."""
+def value_key(name: str, text: str) -> str:
+    """Return a setting with its value as written, such as "batch size 64", "lr 0.1" or "Ring".
+
+    The folders of a comparison are named after this, so it must not change.
+    """
     is_name = name == "method" or _is_class_label(text)
-    return text if is_name else f"{'lr' if name == LR_SETTING else setting_label(name)} {text}"
+    return text if is_name else f"{'lr' if name == LR_SETTING else _short_name(name)} {text}"
+
+
+def value_label(name: str, text: str) -> str:
+    """Like `value_key`, but with mappings in words."""
+    words = value_words(name, text)
+    return value_key(name, text) if words == text else words
+
+
+def value_words(name: str, text: str) -> str:
+    """Put a value into words if it is empty or has a mapping, and otherwise return its text."""
+    if text in ("", "{}", "[]"):
+        return "no slow workers" if name == SLOW_SETTING else f"no {setting_label(name)}"
+    if name == SLOW_SETTING and (pairs := re.findall(r"(\d+)\W*: *([\d.e+-]+)", text)):
+        ranks, factors = [rank for rank, _ in pairs], [f"{float(f):g}\u00d7" for _, f in pairs]
+        subject = f"worker {ranks[0]} is" if len(ranks) == 1 else f"workers {', '.join(ranks)} are"
+        return f"{subject} {', '.join(factors if len({*factors}) > 1 else factors[:1])} slower"
+    if not text.startswith(("{", "[{")):
+        return text
+    # For example, "[{kind: crash, rank: 1}]" becomes "faults: kind crash, rank 1".
+    entries = re.sub(r"}, *(?={)", "; ", text).removeprefix("[").removesuffix("]")
+    return f"{setting_label(name)}: {re.sub('[{}:]', '', entries)}"
 
 
 def _is_class_label(text: str) -> bool:
@@ -124,11 +159,15 @@ def _name_groups(
     one_category = [""] * len(runs)
     values = _differences(flats, one_category, tuned)
     methods = _labels_with_defaults(runs, labels, flats)
-    names = list(map(_join_name, methods, _differences(flats, methods, tuned)))
+    within_method = _differences(flats, methods, tuned)
+    names = list(map(_join_name, methods, within_method))
     has_custom_labels = list(labels) != [run.description.label for run in runs]
     if has_custom_labels or len({run.description.method for run in runs}) > 1:
         others = _differences(flats, one_category, [*tuned, "method"])
-        values = [{"method": name} | varied for name, varied in zip(methods, others, strict=True)]
+        values = [
+            {"method": name} | varied | {k: v for k, v in own.items() if k.startswith("method.")}
+            for name, varied, own in zip(methods, others, within_method, strict=True)
+        ]
     elif all(any(map(_is_class_label, varied.values())) for varied in values):
         # The groups share a method and differ in a class, so "Ring" and "Complete" are enough.
         names = [_join_name("", varied) for varied in values]
@@ -212,11 +251,12 @@ def _labels_with_defaults(
     Beside "LocalSGD(local_steps=4)", a plain "LocalSGD" thus shows its own `local_steps` too.
     """
     extended: list[str] = []
+    custom = {text for run, text in zip(runs, labels, strict=True) if text != run.description.label}
     differences = _differences(flats, [run.description.method for run in runs], ())
-    for run, text, varied in zip(runs, labels, differences, strict=True):
+    for text, varied in zip(labels, differences, strict=True):
         name, _, arguments = text.removesuffix(")").partition("(")
         missing: list[str] = []
-        if text == run.description.label:  # Leave a custom label as it is.
+        if text not in custom:  # Leave a custom label as it is.
             for setting, value in varied.items():
                 key = setting.removeprefix("method.")
                 is_method_argument = key != setting and key.isidentifier()

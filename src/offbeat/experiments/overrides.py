@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import inspect
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,19 +32,35 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         field, dot, rest = name.partition(".")
         if dot:
             nested.setdefault(field, {})[rest] = value
-    # An optimizer is a `functools.partial`, and the other components are dataclasses.
-    is_partial = isinstance(part, functools.partial)
-    if not is_partial and (not dataclasses.is_dataclass(part) or isinstance(part, type)):
-        raise ValueError(f"{label(part)} has no setting {next(iter(changes))!r}")
-    if is_partial:
-        current: dict[str, Any] = dict(part.keywords)
-    else:
+    # An optimizer is a class or function, whose settings a `functools.partial` binds. The other
+    # components are instances of dataclasses.
+    has_fields = bool(dataclasses.is_dataclass(part))
+    if has_fields and isinstance(part, type):
+        raise ValueError(f"{label(part)} is a class; pass an instance, as in {label(part)}()")
+    if has_fields:
         current = {f.name: getattr(part, f.name) for f in dataclasses.fields(part)}
         unknown = next((field for field in (*direct, *nested) if field not in current), None)
         if unknown is not None:
             raise ValueError(f"{type(part).__name__} has no setting {unknown!r}")
+    elif callable(part):
+        part = functools.partial(part)
+        current: dict[str, Any] = dict(part.keywords)
+        _require_arguments(part, direct)
+    else:
+        raise ValueError(f"{label(part)} has no setting {next(iter(changes))!r}")
+    if isinstance(text := direct.get("optimizer"), str):
+        raise ValueError(f"optimizer is the text {text!r}; pass a class, such as torch.optim.SGD")
     for field, field_changes in nested.items():
         direct[field] = replaced(direct.get(field, current.get(field)), field_changes)
-    if is_partial:
+    if isinstance(part, functools.partial):
         return functools.partial(part.func, *part.args, **{**current, **direct})
     return dataclasses.replace(part, **direct)
+
+
+def _require_arguments(function: functools.partial[Any], arguments: Mapping[str, Any]) -> None:
+    """Raise ValueError if a class or function does not take one of these keyword arguments."""
+    for name, value in arguments.items():
+        try:
+            inspect.signature(function.func).bind_partial(**{name: value})
+        except TypeError:
+            raise ValueError(f"{label(function)} has no setting {name!r}") from None

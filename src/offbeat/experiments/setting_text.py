@@ -10,9 +10,8 @@ import re
 from collections.abc import Collection, Sequence
 from pathlib import PurePath
 
-from .config import DEFAULTS
-from .config_diff import settings
-from .description import Description, config_label, config_name, default_of
+from .config_diff import is_within, settings
+from .description import Description, config_label, config_name
 
 _LIMITS = {
     "epochs": ("number of epochs", "{:,.10g} epochs"),
@@ -44,8 +43,8 @@ def setup_text(
     """Name the problem, cluster, partition and budget of runs, each given with its mode.
 
     Args:
-        swept: the names of the settings that a sweep varies, such as "cluster.workers". A swept
-            cluster or partition is left out. The method is added, since a sweep's tables omit it.
+        swept: the names of the settings that a sweep varies, such as "cluster.workers". Their
+            values are left out. The method is added, since a sweep's tables omit it.
         labels: the labels of the runs in the table or plot. If all runs use one method and a label
             does not name it, the method is added.
     """
@@ -61,38 +60,35 @@ def setup_text(
             if swept or labels_omit_method
         ],
         "problem": [problem_name(run) for run, _ in runs],
-        "cluster": [_cluster_text(run, mode == "simulated") for run, mode in runs],
+        "cluster": [_cluster_text(run, mode == "simulated", swept) for run, mode in runs],
         "partition": [_partition_text(run) for run, _ in runs],
         "budget": [_budget_text(run, swept) for run, _ in runs],
     }
-    # Leave out what is swept, unless it is only a setting of the problem, method or budget.
+    # Leave out what is swept, unless it is only one setting of a part that has others.
     for name in swept:
-        if not name.startswith(("problem.", "method.", "budget.")):
-            parts.pop("cluster" if name == "workers" else name.partition(".")[0], None)
+        if not name.startswith(("problem.", "method.", "budget.", "cluster.")):
+            parts.pop(name.partition(".")[0], None)
     prose = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
     return " ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text)
 
 
 def rates_text(runs: Sequence[Description]) -> str:
-    """Describe the learning rate of each optimizer, and mark those that are untuned defaults."""
-    phrases: dict[str, None] = {}  # An ordered set.
-    for description in runs:
-        name, rate = config_name(description.config["optimizer"]), description.learning_rate
-        default = default_of(settings(description.config), "optimizer.lr")
-        if name == "SGD":  # offbeat has its own default learning rate for SGD.
-            default = DEFAULTS["optimizer"]["init_args"]["lr"]
-        suffix = " (untuned default)" if rate == default else ""
-        phrases[f"{rate:g} for {name}{suffix}"] = None
+    """List the learning rate of each optimizer, as in "0.1 for SGD", or return "" if unknown."""
     if not all(math.isfinite(run.learning_rate) for run in runs):
         return ""
-    return f"Learning rate: {', '.join(phrases)}."
+    phrases = (f"{run.learning_rate:g} for {config_name(run.config['optimizer'])}" for run in runs)
+    return ", ".join(dict.fromkeys(phrases))
 
 
-def _cluster_text(run: Description, simulated: bool) -> str:
+def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> str:
     """Describe a cluster. Real runs ignore its links, and its compute times unless injected."""
-    cluster = run.config["cluster"]
-    noun = "worker" if run.workers == 1 else "workers"
-    parts = [f"{run.workers} simulated {noun}" if simulated else f"{run.workers} {noun}"]
+    cluster = {
+        key: value
+        for key, value in run.config["cluster"].items()
+        if not any(is_within(name, f"cluster.{key}") for name in swept)
+    }
+    noun = "worker" if cluster.get("workers") == 1 else "workers"
+    parts = [f"{cluster.get('workers', '')}{' simulated' if simulated else ''} {noun}".lstrip()]
     factors = sorted(float(f) for f in (cluster.get("slow") or {}).values() if f != 1)
     if factors and (simulated or run.config.get("inject")):
         span = " to ".join(dict.fromkeys(f"{f:g}" for f in (factors[0], factors[-1])))

@@ -116,8 +116,8 @@ def untuned_note(method: Method) -> str | None:
         return None
     return (
         f"the outer settings of {kind.__name__} are untuned defaults, which can lose to LocalSGD "
-        f"on small models; start from '{kind.__name__}(outer_lr=1.0, outer_momentum=0.7)', and "
-        "compare a few values of both and a lower learning rate with offbeat compare"
+        f"on small models; to tune them, list variants such as '{kind.__name__}(outer_lr=1.0, "
+        "outer_momentum=0.7)' in offbeat compare, and include lower learning rates in --rates"
     )
 
 

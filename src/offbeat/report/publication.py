@@ -29,6 +29,7 @@ from .sweep import sweep_exhibits
 
 Format = Literal["pdf", "svg", "png", "latex", "document"]
 TIMELINE_CAPTION = "What each node does during part of the first run of each method."
+NOT_A_SWEEP = "only a sweep can be drawn as a heat map; remove kind"
 _RENAMED_COLUMNS = {"collided": "writes_collided", "lost": "writes_lost", "lag": "staleness"}
 """Maps the column names of earlier releases to the current ones."""
 
@@ -39,6 +40,7 @@ def export_results(
     out: Path | str,
     *,
     metrics: Sequence[str] | None = None,
+    kind: Literal["heatmap"] | None = None,
     x: str | None = None,
     xscale: Scale | None = None,
     yscale: Scale | None = None,
@@ -53,7 +55,7 @@ def export_results(
     """Write each figure as PDF, SVG or 300 dpi PNG, each table as LaTeX, or a document of both.
 
     The results are read as data; none of the code that they name is imported. The arguments from
-    `x` to `size` are those of `offbeat.plot`, and the last two those of `offbeat.write_report`.
+    `kind` to `size` are those of `offbeat.plot`, and the last two those of `offbeat.write_report`.
 
     Args:
         directory: the output of a study, sweep or analysis, or one or more directories of runs.
@@ -78,14 +80,16 @@ def export_results(
     metrics = [metrics] if isinstance(metrics, str) else metrics
     columns = [columns] if isinstance(columns, str) else columns
     timelines: dict[str, Figure] = {}
-    if exhibits := saved_exhibits(directories, metrics, x=x, target=target, baseline=baseline):
+    for_runs = {"x": x, "target": target, "baseline": baseline}
+    if exhibits := saved_exhibits(directories, metrics, kind, **for_runs):
         exhibits = _restyle(exhibits, labels, columns)
     else:
         by_problem = rankings(directories, target, baseline, labels)
-        exhibits = _run_exhibits(by_problem, metrics, x or "seconds", columns)
+        exhibits = _run_exhibits(by_problem, metrics, x, columns)
         first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
         traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
-        if traced and len(by_problem) == 1 and not metrics and format != "latex":
+        is_timed = len(by_problem) == 1 and by_problem[0].table.axis == "seconds"
+        if traced and is_timed and not metrics and format != "latex":
             timelines["timeline"] = timeline_figure(traced)
     charts = {} if format == "latex" else exhibits.charts
     figures = {file_name(name): draw(look.apply(chart)) for name, chart in charts.items()}
@@ -121,17 +125,23 @@ def _tex_files(
 
 
 def saved_exhibits(
-    directories: Sequence[Path], metrics: Sequence[str] | None, **for_runs: object
+    directories: Sequence[Path],
+    metrics: Sequence[str] | None,
+    kind: Literal["heatmap"] | None = None,
+    **for_runs: object,
 ) -> Exhibits | None:
     """Return the exhibits of a study, sweep or analysis, or None for directories of runs.
 
     Args:
         metrics: the metrics to chart for a sweep. Otherwise, the names of the figures to keep.
+        kind: the kind of chart for a sweep.
         for_runs: arguments that must be None unless the directories hold runs.
     """
     # Each kind of result has a file that identifies it. Finished studies also save their exhibits.
     markers = (EXHIBITS_FILE, ".study", SWEEP, "analysis.json", "hogwild.json")
     present = [(path, name) for path in directories for name in markers if (path / name).is_file()]
+    if kind is not None and not any(name == SWEEP for _, name in present):
+        raise ValueError(NOT_A_SWEEP)
     if not present:
         return None
     directory, marker = present[0]
@@ -143,7 +153,7 @@ def saved_exhibits(
         )
     reject_run_options(for_runs)
     if marker == SWEEP:
-        return sweep_exhibits(directory, metrics)
+        return sweep_exhibits(directory, metrics, kind)
     # Imported here: they are slow to import, and most exports need neither.
     if marker == "analysis.json":
         from .analysis.figures import analysis_exhibits
@@ -191,7 +201,7 @@ def _restyle(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] |
 def _run_exhibits(
     by_problem: Sequence[Ranking],
     metrics: Sequence[str] | None,
-    x: str,
+    x: str | None,
     columns: Sequence[str] | None,
 ) -> Exhibits:
     """Return the curves and tables of each problem, numbered if there are several problems."""

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 from ..charts.model import Exhibits
 from ..experiments.description import describe_saved
@@ -18,7 +19,9 @@ from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields
 from ..textio.csv_output import read_rows
 
 
-def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exhibits:
+def sweep_exhibits(
+    directory: Path, metrics: Sequence[str] | None = None, kind: Literal["heatmap"] | None = None
+) -> Exhibits:
     """Return the charts and pivot tables of the sweep in `directory`."""
     manifest = read_flat(directory / MANIFEST)
     # The manifest lists the values of each swept setting NAME under the key "over.NAME".
@@ -34,7 +37,7 @@ def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exh
         rows.describe(
             lambda r: describe_saved(read_settings(cells / r.cell / "experiment.yaml"), None)
         )
-    return rows.exhibits(metrics)
+    return rows.exhibits(metrics, kind)
 
 
 def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:

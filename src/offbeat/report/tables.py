@@ -12,9 +12,11 @@ from ..charts.model import EMPTY_CELL
 from ..compare import Comparison, Entry, Trial
 from ..compare.directory import write_csv as write_csv
 from ..compare.entries import entry_names
+from ..compare.results import common_seconds
 from ..compare.settings import settings_as_text
-from ..compare.table import GRID_EDGE_NOTE
+from ..compare.table import GRID_EDGE_NOTE, ResultsTable
 from ..compare.target import METRIC_MODES
+from ..experiments.curves import EPOCHS_NOTE
 from ..grid.early_stopping import is_stopped
 from .columns import Column, fit_tables
 
@@ -30,13 +32,13 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     row_headers += [
         Column(
             title=name.replace(".", ".\n"),
-            cells=[escape(e.varying.get(name, "")) for e in entries],
+            cells=[escape(text.replace(EMPTY_CELL, "")) for text, _ in table.columns[name].cells],
         )
         for name in table.varying
     ]
-    # The column "at" is the main metric at a time that all complete runs have reached.
-    names = ("lr", table.measure, "at", "seconds_to_target", "samples_to_target", *table.own)
-    present = [table.columns[name] for name in (*names, *_COST_COLUMNS) if name in table.columns]
+    names = ("lr", table.measure, *table.stopped_at, *_at_column(comparison, table))
+    names += (table.to_target, "samples_to_target", *table.own, *_COST_COLUMNS)
+    present = [table.columns[name] for name in table.nonempty_columns(*names)]
     columns = [
         Column(
             title=escape(column.title).replace(" ", "\n", 1),
@@ -50,6 +52,12 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     return fit_tables(row_headers, columns, width)
 
 
+def _at_column(comparison: Comparison, table: ResultsTable) -> list[str]:
+    """Return ["at"], the main metric at a common time, if times are comparable or one was set."""
+    is_set = comparison.seconds != common_seconds(comparison.entries)
+    return table.nonempty_columns("at") if table.axis == "seconds" or is_set else []
+
+
 def footnotes(comparison: Comparison) -> list[str]:
     """Return notes that explain the table's symbols and missing results."""
     notes: list[str] = []
@@ -60,7 +68,9 @@ def footnotes(comparison: Comparison) -> list[str]:
             "means over the seeds, except for the maximum staleness"
         )
     notes += [*rate_notes(entries), *table.shortfall_notes]
-    if "at" in table.columns and any("†" in text for text, _ in table.columns["at"].cells):
+    if table.axis != "seconds":
+        notes.append(EPOCHS_NOTE)
+    if _at_column(comparison, table) and any("†" in text for text, _ in table.columns["at"].cells):
         notes.append(table.ended_note)
     if comparison.has_target:
         goal = comparison.goal.describe(comparison.judged_on)

@@ -47,9 +47,12 @@ def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell
     Raises:
         ValueError: if a setting name or value is invalid.
     """
+    for name, values in over.items():
+        if isinstance(values, str) or not hasattr(values, "__len__"):
+            raise ValueError(f"the values of {name} are {values!r}; pass a list")
     check_size(over)
     labels = {name: [label(value) for value in values] for name, values in over.items()}
-    check_swept_values(labels)
+    check_swept_values(labels, "over")
     cells: list[Cell] = []
     for chosen in itertools.product(*over.values()):
         changes = dict(zip(over, chosen, strict=True))
@@ -75,7 +78,7 @@ def check_size(over: Mapping[str, Sequence[Any]]) -> None:
 def check_swept_values(labels: Mapping[str, Sequence[str]], option: str = "--over") -> None:
     """Raise ValueError if the swept values, given as text, are empty, repeated or too many."""
     if not labels:
-        raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
+        raise ValueError(f"no settings to sweep: pass {option} with a setting and its values")
     check_size(labels)
     for name, values in labels.items():
         if not values:

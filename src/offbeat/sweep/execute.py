@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import re
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+import torch
+
+from ..cluster import Cluster
+from ..core.method import Method
+from ..experiments.config import load_cluster
 from ..experiments.description import describe
-from ..experiments.experiment import Experiment
+from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment
+from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
 from ..grid.manifest import changed_settings, lock_manifest, read_flat, with_saved_data_version
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, write_result
 from ..grid.tasks import Outcome, TrialTask
+from ..problems import Digits, Problem
 from ..textio import yaml12
 from ..util.notices import say
 from ..util.progress import count_runs
@@ -28,12 +38,14 @@ from .rows import Rows
 MANIFEST = "sweep.yaml"
 _TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
 """The releases whose final model was not the one that met the budget's target."""
+Over = Mapping[str, Sequence[Any]]
 
 
 def sweep(
-    experiment: Experiment,
-    over: Mapping[str, Sequence[Any]],
-    directory: Path | str,
+    experiment: Method | Experiment,
+    problem: Problem | Over | None = None,
+    over: Over | Path | str | None = None,
+    directory: Path | str | None = None,
     *,
     jobs: int = 1,
     light: bool = False,
@@ -41,13 +53,18 @@ def sweep(
     backend: Backend = "local",
     replicas: bool = True,
     early_stopping: bool = False,
+    **settings: Any,
 ) -> Rows:
-    """Simulate an experiment for every combination of the given settings.
+    """Simulate a method for every combination of the given settings.
+
+    Call it as `run_sweep(method, problem, over, directory)`, or without the problem.
 
     Args:
-        experiment: the base experiment.
+        experiment: the method, or an `Experiment` such as `run.experiment`.
+        problem: the model, loss and data. Default: the experiment's, or else `Digits()`.
         over: values keyed by setting name: `{"cluster.workers": [1, 2], "seed": [0, 1, 2]}`.
-        directory: output directory. Cells already completed there are skipped.
+        directory: where to save the runs and sweep.csv. Cells already completed there are skipped.
+            By default nothing is saved.
         jobs: number of parallel processes. More than one requires an `if __name__ == "__main__"`
             guard in scripts.
         light: if True, traces are not saved.
@@ -57,6 +74,8 @@ def sweep(
             This is faster and affects only rounding.
         early_stopping: whether to skip optimizer settings that are far behind the best after a
             quarter of the budget. Their error starts with "stopped early".
+        settings: the settings that all cells share, as in `simulate`: `cluster`, `optimizer`,
+            `budget` and the other fields of `Experiment`.
 
     Returns:
         A list with one row per cell, and `to_dataframe()`. The last setting varies fastest.
@@ -65,16 +84,38 @@ def sweep(
         ValueError: if the settings or the directory are invalid.
         offbeat.grid.BackendError: if the Ray cluster cannot be used.
     """
-    return run_cells(
-        grid(experiment, over),
-        directory,
-        jobs=jobs,
-        light=light,
-        progress=progress,
-        backend=backend,
-        replicas=replicas,
-        early_stopping=early_stopping,
-    )
+    if isinstance(problem, Mapping):  # The problem was left out, so the next two arguments move up.
+        problem, over, directory = None, problem, cast("Path | None", over) or directory
+    if not isinstance(over, Mapping):
+        raise ValueError(f"over is {over!r}; pass settings to sweep, as in {{'delay': [0, 4]}}")
+    cells = grid(_base_experiment(experiment, {"problem": problem, **settings}), over)
+    with tempfile.TemporaryDirectory() if directory is None else nullcontext(directory) as folder:
+        return run_cells(
+            cells,
+            folder,
+            jobs=jobs,
+            light=light,
+            progress=progress,
+            backend=backend,
+            replicas=replicas,
+            early_stopping=early_stopping,
+        )
+
+
+def _base_experiment(start: Method | Experiment, given: Mapping[str, Any]) -> Experiment:
+    """Apply settings to an experiment, or to a method with the defaults of `simulate`."""
+    settings = {name: value for name, value in given.items() if value is not None}
+    if "cluster" in settings:
+        settings["cluster"] = load_cluster(settings["cluster"])
+    if isinstance(start, Experiment):
+        return replaced(start, settings)
+    defaults: dict[str, Any] = {
+        "problem": Digits(),
+        "cluster": Cluster(),
+        "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
+        "budget": Budget(samples=DEFAULT_SAMPLES),
+    }
+    return Experiment(method=start, **defaults | settings)
 
 
 def run_cells(

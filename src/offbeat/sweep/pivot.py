@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from ..charts.summary import Summary, format_alike
+from ..experiments.curves import PERCENT_METRICS
 from ..grid.early_stopping import is_stopped
 from .results import SEED, Group, Row, swept_values
 
@@ -81,32 +83,37 @@ def tabulated_metric(results: Sequence[Row]) -> str:
     return "loss" if all(math.isnan(row.accuracy) for row in results) else "accuracy"
 
 
-def format_group(group: Group | None, measure: str) -> str:
-    """Format a group as "96.4 ±0.7", "96.4 ±0.7, missed the target" or "1 of 3 diverged".
+def measuring(results: Sequence[Row], metric: str) -> list[Row]:
+    """Copy a metric to where `pivot` looks: to `accuracy` if it is a fraction, or else `loss`."""
+    if metric in PERCENT_METRICS:
+        return [replace(row, accuracy=row.get(metric)) for row in results]
+    return [replace(row, accuracy=math.nan, loss=row.get(metric)) for row in results]
 
-    `measure` is the metric that the table's title names: "accuracy" or "loss".
+
+def format_groups(table: Pivot, metric: str) -> dict[tuple[str, str], str]:
+    """Format each group as "96.4 ±0.7", "96.4 ±0.7, missed the target" or "1 of 3 diverged".
+
+    `metric` is the one that the table's title names.
     """
-    if group is None:
-        return ""
-    shortfall = f", {group.shortfall}" if group.shortfall and not group.failed else ""
-    return _value_text(group, measure) + shortfall
+    texts = {place: failure_text(group) for place, group in table.groups.items()}
+    finished = {place: group for place, group in table.groups.items() if not group.failed}
+    losses = [Summary(row.loss for row in group.rows) for group in finished.values()]
+    for (place, group), text in zip(finished.items(), format_alike(losses, 3), strict=True):
+        if not any(math.isnan(row.accuracy) for row in group.rows):
+            text = Summary(100 * row.accuracy for row in group.rows).text(".1f")
+        elif metric in PERCENT_METRICS:  # Only other problems in the table have an accuracy.
+            text = f"loss {text}"
+        texts[place] = ", ".join(filter(None, [text.replace("± ", "±"), group.shortfall]))
+    return texts
 
 
-def _value_text(group: Group, measure: str) -> str:
-    if group.failed:
-        errors = [row.error for row in group.rows if row.error is not None]
-        if all(map(is_stopped, errors)):
-            return "stopped"
-        word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
-        all_failed = group.failed == len(group.rows)
-        return word if all_failed else f"{group.failed} of {len(group.rows)} {word}"
-    mean, spread = group.mean, group.spread
-    if any(math.isnan(row.accuracy) for row in group.rows):
-        # If other problems in the table have an accuracy, the title does not mention the loss.
-        prefix = "" if measure == "loss" else "loss "
-        text = f"{mean:.3g}" if math.isnan(spread) else f"{mean:.3g} ±{spread:.2g}"
-        return f"{prefix}{text}"
-    return f"{100 * mean:.1f}" if math.isnan(spread) else f"{100 * mean:.1f} ±{100 * spread:.1f}"
+def failure_text(group: Group) -> str:
+    """Return "diverged", "1 of 3 failed" or "stopped", or "" if no run has an error."""
+    errors = [row.error for row in group.rows if row.error is not None]
+    if all(map(is_stopped, errors)):
+        return "stopped" if errors else ""
+    word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
+    return word if len(errors) == len(group.rows) else f"{len(errors)} of {len(group.rows)} {word}"
 
 
 def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ..charts.summary import Summary
+from ..experiments.curves import budget_miss
 from ..experiments.metrics import COLUMNS
 from ..experiments.outcome import stop_text, summarize_labels
 from ..experiments.runs import Run, load_run, read_metrics
@@ -105,7 +106,7 @@ def row_fields(run: Run) -> dict[str, Any]:
         "extra": last.extra,
         "others": {name: last[name] for name in OTHER_METRICS},
         "stop": stop_text(run),
-        "shortfall": run.shortfall.label if run.shortfall else "",
+        "shortfall": miss.label if (miss := budget_miss(run)) else "",
     }
 
 

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import starmap
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
-from ..charts.model import Chart, Exhibits, Mark, Panel, Series, Table
+from ..charts.model import Chart, Exhibits, Kind, Mark, Panel, Series, Table
+from ..charts.summary import Summary, format_alike
 from ..experiments.config_diff import is_within
 from ..experiments.curves import PERCENT_METRICS, metric_label
 from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
-from ..experiments.naming import LR_SETTING, setting_label, value_label
+from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
 from ..experiments.setting_text import rates_text, setup_text
-from .pivot import Pivot, format_group, pivot, tabulated_metric
+from .pivot import Pivot, failure_text, format_groups, measuring, pivot, tabulated_metric
 from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
 
 if TYPE_CHECKING:
     from pandas import DataFrame
+
+_DEVIATION = "Mean ± standard deviation over {} seeds."
 
 
 class Rows(list[Row]):
@@ -30,14 +34,16 @@ class Rows(list[Row]):
         split: the data split that the cells were evaluated on.
         setup: sentences that name the method, problem, cluster, partition and budget.
         rates: the last sentence of `setup`, which gives the learning rates; "" if they are swept.
+        stops_at_loss: whether the budget has a training loss, which tables then show.
     """
 
     split = ""
     setup = ""
     rates = ""
+    stops_at_loss = False
 
     def describe(self, read: Callable[[Row], Description]) -> None:
-        """Set `split`, `setup` and `rates`. `read` returns the settings of a row's cell."""
+        """Set the attributes. `read` returns the settings of a row's cell."""
         swept = list(self[0].values)
         # Read one cell per choice of optimizer, since each may have its own learning rate.
         by_optimizer = {
@@ -46,7 +52,9 @@ class Rows(list[Row]):
         }
         descriptions = list(map(read, by_optimizer.values()))
         self.split = descriptions[0].evaluate_on
-        self.rates = "" if LR_SETTING in swept else rates_text(descriptions)
+        self.stops_at_loss = any(each.stops_at_loss for each in descriptions)
+        rates = "" if LR_SETTING in swept else rates_text(descriptions)
+        self.rates = rates and f"Learning rate: {rates}."
         self.setup = f"{setup_text([(descriptions[0], 'simulated')], swept)} {self.rates}".strip()
 
     @property
@@ -55,22 +63,35 @@ class Rows(list[Row]):
         counts = Group(rows=self).shortfall
         return f"The results include runs that fell short: {counts}." if counts else ""
 
-    def to_dataframe(self) -> DataFrame:
-        """Return one row per cell, with the columns of sweep.csv. Swept values are text."""
-        from pandas import DataFrame
+    def to_dataframe(self, *, numeric: bool = False) -> DataFrame:
+        """Return one row per cell, with the columns of sweep.csv.
+
+        Args:
+            numeric: whether a swept setting whose values are all numbers becomes a numeric column,
+                so that it sorts correctly. By default, swept values are text.
+        """
+        from pandas import DataFrame, to_numeric
 
         names, cells = csv_table(self)
-        return DataFrame(cells, columns=names)
+        frame = DataFrame(cells, columns=names)
+        for name in self[0].values if numeric else ():
+            with suppress(ValueError):
+                frame[name] = to_numeric(frame[name])
+        return frame
 
-    def exhibits(self, metrics: Sequence[str] | None = None) -> Exhibits:
-        """Return a chart and the pivot tables of each metric.
+    def exhibits(
+        self, metrics: Sequence[str] | None = None, kind: Literal["heatmap"] | None = None
+    ) -> Exhibits:
+        """Return a chart and the pivot tables of each metric. "a+b" puts two in one chart.
 
         By default, the main metric (the accuracy, or else the loss) gets both, and the loss and
         custom metrics get only charts.
 
         Raises:
-            ValueError: if a metric was not recorded.
+            ValueError: if a metric was not recorded, or the sweep has no such `kind` of chart.
         """
+        if kind not in (None, "heatmap"):
+            raise ValueError(f"kind is {kind!r}; choose heatmap, or leave it out")
         main, extras = tabulated_metric(self), [name for row in self for name in row.extra]
         recorded = [
             name
@@ -78,26 +99,40 @@ class Rows(list[Row]):
             if not all(math.isnan(r.get(name)) for r in self)
         ]
         known = dict.fromkeys([main, "loss", *extras, *recorded])
-        if unknown := set(metrics or ()) - known.keys():
-            name = next(iter(unknown))
-            raise ValueError(f"{name!r} was not recorded; choose from {', '.join(known)}")
         charts: dict[str, Chart] = {}
         tables: dict[str, Table] = {}
-        for metric in metrics or dict.fromkeys([main, "loss", *extras]):
-            stem = "sweep" if metric == main else f"sweep-{metric}"
-            charts[stem] = self.chart(metric)
-            if metrics or metric == main:
-                tables |= self.tables(metric, stem)
+
+        def stem(names: Sequence[str]) -> str:
+            return "sweep" if names == [main] else "-".join(["sweep", *names])
+
+        for text in metrics or dict.fromkeys([main, "loss", *extras]):
+            names = [text] if text in known else text.split("+")
+            if unknown := [name for name in names if name not in known]:
+                raise ValueError(f"{unknown[0]!r} was not recorded; choose from {', '.join(known)}")
+            if kind is None:
+                charts[stem(names)] = self.chart(*names)
+            elif len(names) == 1:
+                charts[f"{stem(names)}-heatmap"] = self._heatmap(text)
+            else:
+                raise ValueError(f"a heat map shows one metric; got {', '.join(names)}")
+            for name in names if metrics or text == main else ():
+                tables |= self.tables(name, stem([name]))
+        if self.stops_at_loss and "train_loss" in known:
+            tables |= self.tables("train_loss", stem(["train_loss"]))
         swept = [setting_label(name) for name in self[0].values if name != SEED]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}")
 
     @property
     def axis(self) -> str | None:
         """The first swept setting other than the seed that has several values, all numbers."""
-        for name, values in swept_values(self).items():
-            if name != SEED and len(values) > 1 and _parse_numbers(values):
-                return name
-        return None
+        return next(iter(self._numeric_settings()), None)
+
+    def _numeric_settings(self) -> list[str]:
+        return [
+            name
+            for name, values in swept_values(self).items()
+            if name != SEED and len(values) > 1 and _parse_numbers(values)
+        ]
 
     def _repr_html_(self) -> str | None:
         return "".join(table.html() for table in self.exhibits().tables.values()) if self else None
@@ -105,23 +140,73 @@ class Rows(list[Row]):
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
         pivots, tables = self._pivots(metric), dict[str, Table]()
-        measure = "accuracy" if metric in PERCENT_METRICS else "loss"
         for k, grid in enumerate(pivots, 1):
             columns = [_column_label(grid, v) or metric_label(metric) for v in grid.column_values]
+            texts = format_groups(grid, metric)
             rows = [
-                [row]
-                + [format_group(grid.groups.get((row, v)), measure) for v in grid.column_values]
+                [value_words(grid.rows, row)]
+                + [texts.get((row, v), "").replace(" ±", " ± ") for v in grid.column_values]
                 for row in grid.row_values
             ]
-            rows = [[cell.replace(" ±", " ± ") for cell in row] for row in rows]
             title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed_text(grid)]))
             table = Table(title, [setting_label(grid.rows), *columns], rows, self._caption(grid))
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
 
-    def chart(self, metric: str) -> Chart:
-        """Return the final values of a metric against `axis`, or else the first swept setting."""
-        pivots, scale = self._pivots(metric), 100 if metric in PERCENT_METRICS else 1
+    def chart(self, metric: str, *others: str) -> Chart:
+        """Return the final values of metrics against `axis`, or else the first swept setting."""
+        metrics, table = [metric, *others], self._pivots(metric)[0]
+        x_values = _parse_numbers(table.row_values)
+        kind: Kind = "line" if x_values else "bar"
+        seeds = len(swept_values(self).get(SEED, ()))
+        if kind == "bar" and seeds > 1 and table.columns is None and len(table.row_values) > 1:
+            kind = "paired"
+        spread = "Points are means over {} seeds, and each thin line is one seed."
+        return Chart(
+            kind=kind,
+            x=setting_label(table.rows),
+            panels=[panel for name in metrics for panel in self._panels(name, self._pivots(name))],
+            log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
+            discrete=True,
+            title=f"Final {' and '.join(map(self._quantity, metrics))}",
+            caption=self._caption(table, spread if kind == "paired" else _DEVIATION),
+        )
+
+    def _heatmap(self, metric: str) -> Chart:
+        """Return a metric over the first two numeric settings, with panels for the other ones."""
+        if len(numeric := self._numeric_settings()) < 2:
+            raise ValueError(
+                "a heat map needs two swept settings with several numbers each, besides the seed; "
+                f"this sweep has {', '.join(numeric) or 'none'}"
+            )
+        x, y, *_ = numeric
+        pivots = pivot(measuring(self, metric), x, y)
+        panels = [
+            replace(
+                panel,
+                y=setting_label(y),
+                series=[
+                    replace(series, name=float(value))
+                    for series, value in zip(panel.series, pivots[0].column_values, strict=True)
+                ],
+            )
+            for panel in self._panels(metric, pivots)
+        ]
+        caption = self._caption(pivots[0], "Mean over {} seeds.")
+        if any(row.error for row in self):
+            caption += " In the gray cells, runs diverged or did not finish."
+        return Chart(
+            kind="heatmap",
+            x=setting_label(x),
+            panels=panels,
+            value=self._quantity(metric),
+            title=f"Final {self._quantity(metric)}",
+            caption=caption,
+        )
+
+    def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
+        """Return a panel for each of a metric's pivot tables."""
+        scale = 100 if metric in PERCENT_METRICS else 1
         panels = [
             Panel(
                 title=_fixed_text(table),
@@ -134,38 +219,26 @@ class Rows(list[Row]):
         means = [
             m.mean for p in panels for s in p.series for m in s.marks if not math.isnan(m.mean)
         ]
-        # Use logarithmic axes for positive values that span a wide range.
+        # Use a logarithmic scale for positive values that span a wide range.
         lowest, highest = min(means, default=0), max(means, default=0)
-        if scale == 1 and lowest > 0 and highest > 50 * lowest:
-            panels = [replace(panel, log=True) for panel in panels]
-        x_values = _parse_numbers(pivots[0].row_values)
-        return Chart(
-            kind="line" if x_values else "bar",
-            x=setting_label(pivots[0].rows),
-            panels=panels,
-            log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
-            discrete=True,
-            title=f"Final {self._quantity(metric)}",
-            caption=self._caption(pivots[0]),
-        )
+        is_wide = scale == 1 and lowest > 0 and highest > 50 * lowest
+        return [replace(panel, log=is_wide) for panel in panels]
 
     def _pivots(self, metric: str) -> list[Pivot]:
-        """Return a metric's pivot tables.
-
-        `pivot` tabulates only accuracy or loss, so the metric is copied into `accuracy` if it is a
-        fraction, and into `loss` otherwise.
-        """
-        if metric in PERCENT_METRICS:
-            return pivot([replace(row, accuracy=row.get(metric)) for row in self], self.axis)
-        return pivot([replace(r, accuracy=math.nan, loss=r.get(metric)) for r in self], self.axis)
+        return pivot(measuring(self, metric), self.axis)
 
     def _quantity(self, metric: str) -> str:
         return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
 
-    def _caption(self, table: Pivot) -> str:
+    def _caption(self, table: Pivot, spread: str = _DEVIATION) -> str:
+        """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
         seeds = max(len(group.rows) for group in table.groups.values())
-        spread = f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
-        return " ".join(filter(None, [self.setup, spread, self.shortfall]))
+        sentences = [self.setup, spread.format(seeds) if seeds > 1 else ""]
+        losses = sorted(row.get("train_loss") for row in self if not row.error)
+        if self.stops_at_loss and losses:
+            ends = format_alike([Summary(losses[:1]), Summary(losses[-1:])], 3)
+            sentences.append(f"Final training loss: {' to '.join(dict.fromkeys(ends))}.")
+        return " ".join(filter(None, [*sentences, self.shortfall]))
 
 
 def _fixed_text(table: Pivot) -> str:
@@ -187,7 +260,7 @@ def _parse_numbers(texts: Sequence[str]) -> list[float]:
 def _series(table: Pivot, column: str, scale: float) -> Series:
     """Return one column of a pivot table as a series, marking the runs that fell short.
 
-    `scale` is 100 for a fraction, which `_pivots` put in `accuracy`, and 1 for a metric in `loss`.
+    `scale` is 100 for a fraction, which `measuring` put in `accuracy`, and 1 for one in `loss`.
     """
 
     def value(row: Row) -> float:
@@ -197,10 +270,14 @@ def _series(table: Pivot, column: str, scale: float) -> Series:
 
     marks: list[Mark] = []
     events: list[Mark] = []
-    positions = _parse_numbers(table.row_values) or table.row_values
+    positions = _parse_numbers(table.row_values) or [
+        value_words(table.rows, text) for text in table.row_values
+    ]
     for x, row in zip(positions, table.row_values, strict=True):
         if group := table.groups.get((row, column)):
-            marks.append(Mark(x, list(map(value, group.rows))))
+            note = failure_text(group).replace("diverged", "div.") or "n/a"
+            note = re.sub(r" (?=\S+$)", "\n", note)  # A heat map shows it in a narrow cell.
+            marks.append(Mark(x, list(map(value, group.rows)), note))
             labels = dict.fromkeys(row.shortfall for row in group.rows if row.shortfall)
             if labels:
                 events.append(replace(marks[-1], note=f"a run {' or '.join(labels)}"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import shlex
 from collections import Counter
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from rich.text import Text
 
 from ... import analysis
 from ...analysis.objective import collect_warnings
+from ...experiments.curves import budget_miss
 from ...experiments.naming import problem_key
 from ...experiments.runs import Run
 from ...experiments.setting_text import setup_text
@@ -70,13 +72,24 @@ def _load_runs(directories: Sequence[str], results: Results) -> dict[str, Run]:
         # Runs that differ only in the seed form a group, and share a column of the table.
         group = entry.group.name if is_unique else name
         # A shortfall says how a run fell short, for example by missing its target.
-        shortfall = entry.run.shortfall.label if entry.run.shortfall else ""
-        results.members[name] = Member(group, dict(entry.group.values), shortfall)
+        shortfall = miss.label if (miss := budget_miss(entry.run)) else ""
+        final = _final_metrics(entry.run)
+        results.members[name] = Member(group, dict(entry.group.values), shortfall, final)
     descriptions = [(run.description, run.mode) for run in runs.values()]
     results.setup = setup_text(
         descriptions, labels=[member.group for member in results.members.values()]
     )
     return runs
+
+
+def _final_metrics(run: Run) -> dict[str, float]:
+    """Return a run's accuracy and loss by title, and its training loss if the budget has one."""
+    split, values = run.description.evaluate_on, dict[str, float]()
+    for last in run.metrics[-1:]:
+        values = {f"{split} accuracy (%)": 100 * last.accuracy, f"{split} loss": last.loss}
+        if run.description.stops_at_loss:
+            values["training loss"] = last.train_loss
+    return {f"final {title}": value for title, value in values.items() if math.isfinite(value)}
 
 
 def _measure(runs: dict[str, Run], results: Results) -> None:
@@ -126,7 +139,6 @@ def _print(results: Results) -> None:
         for title, cells in rows.items():
             table.add_row(title, *map(Text, cells[columns]))
         console().print(table, "")
-    if results.seeds_note:
-        print(results.seeds_note)
+    print(results.table_note)
     for note in results.notes:
         say(note)

@@ -23,7 +23,13 @@ from ...compare import HALF_DECADES, Comparison, compare_runs
 from ...compare import compare as compare_methods
 from ...compare.directory import has_comparison, with_data_version_of
 from ...compare.methods import DEFAULT_EXTRA_RATES, run_count
-from ...compare.settings import check_varied, get_method_setting
+from ...compare.settings import (
+    Variant,
+    build_candidates,
+    check_varied,
+    get_method_setting,
+    with_method_settings,
+)
 from ...compare.target import DEFAULT_TARGET
 from ...compare.tasks import run_label
 from ...core.method import Method
@@ -33,8 +39,8 @@ from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merge_settings
 from ...methods import ADPSGD, METHODS
+from ...methods.capabilities import untuned_note
 from ...report.tables import comparison_tables, footnotes, write_csv
-from ...sweep import Cell
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.labels import file_name
@@ -196,7 +202,7 @@ def _parser() -> ArgumentParser:
         type=str,
         action="append",
         default=[],
-        help="A setting to compare, such as optimizer=LARS,LAMB or problem.batch_size=64,256. Each "
+        help="A setting to compare, such as optimizer=LARS,LAMB or method.local_steps=1,4. Each "
         "combination is tuned separately. For saved runs, give only its name. Repeatable.",
     )
     compare_script.add_options(parser)
@@ -229,15 +235,19 @@ def _compare_methods(
         parse_numbers("--seeds", parsed.seeds, int),
     )
     execution = execution_arguments(parsed, parsed.device)
-    experiment, cells = _build_experiments(parser, parsed, arguments, next(iter(methods.values())))
+    experiment, variants = _build_experiments(parser, parsed, arguments, [*methods.values()])
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], experiment)
-    for variant in [cell.experiment for cell in cells] or [experiment]:
-        check_experiment(variant, parsed.backend)
+    with usage_errors():
+        candidates = build_candidates(methods, experiment, variants).values()
+    for candidate in {id(each.experiment): each for each in candidates}.values():
+        check_experiment(candidate.experiment, parsed.backend)
     _warn_of_unused_options(arguments, parsed.tune)
-    over = dict(_parse_over(text, methods.values()) for text in parsed.over)
-    over_combinations = math.prod(map(len, over.values()))
-    entries = len(methods) * (len(cells) or 1)
+    listed = (split_name_and_values("--over", text) for text in parsed.over)
+    over = {name: _parse_values(name, texts, methods.values()) for name, texts in listed}
+    if not any(name.startswith("method.outer_") for name in [*over, *variants[0].values]):
+        _warn_of_untuned_methods([*methods.values()])
+    entries, over_combinations = len(candidates), math.prod(map(len, over.values()))
     total_runs = run_count(entries, rates, parsed.tune, parsed.trials, seeds, over_combinations)
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
         resume_hint = f"rerun the command with --out {directory} to resume"
@@ -257,7 +267,7 @@ def _compare_methods(
                     progress=advance,
                     directory=directory,
                     over=over,
-                    varying=cells,
+                    varying=variants,
                     **execution,
                 )
         except BACKEND_ERRORS as error:
@@ -276,23 +286,30 @@ def _compare_methods(
 
 
 def _build_experiments(
-    parser: ArgumentParser, parsed: Namespace, arguments: Arguments, method: Method
-) -> tuple[Experiment, list[Cell]]:
-    """Return the base experiment, and a cell for each combination of any `--varying` values.
-
-    `method` is a placeholder, which the comparison replaces with each of its methods.
-    """
+    parser: ArgumentParser, parsed: Namespace, arguments: Arguments, methods: Sequence[Method]
+) -> tuple[Experiment, list[Variant]]:
+    """Return the base experiment, and each combination of the `--varying` values."""
+    method = methods[0]  # A placeholder, which the comparison replaces with each of its methods.
     with usage_errors():
         # A resumed comparison keeps its data version.
         experiment = with_data_version_of(build(parser, parsed, method=method), parsed.out)
-        cells: list[Cell] = []
-        if parsed.varying:
-            values = parse_setting_values("--varying", parsed.varying)
-            check_varied(values)
+        texts = parse_setting_values("--varying", parsed.varying) if parsed.varying else {}
+        check_varied(texts)
+        own = {n: _parse_values(n, texts[n], methods) for n in texts if n.startswith("method.")}
+        variants = [Variant({}, experiment)]
+        if shared := {name: texts[name] for name in texts if name not in own}:
             cells = build_cells(
-                "--varying", values, parser, arguments, _IGNORED_KEYS, method=method
+                "--varying", shared, parser, arguments, _IGNORED_KEYS, method=method
             )
-    return experiment, cells
+            variants = [Variant(cell.values, cell.experiment) for cell in cells]
+        return experiment, with_method_settings(variants, own)
+
+
+def _warn_of_untuned_methods(methods: Sequence[Method]) -> None:
+    """Print the note of the first untuned method, unless other settings of it are compared too."""
+    tuned = {type(method) for method in methods if not untuned_note(method)}
+    if notes := [untuned_note(method) for method in methods if type(method) not in tuned]:
+        say(str(notes[0]))
 
 
 def _warn_of_unused_options(arguments: Arguments, tune: str) -> None:
@@ -301,21 +318,20 @@ def _warn_of_unused_options(arguments: Arguments, tune: str) -> None:
             say(f"--{name} has no effect with --tune {tune}; it needs --tune {modes[0]}")
 
 
-def _parse_over(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]]:
-    """Parse `--over NAME=VALUE,VALUE`.
+def _parse_values(name: str, values: Sequence[str], methods: Iterable[Method]) -> list[Any]:
+    """Parse the values that `--over` or `--varying` lists for a setting.
 
     Values are YAML, as in `method.local_steps=4,16`. If the setting holds an object, they name
     classes with the same base class, as in `method.topology=Ring,Complete`.
     """
-    name, values = split_name_and_values("--over", text)
     current_values = (
         get_method_setting(method, name) for method in methods if name.startswith("method.")
     )
     example = next(filter(dataclasses.is_dataclass, current_values), None)
     if example is None:
-        return name, [yaml12.load(value) for value in values]
+        return [yaml12.load(value) for value in values]
     base = [kind for kind in type(example).__mro__ if kind not in (ABC, object)][-1]
-    return name, [build_from_spec(value, base) for value in values]
+    return [build_from_spec(value, base) for value in values]
 
 
 def _compare_script(
@@ -336,7 +352,9 @@ def _compare_script(
         # Restore the class's default object, by which planning detects that none was given.
         cluster = dataclasses.replace(cluster, compute=Cluster.compute)
     given = arguments.given - {"methods"}
-    return compare_script.compare_script(dict(map(labeled_method, chosen)), parsed, given, cluster)
+    methods = dict(map(labeled_method, chosen))
+    _warn_of_untuned_methods([*methods.values()])
+    return compare_script.compare_script(methods, parsed, given, cluster)
 
 
 def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:

@@ -16,8 +16,10 @@ from jsonargparse import ArgumentParser, Namespace
 from rich.markup import escape
 from rich.table import Table
 
+from ...charts.summary import Summary, format_alike
 from ...cluster import Cluster
 from ...compare.search import RateSearch, rate_search
+from ...compare.table import FORMATS
 from ...compare.target import Target
 from ...compare.tasks import run_label
 from ...core.method import Method
@@ -241,13 +243,20 @@ def _print(rows: Sequence[Mapping[str, Any]], notes: Sequence[str]) -> None:
     for name, value in rows[0].items():
         justify = "left" if isinstance(value, str) else "right"
         table.add_column(name.replace("_", " "), justify=justify, overflow="fold")
-    for row in rows:
-        cells = (
-            v if isinstance(v, str) else "-" if math.isnan(v) else f"{v:.4g}" for v in row.values()
-        )
+    for cells in zip(*(_cells(name, [row[name] for row in rows]) for name in rows[0]), strict=True):
         table.add_row(*map(escape, cells))
     console().print(table)
     print(*notes, sep="\n")
+
+
+def _cells(name: str, values: Sequence[Any]) -> Sequence[str]:
+    """Format one column of the summary table."""
+    if isinstance(values[0], str):
+        return values
+    texts = format_alike([Summary([value]) for value in values], 3)
+    if form := "g" if name == "learning_rate" else FORMATS.get(name):
+        texts = [format(value, form) for value in values]
+    return ["-" if math.isnan(value) else text for value, text in zip(values, texts, strict=True)]
 
 
 def _write_reports(

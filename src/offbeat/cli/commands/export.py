@@ -21,7 +21,8 @@ _FIGURE_OPTIONS: dict[str, tuple[Any, str]] = {
         "Comma-separated metrics, one figure each; train_loss+loss puts two in one figure. For a "
         "study or an analysis, the names of its figures.",
     ),
-    "x": (str, "Horizontal axis of runs: seconds (default), samples, epoch, steps or bytes."),
+    "kind": (Literal["heatmap"], "Draw a sweep over two numeric settings as a heat map."),
+    "x": (str, "Horizontal axis of runs: seconds (usual default), samples, epoch, steps or bytes."),
     "xscale": (Literal["linear", "log"], "Scale of the horizontal axis. Automatic by default."),
     "yscale": (Literal["linear", "log"], "Scale of the vertical axis. Automatic by default."),
     "xlabel": (str, "Label of the horizontal axis."),

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Generator, Sequence
 from pathlib import Path
 
 from jsonargparse import ArgumentParser, Namespace
 
 from ...experiments.config import experiment_parser
+from ...experiments.config_diff import is_within
+from ...experiments.description import describe
+from ...experiments.naming import LR_SETTING, value_words
 from ...experiments.parsing.argparse_private import actions_of
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.options import parse_values
+from ...experiments.setting_text import rates_text
 from ...grid.early_stopping import is_stopped
 from ...report.columns import Column, fit_tables
-from ...sweep import Cell, Row, Rows, pivot, run_cells, stable_rates
+from ...sweep import Cell, Row, pivot, run_cells, stable_rates
 from ...sweep.execute import MANIFEST, is_done, with_data_version_of
-from ...sweep.pivot import format_group, markdown_table, tabulated_metric
+from ...sweep.pivot import format_groups, markdown_table, measuring, tabulated_metric
 from ...sweep.results import SEED, swept_values
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
 from ...util.files import atomic_write
@@ -78,7 +83,8 @@ def sweep(options: Sequence[str]) -> int:
         done = sum(is_done(Path(parsed.out), cell) for cell in cells)
         say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
-    notes = [*_untuned_rate_note(rows), *filter(None, [rows.shortfall]), *_test_data_warning(cells)]
+    notes = [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
+    notes += _test_data_warning(cells)
     _print_and_save(_tables(cells, parsed, rows), notes + _unfinished_cell_notes(rows), directory)
     return 0
 
@@ -143,30 +149,38 @@ def _check_experiments(cells: Sequence[Cell], backend: str) -> None:
 
 
 def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
-    """Arrange the results in tables over two swept settings, followed by those of `--stable`."""
-    experiment, measure = cells[0].experiment, tabulated_metric(rows)
-    seed_count = len(dict.fromkeys(cell.values.get(SEED) for cell in cells))
-    title = f"{experiment.evaluate_on} {measure}{', %' if measure == 'accuracy' else ''}"
+    """Return the tables of the main metric, of a training loss that ends runs, and of --stable."""
+    experiment, metric = cells[0].experiment, tabulated_metric(rows)
+    title = f"{experiment.evaluate_on} {metric}{', %' if metric == 'accuracy' else ''}"
+    tables = _pivot_tables(parsed, rows, metric, title)
+    if any(cell.experiment.budget.train_loss for cell in cells):
+        tables += _pivot_tables(parsed, measuring(rows, "train_loss"), "loss", "training loss")
+    if parsed.stable is not None:
+        tables += _stable_tables(cells, parsed, rows)
+    return tables
+
+
+def _pivot_tables(parsed: Namespace, rows: Sequence[Row], metric: str, title: str) -> list[Table]:
+    """Arrange the results in tables over two swept settings."""
+    seed_count = len(dict.fromkeys(row.values.get(SEED) for row in rows))
     if seed_count > 1 and SEED not in (parsed.rows, parsed.columns):
         title += f": mean ± sample standard deviation over {seed_count} seeds"
     tables: list[Table] = []
     for table in pivot(rows, parsed.rows, parsed.columns):
-        fixed = ", ".join(f"{name}={value}" for name, value in table.fixed.items())
-        label_columns = [Column(title=table.rows, cells=table.row_values)]
-        # The first column's title has the name of the setting above its value.
-        columns = [
-            Column(
-                title=f"{table.columns}\n{value}" if table.columns and k == 0 else value or measure,
-                cells=[
-                    format_group(table.groups.get((row, value)), measure)
-                    for row in table.row_values
-                ],
-            )
-            for k, value in enumerate(table.column_values)
+        fixed = ", ".join(f"{name}={value_words(name, v)}" for name, v in table.fixed.items())
+        labels = [value_words(table.rows, value) for value in table.row_values]
+        texts = format_groups(table, metric)
+        titles = [
+            value_words(table.columns, v) if table.columns else metric for v in table.column_values
         ]
-        tables.append((f"{title}; {fixed}" if fixed else title, label_columns, columns))
-    if parsed.stable is not None:
-        tables += _stable_tables(cells, parsed, rows)
+        if table.columns:  # The first column's title has the name of the setting above its value.
+            titles[0] = f"{table.columns}\n{titles[0]}"
+        columns = [
+            Column(title=text, cells=[texts.get((row, value), "") for row in table.row_values])
+            for text, value in zip(titles, table.column_values, strict=True)
+        ]
+        heading = f"{title}; {fixed}" if fixed else title
+        tables.append((heading, [Column(title=table.rows, cells=labels)], columns))
     return tables
 
 
@@ -193,10 +207,17 @@ def _stable_tables(
         )
 
 
-def _untuned_rate_note(rows: Rows) -> list[str]:
-    """Return a note on the learning rates and how to tune them, if any of them is a default."""
+def _default_rate_note(cells: Sequence[Cell], arguments: Arguments) -> list[str]:
+    """Return a note on the learning rates that the user did not set, and how to tune them."""
+    given = [file.get("optimizer") for file in arguments.files]
+    given += [option for option in arguments.options if is_within(option[0], "optimizer")]
+    by_optimizer = {cell.values.get("optimizer", ""): cell.experiment for cell in cells}
+    # A learning rate can be an option, a key in a file, or an argument as in `Adam(lr=0.1)`.
+    unset = [e for text, e in by_optimizer.items() if not re.search(r"\blr\b", f"{text} {given}")]
+    if LR_SETTING in cells[0].values or not (rates := rates_text(list(map(describe, unset)))):
+        return []
     advice = "Add --over optimizer.lr=VALUES, or use `offbeat compare --varying` to tune each cell."
-    return [f"{rows.rates} {advice}"] if "untuned" in rows.rates else []
+    return [f"Untuned default learning rate: {rates}. {advice}"]
 
 
 def _test_data_warning(cells: Sequence[Cell]) -> list[str]:

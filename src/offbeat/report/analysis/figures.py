@@ -26,48 +26,30 @@ Figures = Iterator[Chart]
 
 def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
-    with_notes = [(c, note) for _, note, charts in sections(results) for c in charts if c.panels]
     parts = [results.setup, f"Measured on the {results.settings.split} split.", results.seeds_note]
     caption = " ".join(filter(None, parts))
     charts: dict[str, Chart] = {}
-    for k, (chart, note) in enumerate(with_notes, 1):
+    for k, chart in enumerate((c for each in sections(results).values() for c in each), 1):
         name = re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60]
         has_error_bars = not chart.is_map and chart.panels[0].y != "density"
         text = caption if has_error_bars else caption.replace(" ± standard deviation", "")
-        charts[f"{k}-{name}"] = replace(chart, caption=f"{chart.caption or note} {text}")
+        charts[f"{k}-{name}"] = replace(chart, caption=f"{chart.caption} {text}")
     rows = [[title, *cells] for title, cells in results.table().items()]
-    table = Table("Shape of the minimum", ["", *results.groups], rows, caption)
+    note = f"{results.setup} {results.table_note}".strip()
+    table = Table("Shape of the minimum", ["", *results.groups], rows, note)
     return Exhibits(charts, {"analysis": table}, table.title)
 
 
-def sections(results: Results) -> list[tuple[str, str, Figures]]:
-    """Return the title, note and figures of each section."""
-    return [
-        (
-            "Sharpness over a ball",
-            "Means over random points around the parameters. They describe every direction only if "
-            "the minimum is isotropic: below both dashed limits at every radius.",
-            _ball(results),
-        ),
-        (
-            "Curvature",
-            "Hessian eigenvalues are the curvatures along the principal directions. Sensitivity is "
-            "the change of the gradient per unit of a standardized coefficient.",
-            _curvature(results),
-        ),
-        (
-            "Loss along a line",
-            "At step 1 of the random direction, each filter has moved by its own norm. A bump "
-            "between two runs is a barrier on the straight line between their minima.",
-            _slices(results),
-        ),
-        (
-            "Loss on a plane",
-            "Two filter-normalized random directions. All runs share the color scale.",
-            _surfaces(results),
-        ),
-        ("Sharpness", "A larger value means a sharper minimum.", _sharpness(results)),
-    ]
+def sections(results: Results) -> dict[str, list[Chart]]:
+    """Return the charts of the measures that were computed, by the title of their section."""
+    figures = {
+        "Sharpness over a ball": _ball(results),
+        "Curvature": _curvature(results),
+        "Loss along a line": _slices(results),
+        "Loss on a plane": _surfaces(results),
+        "Sharpness": _sharpness(results),
+    }
+    return {title: [each for each in charts if each.panels] for title, charts in figures.items()}
 
 
 def _sharpness(results: Results) -> Figures:
@@ -76,7 +58,7 @@ def _sharpness(results: Results) -> Figures:
     rows: list[Row] = []
     for name, analysis in results.analyses.items():
         if analysis.eigenvalues is not None:
-            group, values, shortfall = results.member(name)
+            group, values, shortfall, _ = results.member(name)
             extra = {title: analysis.eigenvalues[0]}
             rows.append(Row(cell=group, values=values, shortfall=shortfall, extra=extra))
     if len({row.cell for row in rows}) > 1:
@@ -84,7 +66,8 @@ def _sharpness(results: Results) -> Figures:
         sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
         chart = sweep.chart(title)
         if len(chart.panels) == 1:  # The page's interactive charts support only one panel.
-            yield replace(chart, title="Top Hessian eigenvalue", caption="")
+            caption = "A larger value means a sharper minimum."
+            yield replace(chart, title="Top Hessian eigenvalue", caption=caption)
 
 
 def _ball(results: Results) -> Figures:
@@ -99,7 +82,10 @@ def _ball(results: Results) -> Figures:
         curves = {name: (ball.radii, getattr(ball, field)) for name, ball in balls.items()}
         x = f"radius ({float(results.settings.p):g}-norm)"
         chart = _lines(results, title, curves, x, y, log=limit is None, limit=limit)
-        yield replace(chart, log=True, discrete=True)
+        caption = "The mean is over random points at each distance from the parameters."
+        if limit:
+            caption = "An isotropic minimum stays below the dashed limit at every radius."
+        yield replace(chart, log=True, discrete=True, caption=caption)
 
 
 def _curvature(results: Results) -> Figures:
@@ -110,7 +96,8 @@ def _curvature(results: Results) -> Figures:
         if a.eigenvalues is not None
     }
     chart = _lines(results, "Largest Hessian eigenvalues", top, "rank", "eigenvalue")
-    yield replace(chart, discrete=True)
+    caption = "Hessian eigenvalues are the curvatures along the principal directions."
+    yield replace(chart, discrete=True, caption=caption)
     densities = {
         name: (a.density.grid, np.maximum(a.density.density, 1e-8 * a.density.density.max()))
         for name, a in by_run
@@ -120,9 +107,13 @@ def _curvature(results: Results) -> Figures:
     for series in (series for panel in chart.panels for series in panel.series):
         # Draw only the mean. Peaks move between seeds, so a band would be misleading.
         series.marks[:] = [Mark(mark.x, [mark.mean]) for mark in series.marks]
-    yield replace(chart, kind="curve")
+    yield replace(
+        chart, kind="curve", caption="The density estimates how all eigenvalues are spread."
+    )
     values = {name: (a.sensitivity, a.sensitivity.values()) for name, a in by_run if a.sensitivity}
-    yield _lines(results, "Sensitivity", values, "parameter", "sensitivity", log=True)
+    chart = _lines(results, "Sensitivity", values, "parameter", "sensitivity", log=True)
+    caption = "Sensitivity is the change of the gradient per unit of a standardized coefficient."
+    yield replace(chart, caption=caption)
 
 
 def _slices(results: Results) -> Figures:
@@ -132,13 +123,15 @@ def _slices(results: Results) -> Figures:
     has_several_seeds = bool(results.seeds_note)
     kind = "curve" if has_several_seeds else "line"
     chart = _lines(results, "Filter-normalized random direction", lines, "step", "loss")
-    yield replace(chart, kind=kind)
+    caption = "At step 1 of the random direction, each filter has moved by its own norm."
+    yield replace(chart, kind=kind, caption=caption)
     paths: dict[str, dict[str, tuple[Any, Any]]] = {}
     for (start, end), path in results.paired_paths.items():
         paths.setdefault(results.member(start).group, {})[end] = path.steps, path.losses
     for origin, curves in paths.items():
         chart = _lines(results, f"From {origin} (0) to each run (1)", curves, "step", "loss")
-        yield replace(chart, kind=kind)
+        caption = "A bump between two runs is a barrier on the straight line between their minima."
+        yield replace(chart, kind=kind, caption=caption)
 
 
 def _surfaces(results: Results) -> Figures:

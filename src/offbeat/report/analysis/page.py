@@ -17,14 +17,18 @@ def write_page(results: Results, path: Path | str, command: str | None = None) -
         Path(path),
         names=list(results.groups),
         count=len(results.analyses),
-        caption=f"{results.setup} {results.seeds_note}",
+        caption=f"{results.setup} {results.table_note}",
         samples=" or ".join(f"{count:,}" for count in counts),
         split=results.settings.split,
         table=results.table(),
         notes=results.notes,
         sections=[
-            (title, note, [(chart.title, embed(chart)) for chart in charts if chart.panels])
-            for title, note, charts in sections(results)
+            (
+                title,
+                " ".join(dict.fromkeys(chart.caption for chart in charts)),
+                [(chart.title, embed(chart)) for chart in charts],
+            )
+            for title, charts in sections(results).items()
         ],
         command=command,
     )

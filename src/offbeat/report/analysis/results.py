@@ -22,7 +22,7 @@ from ...analysis import (
     Settings,
     SpectralDensity,
 )
-from ...charts.summary import Summary
+from ...charts.summary import Summary, format_alike
 from ...experiments.outcome import summarize_labels
 from ...textio.csv_output import write_rows
 from ...textio.text import read_text
@@ -56,11 +56,13 @@ class Member(NamedTuple):
         group: the name shared by the runs that differ only in their seed.
         values: the settings that distinguish that group from the others.
         shortfall: how the run fell short, such as "missed the target", or "".
+        final: metrics of the run's last evaluation, by title.
     """
 
     group: str
     values: dict[str, str]
     shortfall: str
+    final: dict[str, float]
 
 
 @dataclass
@@ -81,7 +83,7 @@ class Results:
 
     def member(self, name: str) -> Member:
         """Return a run's group. For files of earlier releases, it is derived from the name."""
-        return self.members.get(name) or Member(re.sub(r", seed \d+$", "", name), {}, "")
+        return self.members.get(name) or Member(re.sub(r", seed \d+$", "", name), {}, "", {})
 
     @property
     def groups(self) -> dict[str, list[str]]:
@@ -96,6 +98,14 @@ class Results:
         """The note that explains ±, or "" for a single seed."""
         seeds = max(map(len, self.groups.values()))
         return f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
+
+    @property
+    def table_note(self) -> str:
+        """The note that explains the rows of `table`."""
+        split = f"measured on a sample of the {self.settings.split} split."
+        if any(member.final for member in self.members.values()):
+            split = f"Final values are from each run's last evaluation. The others are {split}"
+        return f"{split[0].upper()}{split[1:]} {self.seeds_note}".strip()
 
     @property
     def paired_paths(self) -> dict[tuple[str, str], LossPath]:
@@ -121,9 +131,14 @@ class Results:
     def table(self) -> dict[str, list[str]]:
         """Return one titled row per result, with a cell for each group of seeds."""
         table: dict[str, list[str]] = {}
-        for key, values in self.columns(paired=True).items():
+        finals = [self.member(name).final for name in self.analyses]
+        columns = {
+            title: [each.get(title) for each in finals] for final in finals for title in final
+        }
+        columns |= {TITLES[key]: values for key, values in self.columns(paired=True).items()}
+        for title, values in columns.items():
             by_run = dict(zip(self.analyses, values, strict=True))
-            table[TITLES[key]] = [_cell([by_run[n] for n in runs]) for runs in self.groups.values()]
+            table[title] = _cells([[by_run[n] for n in runs] for runs in self.groups.values()])
         short = [
             summarize_labels([self.member(n).shortfall for n in runs])
             for runs in self.groups.values()
@@ -164,13 +179,17 @@ class Results:
         text = read_text(path)
         try:
             pop_format_version("analysis", saved := json.loads(text), path)
+            members = saved.get("members", {})  # Earlier releases saved none, or no `final`.
             return Results(
                 Settings(**saved["settings"]),
                 {str(run["run"]): _from_json(Analysis, run) for run in saved["runs"]},
                 {(p["from"], p["to"]): _from_json(LossPath, p) for p in saved["paths"]},
                 {run["run"]: run["directory"] for run in saved["runs"]},
                 saved["notes"],
-                {name: Member(**member) for name, member in saved.get("members", {}).items()},
+                {
+                    name: Member(final=each.pop("final", {}), **each)
+                    for name, each in members.items()
+                },
                 saved.get("setup", ""),
             )
         except FormatError:
@@ -204,19 +223,18 @@ def _from_json(kind: Any, saved: dict[str, Any]) -> Any:
     return kind(**{f.name: restore(f.name, saved.get(f.name)) for f in fields(kind)})
 
 
-def _cell(seeds: list[Any]) -> str:
-    """Format one result over seeds: the mean and deviation of numbers, or the commonest text."""
-    values = [value for value in seeds if value is not None]
-    if not values or isinstance(values[0], str):
-        text, count = Counter(values or ["-"]).most_common(1)[0]
-        return f"{text} ({count} of {len(values)})" if count < len(values) else text
-    summary = Summary(values if len({*values}) > 1 else values[:1])
-    size = abs(summary.mean)
-    # Avoid ".3g" where it may print an exponent, or more decimals for the deviation than the mean.
-    if 100 <= size < 1e6 or (1e-4 <= size < 100 and summary.deviation > 0):
-        decimals = max(0, 2 - math.floor(math.log10(size)))  # Three significant digits.
-        return summary.text(f",.{decimals}f")
-    return summary.text(".3g")
+def _cells(groups: list[list[Any]]) -> list[str]:
+    """Format one result for each group: numbers as mean and deviation, or the commonest text."""
+    groups = [[value for value in seeds if value is not None] for seeds in groups]
+    if any(isinstance(value, str) for values in groups for value in values):
+        return list(map(_commonest, groups))
+    texts = format_alike([Summary(v if len({*v}) > 1 else v[:1]) for v in groups], 3)
+    return [text if values else "-" for text, values in zip(texts, groups, strict=True)]
+
+
+def _commonest(texts: list[str]) -> str:
+    text, count = Counter(texts or ["-"]).most_common(1)[0]
+    return f"{text} ({count} of {len(texts)})" if count < len(texts) else text
 
 
 def _to_json(value: Any) -> Any:

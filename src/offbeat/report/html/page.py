@@ -142,11 +142,12 @@ def _section_view(ranking: Ranking) -> dict[str, Any]:
 
 
 def settings_text(named: NamedRun) -> str:
-    """Return the contents of the run's experiment.yaml."""
+    """Return the contents of the run's experiment.yaml, without a seed that was not applied."""
     if named.directory is not None:
-        return (named.directory / "experiment.yaml").read_text(encoding="utf-8")
-    config = named.run.description.config | named.run.resolved
-    return yaml12.dump(config)
+        text = (named.directory / "experiment.yaml").read_text(encoding="utf-8")
+    else:
+        text = yaml12.dump(named.run.description.config | named.run.resolved)
+    return text if named.run.description.has_seed else re.sub(r"(?m)^seed: .*\n", "", text)
 
 
 def repeat_command(named: NamedRun) -> str:
@@ -170,11 +171,11 @@ def _title(by_problem: Sequence[Ranking]) -> str:
 
 def _subtitle(named: Sequence[NamedRun]) -> str:
     modes = sorted({MODES.get(entry.run.mode, entry.run.mode) for entry in named})
-    seeds = sorted({entry.run.description.seed for entry in named})
+    seeds = sorted({e.run.description.seed for e in named if e.run.description.has_seed})
     noun = "seed" if len(seeds) == 1 else "seeds"
     parts = [
         "; ".join(modes),
-        f"{noun} {', '.join(map(str, seeds[:8]))}",
+        f"{noun} {', '.join(map(str, seeds[:8]))}" if seeds else "",
         f"offbeat {versions()['offbeat']}",
     ]
-    return " · ".join(parts)
+    return " · ".join(filter(None, parts))

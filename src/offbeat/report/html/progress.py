@@ -50,7 +50,7 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
     return {
         "axes": {
             name: "time" if name == "seconds" else metric_label(name, ranking.table.split)
-            for name in PROGRESS_COLUMNS
+            for name in (ranking.table.axis, *PROGRESS_COLUMNS)  # The first is the default.
             if name in names and name != "steps"
         },
         "curves": [

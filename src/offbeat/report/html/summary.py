@@ -14,11 +14,16 @@ from typing import Any
 
 from ...compare.table import ResultsTable
 from ...compare.target import incomplete
+from ...experiments.curves import EPOCHS_NOTE
+from ...experiments.naming import LR_SETTING
 from ...experiments.outcome import stop_text
 from ..runs.ranking import CHOSEN_TARGET_NOTE, Ranking
 
 SHOWN_METHODS = 4
-"""The number of top methods whose curves are shown initially, in addition to the baseline."""
+"""The number of top methods whose curves are shown initially, in addition to the baseline.
+
+If the runs differ in a setting, all are shown, since each of its values matters to the reader.
+"""
 
 MODES = {
     "simulated": "simulated, virtual time",
@@ -43,22 +48,27 @@ COSTS = {
 def ranking_view(ranking: Ranking) -> dict[str, Any]:
     """Return the opening table, with the best method first."""
     table = ranking.table
-    timed = ("seconds_to_target", "speedup", "samples_to_target")
-    names = table.nonempty_columns(*timed, table.measure, *table.own, *table.varying, "lr", "sent")
+    is_timed = table.axis == "seconds"
+    to_target = (table.to_target, *(["speedup"] if is_timed else []), "samples_to_target")
+    metrics = (table.measure, *table.stopped_at, *table.own)
+    names = table.nonempty_columns(*to_target, *metrics, *table.varying, "lr", "sent")
+    tuned = [name for entry in ranking.tuned for name in (LR_SETTING, *entry.tuned)]
+    shows_all = any(each.group.values.keys() - {"method", *tuned} for each in ranking.named)
     columns = [table.columns[name] for name in names]
     target_note = (
         [f"{CHOSEN_TARGET_NOTE} Use --target to choose another."] if ranking.is_chosen else []
     )
+    axis_note = "" if is_timed else EPOCHS_NOTE
     return {
-        "notes": list(filter(None, [table.seeds_note, *ranking.notes, *target_note])),
+        "notes": list(filter(None, [table.seeds_note, axis_note, *ranking.notes, *target_note])),
         "columns": ["rank", *(column.title for column in columns)],
         "rows": [
             {
                 "name": entry.label,
                 "series": k,
-                "baseline": entry is table.baseline and len(ranking.groups) > 1,
+                "baseline": entry is table.baseline and len(ranking.groups) > 1 and is_timed,
                 "unfinished": sum(bool(incomplete(run)) for run in entry.runs),
-                "shown": place <= SHOWN_METHODS or entry is table.baseline,
+                "shown": shows_all or place <= SHOWN_METHODS or entry is table.baseline,
                 "cells": [(str(place), place), *(column.cells[k] for column in columns)],
             }
             for place, k in enumerate(ranking.order, 1)
@@ -77,7 +87,14 @@ def runs_view(ranking: Ranking) -> dict[str, Any]:
     ]
     table = ResultsTable(entries, measure, split)
     names = table.nonempty_columns(
-        *table.varying, "lr", measure, "accuracy", "loss", *table.own, *COSTS
+        *table.varying,
+        "lr",
+        measure,
+        "accuracy",
+        "loss",
+        *ranking.table.stopped_at,
+        *table.own,
+        *COSTS,
     )
     rows: list[list[str]] = []
     for k, run in enumerate(table.runs):

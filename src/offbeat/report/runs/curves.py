@@ -18,6 +18,9 @@ from ...sweep import Row, Rows
 from ...sweep.results import row_fields, swept_values
 from .ranking import Ranking
 
+FINAL_PREFIX = "final-"
+"""Precedes the metric in the name of a figure or table of final values."""
+
 
 def default_figures(ranking: Ranking) -> list[list[str]]:
     """Return the metrics of each default figure. A figure with an unrecorded one is left out."""
@@ -36,27 +39,46 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
 
     The result is empty unless the runs form a grid over such a setting.
     """
-    labels = [name for name, runs in ranking.groups.items() for _ in runs]
-    rows = [
-        Row(cell=label, values=named.group.values, **row_fields(named.run))
-        for label, named in zip(labels, ranking.named, strict=True)
-        if named.run.metrics
-    ]
-    sweep = grid_rows(rows)
-    if sweep is None or ranking.table.runs[0].description.is_script:
+    if (sweep := _as_sweep(ranking)) is None:
         return Exhibits({}, {})
-    descriptions = [(run.description, run.mode) for run in ranking.table.runs]
-    sweep.split = ranking.table.split
-    sweep.setup = setup_text(descriptions, ranking.named[0].group.values)
-    if any(entry.trials for entry in ranking.tuned):
-        sweep.setup += " Learning rates are tuned for each point."
-    if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
-        sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
-    stems = {f"final-{metric}": metric for metric in metrics or [ranking.target.metric]}
+    stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
     for stem, metric in stems.items():
         tables |= sweep.tables(metric, stem)
     return Exhibits({stem: sweep.chart(metric) for stem, metric in stems.items()}, tables)
+
+
+def final_chart(ranking: Ranking, metrics: Sequence[str]) -> Chart:
+    """Return the final values against a numeric setting, with a panel for each metric."""
+    if (sweep := _as_sweep(ranking)) is None:
+        raise ValueError(
+            f"{FINAL_PREFIX}{metrics[0]} needs runs that form a grid over a numeric setting; "
+            f"plot {metrics[0]} instead"
+        )
+    (chart,) = sweep.exhibits(["+".join(metrics)]).charts.values()
+    return chart
+
+
+def _as_sweep(ranking: Ranking) -> Rows | None:
+    """Return the runs as a sweep, without any methods that lack a varied setting of the others."""
+    labels = [name for name, runs in ranking.groups.items() for _ in runs]
+    varied = {name for e in ranking.tuned for name in e.varied if name.startswith("method.")}
+    rows = [
+        Row(cell=label, values=named.group.values, **row_fields(named.run))
+        for label, named in zip(labels, ranking.named, strict=True)
+        if named.run.metrics and varied <= named.group.values.keys()
+    ]
+    sweep = grid_rows(rows)
+    if sweep is None or ranking.table.runs[0].description.is_script:
+        return None
+    descriptions = [(run.description, run.mode) for run in ranking.table.runs]
+    sweep.split, sweep.stops_at_loss = ranking.table.split, bool(ranking.table.stopped_at)
+    sweep.setup = setup_text(descriptions, rows[0].values)
+    if any(entry.trials for entry in ranking.tuned):
+        sweep.setup += " Learning rates are tuned for each point."
+    if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
+        sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
+    return sweep
 
 
 def grid_rows(rows: Sequence[Row]) -> Rows | None:
@@ -89,14 +111,14 @@ def grid_rows(rows: Sequence[Row]) -> Rows | None:
 
 
 def chart_of(
-    ranking: Ranking, metrics: Sequence[str], x: str = "seconds", *, overlay: bool = False
+    ranking: Ranking, metrics: Sequence[str], x: str | None = None, *, overlay: bool = False
 ) -> Chart:
     """Return the curves of some metrics with a caption. A target is drawn if the user set it."""
     table, target, groups = ranking.table, ranking.target, ranking.groups
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {} if ranking.is_chosen else {target.metric: target.value}
     overlay = overlay or (is_train_and_test and len(groups) == 1)
-    chart = curve_chart(groups, metrics, x, overlay=overlay, targets=targets)
+    chart = curve_chart(groups, metrics, x or table.axis, overlay=overlay, targets=targets)
     title = " and ".join(metric_label(name, table.split) for name in metrics)
     seeds = max(map(len, groups.values()))
     bands = f" Lines are means over {seeds} seeds, and bands show one standard deviation."

@@ -20,6 +20,7 @@ from ...compare.target import DEFAULT_TARGET, Target, incomplete
 from ...experiments.config_diff import differing_settings, is_within
 from ...experiments.curves import (
     UNMEASURED_MODES,
+    budget_miss,
     failure_label,
     main_metric,
     metric_label,
@@ -65,7 +66,7 @@ class Ranking:
 
         def key(k: int) -> tuple[float, ...]:
             entry = self.table.entries[k]
-            times = self.table.summary(entry, "seconds_to_target")
+            times = self.table.summary(entry, self.table.to_target)
             final_cost = -self.target.sign * self.table.summary(entry, self.target.metric).mean
             costs = (math.inf if math.isnan(cost) else cost for cost in (times.mean, final_cost))
             success_rate = len(times.finite.values) / len(entry.runs)
@@ -78,21 +79,21 @@ class Ranking:
         """A sentence that names the fastest method, followed by any caveats."""
         table = self.table
         best, *others = (table.entries[k] for k in self.order)
-        times = table.summary(best, "seconds_to_target")
+        times = table.summary(best, table.to_target)
         text = self._headline(best)
-        behind = {e.label: table.summary(e, "seconds_to_target").mean - times.mean for e in others}
+        behind = {e.label: table.summary(e, table.to_target).mean - times.mean for e in others}
         if close := [name for name, gap in behind.items() if gap < times.deviation]:
             text += f" Within one standard deviation of it: {', '.join(close)}."
         if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
             text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
-        fell_short = [e for e in (best, *others) if any(run.shortfall for run in e.runs)]
+        fell_short = [e for e in (best, *others) if any(map(budget_miss, e.runs))]
         text += "".join(f" {entry.label}: {failure_label(entry.runs)}." for entry in fell_short)
         return f"{text} This is a single seed." if others and len(best.runs) == 1 else text
 
     def _headline(self, best: Entry) -> str:
         table, baseline = self.table, self.table.baseline
         goal, metric = self.target.describe(table.split), metric_label(table.measure, table.split)
-        times, base = (table.summary(entry, "seconds_to_target") for entry in (best, baseline))
+        times, base = (table.summary(entry, table.to_target) for entry in (best, baseline))
         if self.is_chosen and len(self.named) == 1:
             cell, number = table.columns[table.measure].cells[0]
             if math.isnan(number):
@@ -107,7 +108,10 @@ class Ranking:
         if times.mean == 0:
             return f"The initial model already meets {goal}."
         unit = f"{mode} seconds" if (mode := best.runs[0].mode) in UNMEASURED_MODES else "seconds"
-        text = f"{best.label} reaches {goal} in {format_duration(times)} {unit}"
+        text = f"{best.label} reaches {goal} in {format_duration(times, times.mean)}"
+        if table.axis != "seconds":
+            return f"{text} epochs."
+        text += f" {unit}"
         if best is baseline:
             return f"{text}." if len(self.groups) == 1 else f"{text}; no other method is faster."
         if math.isnan(base.mean):

@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...compare import Comparison
+from ...compare.entries import tuned_settings
 from ...compare.kept import entries_from_tables, saved_entries_of
-from ...experiments.naming import LR_SETTING, Group, group_runs
+from ...experiments.naming import Group, group_runs
 from ...experiments.runs import Run, load_run, require_finished, run_directories
 from ...textio.csv_output import read_rows
 
@@ -65,12 +66,11 @@ def named_runs(runs: Sources) -> list[NamedRun]:
     Raises:
         ValueError: if there are no runs, or one cannot be read.
     """
-    loaded, is_varied = _load_with_labels(runs)
+    loaded, tuned = _load_with_labels(runs)
     if not loaded:
         raise ValueError("no runs to report; pass at least one run directory")
     labels, all_runs, paths = zip(*loaded, strict=True)
-    tuned = [LR_SETTING] if is_varied else []  # A tuned learning rate does not define a group.
-    groups = group_runs(all_runs, labels, tuned=tuned, by_problem=not is_varied)
+    groups = group_runs(all_runs, labels, tuned=tuned, by_problem=not tuned)
     problems = [group.problem for group in groups]
     named: dict[int, NamedRun] = {}
     group_names = _number_duplicates([group.name for group in groups], problems)
@@ -84,13 +84,13 @@ def named_runs(runs: Sources) -> list[NamedRun]:
     return [named[k] for k in sorted(named)]
 
 
-def _load_with_labels(runs: Sources) -> tuple[list[tuple[str, Run, Path | None]], bool]:
-    """Return each (label, run, directory), and whether comparisons varied all runs' settings."""
+def _load_with_labels(runs: Sources) -> tuple[list[tuple[str, Run, Path | None]], list[str]]:
+    """Return each (label, run, directory), and what was tuned if comparisons varied all runs."""
     if isinstance(runs, Comparison):
         if not runs.runs:
             raise ValueError("no runs to report; the comparison has no finished run")
-        is_varied = any(entry.key for entry in runs.entries)
-        return [(entry.label, run, None) for entry in runs.entries for run in entry.runs], is_varied
+        tuned = tuned_settings(runs.entries)
+        return [(entry.label, run, None) for entry in runs.entries for run in entry.runs], tuned
     loaded: list[tuple[str, Run, Path | None]]
     if isinstance(runs, Mapping):
         loaded = [
@@ -98,7 +98,7 @@ def _load_with_labels(runs: Sources) -> tuple[list[tuple[str, Run, Path | None]]
             for name, source in runs.items()
             for pair in _load_with_paths(source)
         ]
-        return loaded, False
+        return loaded, []
     pairs = _load_with_paths(runs)
     # A run from a saved comparison keeps the label that it had there.
     entries, _ = saved_entries_of(path for _, path in pairs if path)
@@ -106,7 +106,8 @@ def _load_with_labels(runs: Sources) -> tuple[list[tuple[str, Run, Path | None]]
         (entries[path].label if path in entries else run.description.label, run, path)
         for run, path in pairs
     ]
-    return loaded, all(path in entries and bool(entries[path].key) for _, path in pairs)
+    is_varied = all(path in entries and bool(entries[path].key) for _, path in pairs)
+    return loaded, tuned_settings(entries.values()) if is_varied else []
 
 
 def _number_duplicates(names: Sequence[str], scopes: Sequence[str]) -> list[str]:
