@@ -161,15 +161,15 @@ def test_a_pytorch_problem_is_counted_by_tensor_even_if_one_run_diverges(
     options = ["--workers", 1, 8, "--epochs", 5, "--step", 0.5, "--out", "out"]
     assert hogwild("my_model.py:make", *options) == 1
     said = " ".join(capsys.readouterr().out.split())
-    assert "weight 20 100.00% 0.00% 100.00%" in said
+    assert "1 weight 20 100.00% 0.00% 1 (all) 20 100.00% 0.00% 0.00" in said
     assert "With 8 workers: diverged" in said
     assert "With 1 worker" not in said
     assert "saved in out: updates.png, collisions.csv" in said
-    one, eight = csv.DictReader((tmp_path / "out/collisions.csv").read_text().splitlines())
+    one, _, eight, _ = csv.DictReader((tmp_path / "out/collisions.csv").read_text().splitlines())
     assert float(one["collided"]) == 0
     assert float(eight["collided"]) > 0.9
     assert main(["export", "out", "--format", "document", "--out", "paper"]) == 0
-    assert {"updates.pdf", "tensors.tex"} <= {path.name for path in tmp_path.glob("paper/*")}
+    assert {"updates.pdf", "collisions.tex"} <= {path.name for path in tmp_path.glob("paper/*")}
 
 
 def test_a_column_has_one_precision():

@@ -39,19 +39,18 @@ def embedding_problem(*, sparse: bool = False) -> Supervised:
 @pytest.mark.parametrize("sparse", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_an_embedding_with_uniform_indices_matches_the_closed_form(sparse):
     problem = embedding_problem(sparse=sparse)
-    (counted,) = count_collisions(problem, 8, lr=0.02, budget=BUDGET, seed=3).runs
+    table, _, bias, total = count_collisions(problem, 8, lr=0.02, budget=BUDGET, seed=3).rows
     optimizer = functools.partial(torch.optim.SGD, lr=0.02)
     plain = offbeat.simulate(
         Hogwild(), problem, cluster=Cluster(workers=8), optimizer=optimizer, budget=BUDGET, seed=3
     )
-    assert counted.metrics.loss == plain.metrics[-1].loss
-    assert counted.staleness == plain.staleness.mean()
+    assert total["test_loss"] == plain.metrics[-1].loss
+    assert total["staleness"] == plain.staleness.mean()
     # A batch misses a row with this probability, and so does each update since the read.
     missed = (1 - 1 / ROWS) ** BATCH
-    table, bias = counted.tensors["0.weight"], counted.tensors["1.bias"]
-    assert table.touched == pytest.approx(1 - missed, rel=0.02)
-    assert table.collided == pytest.approx(np.mean(1 - missed**plain.staleness), rel=0.1)
-    assert (bias.touched, bias.collided) == (1, np.mean(plain.staleness > 0))
+    assert table["touched"] == pytest.approx(1 - missed, rel=0.02)
+    assert table["collided"] == pytest.approx(np.mean(1 - missed**plain.staleness), rel=0.1)
+    assert (bias["touched"], bias["collided"]) == (1, np.mean(plain.staleness > 0))
 
 
 def test_a_write_collides_only_with_a_write_since_the_read():
@@ -59,9 +58,10 @@ def test_a_write_collides_only_with_a_write_since_the_read():
     for version, values in [(0, [1, 0, 1, -0.0]), (0, [1, 1, 0, 0]), (1, [0, 1, 1, 0])]:
         counter.count(Gradient(torch.tensor(values), (version,), 0.0))
     a, b, unused = map(counter.rates, range(3))
-    assert (a.touched, a.collided, b.touched, b.collided) == (4 / 6, 2 / 4, 2 / 3, 0)
-    assert unused.touched == 0
-    assert math.isnan(unused.collided)
+    assert a == {"size": 2, "touched": 4 / 6, "collided": 2 / 4}
+    assert b == {"size": 1, "touched": 2 / 3, "collided": 0}
+    assert unused["touched"] == 0
+    assert math.isnan(unused["collided"])
     np.testing.assert_array_equal(counter.recent()["a"], [[0, np.nan], [1, 0], [np.nan, 1]])
 
 
@@ -85,14 +85,14 @@ def test_the_record_of_updates_is_small_for_any_model(sizes):
 def test_the_result_has_a_row_per_tensor_and_a_panel_per_run_that_can_collide():
     result = count_collisions(embedding_problem(), [4, 1], budget=Budget(samples=30 * BATCH))
     frame = result.to_dataframe()
-    assert list(frame.workers) == [1, 1, 1, 4, 4, 4]
-    assert list(frame.collided > 0) == [False] * 3 + [True] * 3
+    assert list(frame.workers) == [1] * 4 + [4] * 4
+    assert list(frame.collided > 0) == [False] * 4 + [True] * 4
     figure = offbeat.plot(result)
     pyplot.close(figure)
     panel, _colorbar = figure.axes
     assert [text.get_text() for text in panel.get_yticklabels()] == list(frame.tensor[:3])
     drawn = panel.images[0].get_array().filled(np.nan)
-    np.testing.assert_array_equal(drawn.T, 100 * result.runs[1].recent["0.weight"])
+    np.testing.assert_array_equal(drawn.T, 100 * result.recent[4]["0.weight"])
 
 
 def test_invalid_calls_say_what_to_do():

@@ -14,7 +14,7 @@ from .cut import GraphCut, cut_instance
 from .graphs import Graph
 from .hypergraph import Hypergraph, Sparsity, circulant, pattern_for, random_edges
 from .linear import Samples, SparseLeastSquares, SparseLogistic, SparseSVM, linear_instance
-from .models import CountedRun, ModelCollisions, count_collisions
+from .models import ModelCollisions, count_collisions
 from .outcome import Collisions, Epoch, Outcome, load, save
 from .perceptron import Perceptron, perceptron_instance
 from .problem import Instance, SparseProblem
@@ -23,7 +23,6 @@ from .simulated import AccessTimes, simulate
 from .theory import Conditions, step_size, updates
 from .threads import train
 from .training import Diverged
-from .write_counter import WriteRates
 
 PROBLEMS: dict[str, type[SparseProblem]] = {
     problem.__name__: problem
@@ -46,7 +45,6 @@ __all__ = [
     "AccessTimes",
     "Collisions",
     "Conditions",
-    "CountedRun",
     "Diverged",
     "Epoch",
     "Graph",
@@ -65,7 +63,6 @@ __all__ = [
     "SparseProblem",
     "SparseSVM",
     "Sparsity",
-    "WriteRates",
     "circulant",
     "count_collisions",
     "cut_instance",

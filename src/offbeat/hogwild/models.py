@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -14,69 +14,45 @@ from numpy.typing import NDArray
 
 from ..cluster import Cluster
 from ..core.node import Node
+from ..experiments.curves import extra_metric_names, main_metric
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment
-from ..experiments.metrics import Metrics
 from ..experiments.progress import with_progress
 from ..experiments.simulator.simulation import Simulation
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import Hogwild
 from ..problems import Problem
-from .write_counter import WriteCounter, WriteRates
+from .write_counter import WriteCounter
 
 if TYPE_CHECKING:
     from pandas import DataFrame
 
 DEFAULT_WORKERS = (1, 4, 16)
 DEFAULT_LR = 0.1
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class CountedRun:
-    """One simulation of `count_collisions`.
-
-    Args:
-        total: the rates of the whole model.
-        tensors: the rates of each trainable tensor, by name.
-        staleness: the mean number of updates between a gradient's read and its writes.
-        metrics: the final evaluation, on the test data.
-        error: why the run failed, if it did. Its updates until then are counted.
-        recent: the data of the figure: the share of each bin's writes that collided in the last
-            updates, or NaN without writes.
-    """
-
-    workers: int
-    batch_size: int
-    updates: int
-    total: WriteRates
-    tensors: dict[str, WriteRates] = field(repr=False)
-    staleness: float
-    metrics: Metrics = field(repr=False)
-    error: str | None
-    notes: list[str]
-    recent: dict[str, NDArray[np.float64]] = field(repr=False)
+WHOLE_MODEL = "(all)"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ModelCollisions:
-    """The result of `count_collisions`, with a run for each number of workers.
+    """The result of `count_collisions`. `offbeat.plot` draws its last updates.
 
-    `offbeat.plot` draws its last updates.
+    Args:
+        rows: one for each number of workers and tensor. `touched` is the mean share of the entries
+            that a gradient writes, and `collided` the share of the writes that collide. The rows of
+            the tensor "(all)" add the mean staleness and the final test metrics.
+        recent: the data of the figure, by number of workers.
+        errors: why a run failed, by number of workers. Its updates until then are counted.
     """
 
     lr: float
-    runs: list[CountedRun]
+    rows: list[dict[str, Any]] = field(default_factory=list)
+    recent: dict[int, dict[str, NDArray[np.float64]]] = field(default_factory=dict, repr=False)
+    errors: dict[int, str] = field(default_factory=dict)
 
     def to_dataframe(self) -> DataFrame:
-        """Return a row for each number of workers and tensor, with the run's test metrics."""
+        """Return `rows` as a table."""
         import pandas
 
-        rows = [
-            {"workers": run.workers, "tensor": name, **asdict(rates), "staleness": run.staleness}
-            | {"loss": run.metrics.loss, "accuracy": run.metrics.accuracy, **run.metrics.extra}
-            for run in self.runs
-            for name, rates in run.tensors.items()
-        ]
-        return pandas.DataFrame(rows)
+        return pandas.DataFrame(self.rows)
 
 
 def count_collisions(
@@ -109,20 +85,22 @@ def count_collisions(
         raise ValueError("workers is empty; pass at least one number, such as workers=[2, 8]")
     if not 0 < lr < math.inf:
         raise ValueError(f"the learning rate is {lr:g}; it must be positive and finite")
-    experiments = [
-        Experiment(
+    optimizer = functools.partial(torch.optim.SGD, lr=lr)
+    budget = budget or Budget(samples=DEFAULT_SAMPLES)
+    result = ModelCollisions(lr=lr)
+    # Start with the most workers, for which the data or the memory may not suffice.
+    for cluster in reversed([Cluster(workers=count) for count in counts]):
+        experiment = Experiment(
             method=Hogwild(),
             problem=problem,
-            cluster=Cluster(workers=count),
-            optimizer=functools.partial(torch.optim.SGD, lr=lr),
-            budget=budget or Budget(samples=DEFAULT_SAMPLES),
+            cluster=cluster,
+            optimizer=optimizer,
+            budget=budget,
             seed=seed,
         )
-        for count in counts
-    ]
-    # Start with the most workers, for which the data or the memory may not suffice.
-    runs = [_simulate(experiment, progress) for experiment in reversed(experiments)]
-    return ModelCollisions(lr=lr, runs=runs[::-1])
+        _add_run(result, experiment, progress)
+    result.rows.sort(key=lambda row: row["workers"])
+    return result
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,7 +115,7 @@ class _CountedHogwild(Hogwild):
         self.counter.count(gradient)
 
 
-def _simulate(experiment: Experiment, progress: bool) -> CountedRun:
+def _add_run(result: ModelCollisions, experiment: Experiment, progress: bool) -> None:
     counter = WriteCounter(ExperimentSetup(experiment).layout)
     counted = replace(experiment, method=_CountedHogwild(counter=counter))
     run = with_progress(
@@ -147,15 +125,14 @@ def _simulate(experiment: Experiment, progress: bool) -> CountedRun:
         raise KeyboardInterrupt
     if not counter.updates:
         raise ValueError(run.error or "no update was made; raise the budget")
-    return CountedRun(
-        workers=experiment.cluster.workers,
-        batch_size=experiment.batch_size,
-        updates=counter.updates,
-        total=counter.rates(slice(None)),
-        tensors={name: counter.rates(k) for k, name in enumerate(run.layout.names)},
-        staleness=float(run.staleness.mean()),
-        metrics=run.metrics[-1],
-        error=run.error,
-        notes=run.notes,
-        recent=counter.recent(),
-    )
+    workers, final = experiment.cluster.workers, run.metrics[-1]
+    for k, name in enumerate(run.layout.names):
+        result.rows.append({"workers": workers, "tensor": name, **counter.rates(k)})
+    total = {"workers": workers, "tensor": WHOLE_MODEL, **counter.rates(slice(None))}
+    total["staleness"] = float(run.staleness.mean())
+    for name in ["loss", main_metric(run.metrics), *extra_metric_names(run.metrics)]:
+        total[f"test_{name}"] = math.nan if run.error else final.get(name)
+    result.rows.append(total)
+    result.recent[workers] = counter.recent()
+    if run.error:
+        result.errors[workers] = run.error

@@ -1,14 +1,9 @@
-"""Count the writes and collisions of gradients, by parameter tensor and by update.
-
-A write is a nonzero entry of a gradient. It collides if another worker wrote that entry since the
-parameters were read.
-"""
+"""Count the writes and collisions of gradients, by parameter tensor and by update."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,21 +15,6 @@ MAX_BINS = 512
 MAX_BANDS = 24
 """The number of tensor names that fit along the axis of a figure."""
 RECENT_UPDATES = 200
-
-
-@dataclass(frozen=True, kw_only=True)
-class WriteRates:
-    """How often the entries of a tensor or a model were written.
-
-    Args:
-        size: the number of entries.
-        touched: the mean share of the entries that one gradient wrote.
-        collided: the share of the writes that collided, or NaN if there were none.
-    """
-
-    size: int
-    touched: float
-    collided: float
 
 
 class WriteCounter:
@@ -65,14 +45,11 @@ class WriteCounter:
             edges = self._bin_edges
             self._recent.append(_histogram(collided, edges) / _histogram(written, edges))
 
-    def rates(self, tensors: int | slice) -> WriteRates:
-        """Return the rates of the tensors at these positions of the layout."""
+    def rates(self, tensors: int | slice) -> dict[str, float]:
+        """Return the size and the rates of the tensors at these positions of the layout."""
         size, writes = int(self._sizes[tensors].sum()), int(self._writes[tensors].sum())
-        return WriteRates(
-            size=size,
-            touched=writes / max(size * self.updates, 1),
-            collided=int(self._collided[tensors].sum()) / writes if writes else math.nan,
-        )
+        collided = int(self._collided[tensors].sum()) / writes if writes else math.nan
+        return {"size": size, "touched": writes / max(size * self.updates, 1), "collided": collided}
 
     def recent(self) -> dict[str, NDArray[np.float64]]:
         """Return the collided share of the last updates' writes, (updates, bins) for each band."""

@@ -130,7 +130,7 @@ def _count_model_collisions(name: str, problem: Problem, parsed: Any, given: Seq
         written = write_collisions(result, directory)
     print_collisions(result, console())
     _print_saved(directory, written)
-    return int(any(run.error for run in result.runs))
+    return 1 if result.errors else 0
 
 
 def _print_saved(directory: Path, written: Sequence[Path]) -> None:

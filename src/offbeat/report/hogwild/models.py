@@ -1,8 +1,10 @@
-"""The tables and the figure of a PyTorch model's collisions."""
+"""The table and the figure of a PyTorch model's collisions."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
+from typing import Any
 
 from rich.console import Console
 from rich.markup import escape
@@ -10,8 +12,7 @@ from rich.markup import escape
 from ...charts.drawing import draw
 from ...charts.images import PAGE_WIDTH, save_figure
 from ...charts.model import EXHIBITS_FILE, Chart, Exhibits, Mark, Panel, Series, Table
-from ...experiments.curves import PERCENT_METRICS, extra_metric_names, main_metric, metric_label
-from ...hogwild import CountedRun, ModelCollisions
+from ...hogwild.models import WHOLE_MODEL, ModelCollisions
 from ...textio.csv_output import write_rows
 from ..columns import Column, fit_tables
 from .table import percentage, with_one_precision
@@ -19,14 +20,15 @@ from .table import percentage, with_one_precision
 DEFINITIONS = (
     "A write is a nonzero entry of a gradient, and collides if another worker wrote that entry "
     "since the read. Touched is the mean share of the entries that one gradient writes, and "
-    "collided the share of the writes that collide. Lost writes are not counted."
+    "collided the share of the writes that collide. Lost writes are not counted. Staleness is the "
+    "mean number of updates between a gradient's read and its writes."
 )
+_FORMATS = {"workers": "d", "size": ",", "staleness": ".2f"}
 
 
 def collision_exhibits(result: ModelCollisions) -> Exhibits:
-    """Return the figure of the last updates, and tables by tensor and by number of workers."""
-    tables = {"tensors": _by_tensor(result.runs), "workers": _by_workers(result)}
-    return Exhibits({"updates": _updates(result.runs)}, tables, "Hogwild!")
+    """Return the figure of the last updates, and the table."""
+    return Exhibits({"updates": _updates(result)}, {"collisions": _table(result)}, "Hogwild!")
 
 
 def write_collisions(result: ModelCollisions, directory: Path) -> list[Path]:
@@ -39,69 +41,49 @@ def write_collisions(result: ModelCollisions, directory: Path) -> list[Path]:
 
 
 def print_collisions(result: ModelCollisions, out: Console) -> None:
-    """Print both tables."""
-    for table in (_by_tensor(result.runs), _by_workers(result)):
-        first, *rest = (
-            Column(title=escape(title).replace(", ", "\n"), cells=list(map(escape, cells)))
-            for title, *cells in zip(table.head, *table.rows, strict=True)
-        )
-        for part in fit_tables([first], rest, out.width):
-            out.print(part)
-        out.print(table.note, markup=False, highlight=False, end="\n\n")
+    """Print the table and its note."""
+    table = _table(result)
+    workers, tensor, *rest = (
+        Column(title=escape(title), cells=list(map(escape, cells)))
+        for title, *cells in zip(table.head, *table.rows, strict=True)
+    )
+    for part in fit_tables([workers, tensor], rest, out.width):
+        out.print(part)
+    out.print(table.note, markup=False, highlight=False)
 
 
-def _by_workers(result: ModelCollisions) -> Table:
-    runs, final = result.runs, [run.metrics for run in result.runs]
-    columns = {
-        "workers": [str(run.workers) for run in runs],
-        "batch size": [str(run.batch_size) for run in runs],
-        "updates": [f"{run.updates:,}" for run in runs],
-        "touched": [percentage(run.total.touched) for run in runs],
-        "collided": [percentage(run.total.collided) for run in runs],
-        "staleness": [f"{run.staleness:.2f}" for run in runs],
-    }
-    for name in dict.fromkeys(["loss", main_metric(final), *extra_metric_names(final)]):
-        values = [
-            "failed" if run.error else percentage(value) if name in PERCENT_METRICS else value
-            for run, value in zip(runs, (row.get(name) for row in final), strict=True)
-        ]
-        columns[metric_label(name, "test")] = with_one_precision(values)
-    notes = [
-        f"Simulated Hogwild with plain SGD at learning rate {result.lr:g}. Staleness is the mean "
-        "number of updates between a gradient's read and its writes."
-    ]
-    for run in runs:
-        notes += [f"With {_workers(run)}: {text}." for text in (run.error, *run.notes) if text]
-    rows = [list(row) for row in zip(*columns.values(), strict=True)]
-    return Table("Collisions in the whole model", list(columns), rows, " ".join(notes))
+def _table(result: ModelCollisions) -> Table:
+    keys = list(dict.fromkeys(key for row in result.rows for key in row))
+    columns = [with_one_precision([_cell(row, key) for row in result.rows]) for key in keys]
+    note = f"Simulated Hogwild with plain SGD at learning rate {result.lr:g}. {DEFINITIONS}"
+    note += "".join(f" With {_workers(k)}: {error}." for k, error in result.errors.items())
+    rows = [list(row) for row in zip(*columns, strict=True)]
+    return Table("Collisions by tensor", [key.replace("_", " ") for key in keys], rows, note, 2)
 
 
-def _by_tensor(runs: list[CountedRun]) -> Table:
-    tensors = runs[0].tensors
-    columns = {"tensor": list(tensors), "size": [f"{each.size:,}" for each in tensors.values()]}
-    for run in runs:
-        rates = run.tensors.values()
-        columns[f"{_workers(run)}, touched"] = [percentage(each.touched) for each in rates]
-        columns[f"{_workers(run)}, collided"] = [percentage(each.collided) for each in rates]
-    rows = [list(row) for row in zip(*columns.values(), strict=True)]
-    return Table("Collisions by tensor", list(columns), rows, DEFINITIONS)
+def _cell(row: dict[str, Any], key: str) -> str | float:
+    if isinstance(value := row.get(key, ""), str):
+        return value
+    if key in ("touched", "collided", "test_accuracy") or math.isnan(value):
+        return percentage(value)
+    return format(value, _FORMATS[key]) if key in _FORMATS else value
 
 
-def _updates(runs: list[CountedRun]) -> Chart:
+def _updates(result: ModelCollisions) -> Chart:
     """Return a panel for each run. One worker cannot collide, so it is shown only if alone."""
+    totals = [row for row in result.rows if row["tensor"] == WHOLE_MODEL]
     panels: list[Panel] = []
-    for run in [run for run in runs if run.workers > 1] or runs:
-        series: list[Series] = []
-        for name, shares in run.recent.items():
-            first = run.updates - len(shares) + 1
-            marks = [Mark(k, row.tolist()) for k, row in enumerate(100 * shares, first)]
-            series.append(Series(name, marks))
-        title = f"{_workers(run)}: {percentage(run.total.collided)} collided"
+    for total in [row for row in totals if row["workers"] > 1] or totals:
+        series = [
+            Series(name, [Mark(k, update.tolist()) for k, update in enumerate(100 * shares, 1)])
+            for name, shares in result.recent[total["workers"]].items()
+        ]
+        title = f"{_workers(total['workers'])}: {percentage(total['collided'])} collided"
         panels.append(Panel(title=title, y="", series=series))
     panel_height = max(3.6, 0.22 * len(panels[0].series))
     return Chart(
         kind="raster",
-        x="update",
+        x="last updates",
         panels=panels,
         value="collided writes (%); blue: none; white: no writes",
         limits=(0, 100),
@@ -112,5 +94,5 @@ def _updates(runs: list[CountedRun]) -> Chart:
     )
 
 
-def _workers(run: CountedRun) -> str:
-    return "1 worker" if run.workers == 1 else f"{run.workers} workers"
+def _workers(count: int) -> str:
+    return "1 worker" if count == 1 else f"{count} workers"
