@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
 from numbers import Real
-from typing import Any, cast
+from typing import Any
 
 _OBJECTS = {
     "Topology": ("out_neighbors", "Ring()"),
@@ -23,23 +22,25 @@ def check_settings(method: Any) -> None:
     # A user's method may accept more than its annotations say, such as a schedule for a number.
     is_built_in = type(method).__module__.startswith("offbeat.")
     for field in dataclasses.fields(method):
-        name, value = field.name, cast(Any, getattr(method, field.name, None))
+        name, value = field.name, getattr(method, field.name, None)
         annotation = str(getattr(field.type, "__name__", field.type))  # It may be a string already.
         if annotation in _OBJECTS:
             attribute, example = _OBJECTS[annotation]
             if isinstance(value, str | type) or (is_built_in and not hasattr(value, attribute)):
                 raise _error(name, value, f"a {annotation} instance, such as {name}={example}")
-        if not is_built_in or (value is None and annotation.endswith(" | None")):
-            continue
-        kind = annotation.removesuffix(" | None")
-        if kind in ("int", "float") and not _is_number(value):
-            raise _error(name, value, "an integer" if kind == "int" else "a number")
-        if kind == "int" and not isinstance(value, int) and float(value).is_integer():
-            object.__setattr__(method, name, int(value))
-        elif kind == "int" and name in _SIZES and float(value) % 1 > 0:
-            raise _error(name, value, "an integer")
-        if kind == "Mapping[str, int]" and not isinstance(value, Mapping):
-            raise _error(name, value, "a dict of integers by name")
+        if is_built_in and not (value is None and annotation.endswith(" | None")):
+            checked = _checked(name, value, annotation.removesuffix(" | None"))
+            object.__setattr__(method, name, checked)
+
+
+def _checked(name: str, value: Any, kind: str) -> Any:
+    if kind in ("int", "float") and not _is_number(value):
+        raise _error(name, value, "an integer" if kind == "int" else "a number")
+    if kind == "int" and name in _SIZES and float(value) % 1 > 0:
+        raise _error(name, value, "an integer")
+    if kind == "Mapping[str, int]" and not hasattr(value, "items"):
+        raise _error(name, value, "a dict of integers by name")
+    return int(value) if kind == "int" and float(value).is_integer() else value
 
 
 def _is_number(value: Any) -> bool:
