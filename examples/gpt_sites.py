@@ -37,6 +37,7 @@ method = offbeat.methods.StreamingDiLoCo(
     local_steps=100,
     fragments=1,
     overlap=5,
+    mixing=0.0,
     outer_lr=0.8,
     outer_momentum=0.8,
     outer_warmup=8,

@@ -27,7 +27,7 @@ QUANTILE = 0.95
 """The share of the fitted results that the range contains. Other sources deviate more."""
 
 ARMS = ("DiLoCo", "Default DiLoCo", "Streaming DiLoCo")
-OUTER = ("outer_lr", "outer_momentum", "outer_warmup")
+OUTER = ("outer_lr", "outer_momentum", "outer_warmup", "mixing")
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,8 @@ def benchmark_section(study: StudyResult) -> str:
             continue
         settings = study.data.runs("main", point)[0].cell.settings
         method = runner_named("simulation").build(settings).method
-        outer = ", ".join(f"{name} = {getattr(method, name)}" for name in OUTER)
+        present = [name for name in OUTER if hasattr(method, name)]
+        outer = ", ".join(f"{name} = {getattr(method, name)}" for name in present)
         loss, gap, ratio = (study.data.values("main", point, name) for name in names)
         lines += [
             "\n[[benchmark.runs]]",

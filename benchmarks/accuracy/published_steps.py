@@ -1,7 +1,13 @@
 """Compare the step times that `offbeat plan` predicts with published measurements.
 
 One worker is one machine at its nominal bandwidth. Latencies are assumed, except with netem.
-docs/reference/plan.md lists the sources.
+The sources are:
+
+- Horovod: github.com/horovod/horovod, pull request 44 and docs/benchmarks.rst.
+- PyTorch's DDP benchmark: github.com/pytorch/pytorch, benchmarks/distributed/ddp at 9b26ab7b.
+- DLPerf: github.com/Oneflow-Inc/DLPerf.
+- PowerSGD (arXiv 1905.13727) and OpenDiLoCo (arXiv 2407.07852).
+- NCCL with netem: github.com/BinhangYuan/tc_cluster_setting, Simulate_DP.md and allreduce.md.
 """
 
 from __future__ import annotations

@@ -35,11 +35,12 @@ def step_seconds():
 
 
 def test_plan_prints_and_saves_a_ranking(capsys):
-    assert plan(f"Hogwild AllReduceSGD DiLoCo {SIZED}") == 0
+    assert plan(f"Hogwild AllReduceSGD DiLoCo(outer_lr=0.4) {SIZED}") == 0
     assert list(step_seconds().values()) == pytest.approx([1 + 1 / 16, 1 + 1 / 3], rel=0.01)
     printed = capsys.readouterr().out
     assert printed.splitlines()[-1] == (
-        'offbeat compare AllReduceSGD DiLoCo --script "train.py $ARGS" --workers 2 '
+        "offbeat compare AllReduceSGD 'DiLoCo(outer_lr=0.4)' "
+        '--script "train.py $ARGS" --workers 2 '
         "--cluster.bandwidth 32Gbit/s --cluster.latency 0ms --cluster.network measured "
         "--step_seconds 1"
     )
@@ -47,11 +48,12 @@ def test_plan_prints_and_saves_a_ranking(capsys):
     for text in (printed, html.unescape(page)):
         for expected in (
             printed.splitlines()[-1],
-            "distribute(model, optimizer, method=offbeat.methods.DiLoCo())",
-            "--method DiLoCo --save-consensus consensus.pt --out runs/train train.py",
+            "distribute(model, optimizer, method=offbeat.methods.DiLoCo(outer_lr=0.4))",
+            "--method 'DiLoCo(outer_lr=0.4)' --save-consensus consensus.pt --out runs/train",
             "worth it unless it needs over 1.26 times as many steps",
             "Published language model pretraining",
             "Throughput is not convergence",
+            "1.88 times as fast as one machine",
             "Hogwild cannot run",
         ):
             assert expected in text
@@ -65,6 +67,24 @@ def test_plan_prints_and_saves_a_ranking(capsys):
     assert [trace["y"][2] for trace in to_loss] == pytest.approx([*span, *seconds], rel=0.01)
     assert [trace["line"] for trace in to_loss[2:]] == [trace["line"] for trace in utilization]
     assert len(read_rows(Path("out/map.csv"))) == 2 * 15
+    (alone,) = read_rows(Path("out/baselines.csv"))
+    assert (alone["method"], alone["machines"]) == ("One machine", "0")
+    assert float(alone["step_seconds"]) == pytest.approx(2)
+
+
+@pytest.mark.slow
+def test_the_table_has_the_best_rows_and_the_baselines_in_100_columns(capsys):
+    methods = "AllReduceSGD DiLoCo LocalSGD AsyncSGD StochasticGradientPush(overlap=1)"
+    slow = "--machines 3 --cluster.slow.0 4 --map false --utilization null"
+    assert plan(f"{methods} {SIZED} {slow}") == 0
+    table, more = capsys.readouterr().out.split("\n\n")[1:3]
+    assert max(map(len, table.splitlines())) <= 100
+    for name in ("bottleneck", "One machine", "DDP on 2 machines", "\nAllReduceSGD  "):
+        assert name in table
+    assert "\nLocalSGD  " not in table
+    assert re.fullmatch(r"The report has \d more rows.", more)
+    assert "One machine" not in step_seconds()
+    assert ">LocalSGD<" in Path("out/report.html").read_text()
 
 
 @pytest.mark.parametrize(

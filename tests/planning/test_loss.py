@@ -19,12 +19,13 @@ CLUSTER = offbeat.Cluster(workers=8, parameters="1.3B")
 
 
 @pytest.mark.slow
-def test_stored_loss_fit_and_documented_table_match_the_source_data():
+def test_stored_loss_fit_and_documented_coverage_match_the_source_data():
     benchmark = importlib.import_module("benchmarks.accuracy.published_losses")
     known = benchmark.results()
     assert asdict(benchmark.fitted(known)) == pytest.approx(asdict(loss.published_fit()), rel=0.01)
     page = (ROOT / "docs/reference/plan.md").read_text()
-    assert "\n".join(benchmark.held_out_table(known)) in page
+    coverage = benchmark.held_out_table(known)[-1].split(" | ")[1]
+    assert f"it contains {coverage} of the results" in page
     assert loss.EVIDENCE_FILE.read_text().endswith(
         benchmark.benchmark_section(load_results("communication"))
     )
@@ -32,7 +33,7 @@ def test_stored_loss_fit_and_documented_table_match_the_source_data():
 
 def test_local_steps_and_compression_raise_only_the_pessimistic_loss_gap():
     settings = {"local_steps": 30}, {"local_steps": 100}, {"local_steps": 100, "compressor": E3M0()}
-    first, second, third = (loss.estimate(m.DiLoCo(**each), CLUSTER) for each in settings)
+    first, second, third = (loss.estimate(m.DiLoCo(outer_lr=0.8, **s), CLUSTER) for s in settings)
     assert first.gap_range[0] < 2.493 / 2.46 - 1 < first.gap_range[1]  # As published for 1.3B.
     assert first.gap == second.gap == third.gap
     assert first.gap_range[1] < second.gap_range[1] < third.gap_range[1]
@@ -48,8 +49,13 @@ def test_steps_factor_is_the_extra_training_that_offsets_a_loss_gap_in_the_scali
 
 def test_no_loss_estimate_for_jobs_unlike_the_published_runs():
     unlike = {"outer_lr": 0.01}, {"local_steps": 1000}, {"compressor": TopK(fraction=0.01)}
-    for method in (m.LocalSGD(), m.StreamingDiLoCo(overlap=10), *(m.DiLoCo(**s) for s in unlike)):
+    diloco, streaming = m.DiLoCo(outer_lr=0.8), m.StreamingDiLoCo(outer_lr=0.8, mixing=0)
+    assert loss.estimate(diloco, CLUSTER).gap == loss.estimate(streaming, CLUSTER).gap
+    untuned = m.DiLoCo(), m.StreamingDiLoCo(mixing=0), replace(streaming, mixing=0.5)
+    for method in (m.LocalSGD(), replace(streaming, overlap=10), *untuned):
         assert loss.estimate(method, CLUSTER) is None
+    for settings in unlike:
+        assert loss.estimate(replace(diloco, **settings), CLUSTER) is None
     assert loss.outside_evidence(CLUSTER, None, "AdamW") is None
     assert "AdamW or Muon" in loss.outside_evidence(CLUSTER, None, "SGD")
     assert "workers" in loss.outside_evidence(replace(CLUSTER, workers=64), None, "AdamW")
@@ -73,6 +79,9 @@ def test_benchmark_estimate_applies_only_to_similar_jobs_and_settings():
     assert loss.estimate(replace(tuned, outer_lr=0.8), small, "Muon").gap < found.gap
     for unlike in ({"local_steps": 100}, {"outer_warmup": 0}, {"outer_lr": 0.8}):
         assert loss.estimate(replace(tuned, **unlike), small) is None
+    streaming = m.StreamingDiLoCo(**loss.outer_settings(m.StreamingDiLoCo()))
+    assert (streaming.mixing, loss.estimate(streaming, small).source) == (0, "benchmark")
+    assert loss.estimate(replace(streaming, mixing=0.5), small) is None
 
 
 @pytest.mark.slow

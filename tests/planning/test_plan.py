@@ -82,7 +82,7 @@ def test_breakdown_splits_the_step_time_by_cause():
     [
         (m.AllReduceSGD(), "float32", 26.5),
         (m.DiLoCo(), "bfloat16", 36),
-        (m.DiLoCo(min_workers=1), "float32", 34.7),
+        (m.DiLoCo(min_workers=1, outer_warmup=8), "float32", 34.7),
         (m.DiLoCo(compressor=E3M0()), "float32", 59),
         (m.StreamingDiLoCo(), "float32", 41),
         (m.StochasticGradientPush(), "float32", 27.6),
@@ -97,7 +97,7 @@ def test_memory_is_close_to_the_measured_bytes_per_parameter(method, dtype, meas
 
 @pytest.mark.slow
 def test_memory_counts_the_state_of_every_fragment_and_server():
-    streaming = functools.partial(m.StreamingDiLoCo, local_steps=200, fragments=20)
+    streaming = functools.partial(m.StreamingDiLoCo, local_steps=200, fragments=20, outer_warmup=8)
     methods = [streaming(), streaming(compressor=E3M0(), reduce_scatter=True)]
     methods += [m.AsyncSGD(servers=2), m.DelayCompensatedSGD()]
     rows = plan(dict(zip("abcd", methods, strict=True)), steps=1)
@@ -143,11 +143,13 @@ def test_spot_instances_enable_min_workers_and_report_methods_that_cannot_run():
 def test_proxy_problem_ranks_methods_by_time_to_target():
     methods = {"frozen": m.DiLoCo(local_steps=2, outer_lr=1e-6), "ddp": m.AllReduceSGD()}
     budget = offbeat.Budget(samples=4000)
-    ddp, frozen = plan(methods, problem=Digits(), target=0.6, rates=(), budget=budget).rows
+    result = plan(methods, problem=Digits(), target=0.6, rates=(), budget=budget)
+    (ddp, frozen), (alone,) = result.rows, result.baselines
     assert (ddp.name, frozen.seconds_to_target) == ("ddp", None)
     assert frozen.prediction.step_seconds < ddp.prediction.step_seconds
     steps = ddp.seconds_to_target / ddp.prediction.step_seconds
     assert 10 < steps < 4000 / (N * Digits().batch_size)  # Timed as the full-size model.
+    assert alone.seconds_to_target == pytest.approx(steps * N)
 
 
 def run_generated_code(out):

@@ -11,7 +11,7 @@ from offbeat import Cluster
 from offbeat import methods as m
 from offbeat.cli.commands import launch
 from offbeat.cli.spec import build_from_spec
-from offbeat.cluster import Lognormal
+from offbeat.cluster import Access, Backbone, Lognormal, Site
 from offbeat.compression import E3M0, Half
 from offbeat.planning import links, planner
 from offbeat.problems import Digits
@@ -89,7 +89,8 @@ def test_recommendation_uses_time_to_equal_loss_if_it_is_estimated(bandwidth, ta
 @pytest.mark.slow
 def test_ddp_is_recommended_if_it_beats_the_pessimistic_estimate():
     cluster = Cluster(workers=8, bandwidth="80Gbit/s", latency="5us", parameters="1.3B")
-    methods = [m.AllReduceSGD(), m.StreamingDiLoCo(), m.LocalSGD(local_steps=100)]
+    streaming = m.StreamingDiLoCo(outer_lr=0.8, mixing=0)
+    methods = [m.AllReduceSGD(), streaming, m.LocalSGD(local_steps=100)]
     result = plan(methods, cluster=cluster, step_seconds=1, utilization=None)
     assert result.best.name == "AllReduceSGD"
     assert result.alternative.seconds_to_loss < result.best.seconds_to_loss
@@ -196,11 +197,11 @@ def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkey
     assert result.command.endswith(" --balance-batches train.py")
     assert launched(result.command, monkeypatch)[0] == {"method": m.AllReduceSGD()}
     assert "optimizer.balance(loader)" in result.snippet
-    assert "first: it makes DDP 3.25 times as fast" in text.recommendation(result)
+    assert "first: it is 3.25 times as fast as DDP and 1.08 times" in text.recommendation(result)
 
-    # With two samples per GPU, the slow one still takes 2 s, and asynchrony wins.
+    # With two samples per GPU, the fast one takes 2.5 s for five of them, and asynchrony wins.
     methods, coarse = [m.AsyncSGD(), m.AllReduceSGD()], replace(cluster, timed_batch_size=2)
-    result = plan(methods, cluster=coarse, step_seconds=1)
+    result = plan(methods, cluster=replace(coarse, slow={0: 3, 1: 3, 2: 3}), step_seconds=1)
     first, second, *_ = (command for _, command in text.next_steps(result))
     assert "--balance-batches" in first
     assert "--share-batches" in second
@@ -214,3 +215,60 @@ def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkey
     for settings in ({"min_workers": 2}, {"cluster": replace(cluster, timed_batch_size=1)}):
         result = plan([m.AllReduceSGD()], **{"cluster": cluster, **settings}, step_seconds=1)
         assert len(result.rows) == 1
+
+
+IDEAL = Cluster(workers=4, parameters="1M", network="measured", latency=0, bandwidth="1Tbit/s")
+FAR = Backbone(bandwidth="1Mbit/s", latency=0)
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, {(0,): 4}),
+        ({"slow": {0: 4}}, {(1,): 4, (1, 2, 3): 4 / 3}),
+        ({"slow": {0: 2, 2: 2}}, {(1,): 4, (1, 3): 2}),
+        ({"slow": {0: 1.1, 3: 9}}, {(1,): 4, (0, 1, 2): 1.1 * 4 / 3}),
+        ({"access": {2: Access(up="1Mbit/s")}}, {(0,): 4, (0, 1, 3): 4 / 3}),
+        ({"sites": (Site(name="far", nodes=(0,)),), "backbone": FAR}, {(0,): 4, (1, 2, 3): 4 / 3}),
+        ({"optimizer_seconds": 0.5}, {(0,): 4.5}),
+        ({"workers": 1}, {}),
+    ],
+)
+def test_baselines_leave_out_slow_machines_and_keep_the_global_batch(settings, expected):
+    cluster = replace(IDEAL, **settings)
+    result = plan([m.LocalSGD()], cluster=cluster, step_seconds=1, utilization=None)
+    found = {row.machines: row.prediction.step_seconds for row in result.baselines}
+    assert found == pytest.approx(expected, rel=1e-3)
+    for row in result.baselines:
+        assert row.prediction.throughput == pytest.approx(4 / found[row.machines])
+
+
+def test_one_machine_is_advised_first_if_it_wins_and_fits():
+    cluster = replace(HOMES, parameters="150M")
+    planned = functools.partial(plan, cluster=cluster, step_seconds=0.5, utilization=None)
+    result = planned([m.AllReduceSGD(), m.DiLoCo()])
+    advice = text.recommendation(result)
+    assert advice.startswith("Use one machine: 4.00 s per step.")
+    gain = 4 / result["DiLoCo"].prediction.step_seconds
+    assert f"it is {gain:.3f} times as fast as one machine and" in advice
+    assert (result.best.name, result.best.loss) == ("DiLoCo", None)
+    assert "--method DiLoCo " in result.command
+    alone, *others = (code for _, code in text.next_steps(result) + text.measurement(result))
+    assert alone == "torchrun --standalone --nproc-per-node 1 train.py"
+    assert all("DiLoCo(outer_lr=1" in code for code in others)
+
+    result = planned([m.AllReduceSGD()], gpu_memory="2GB")
+    assert not result.baselines
+    assert "does not fit on one machine: 2.5 GB per GPU" in result.notes[-1]
+
+
+@pytest.mark.parametrize(("slowdown", "is_advised"), [(4, False), (8, True)])
+def test_leaving_out_a_machine_is_advised_if_it_is_within_five_percent(slowdown, is_advised):
+    # Balanced batches take 4 / (3 + 1 / slowdown) seconds, against 4 / 3 without the machine.
+    cluster = replace(IDEAL, slow={0: slowdown}, timed_batch_size=325)
+    result = plan([m.AllReduceSGD()], cluster=cluster, step_seconds=1, utilization=None)
+    assert result.best.name == "AllReduceSGD (balanced)"
+    assert text.recommendation(result).startswith("Use DDP on 3 machines") == is_advised
+    assert (
+        text.next_steps(result)[0][0].startswith("Leave out machine 0, and take 1.33") == is_advised
+    )

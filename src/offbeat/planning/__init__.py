@@ -4,9 +4,10 @@ from .hugging_face import model_settings
 from .loss import LossEstimate
 from .planner import default_methods, plan
 from .prediction import Prediction, predict
-from .results import MapCell, Plan, Row, Suggestion
+from .results import Baseline, MapCell, Plan, Row, Suggestion
 
 __all__ = [
+    "Baseline",
     "LossEstimate",
     "MapCell",
     "Plan",

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ..cluster import Cluster
-from ..cluster.speeds import mean_seconds
 from ..methods import DESLOC
 from ..methods.capabilities import runs_in_script
 from ..methods.elastic import min_workers_of
@@ -18,7 +17,6 @@ from .clusters import has_jitter, last_fault_seconds, lowest_bandwidth
 from .deployment import compresses, is_baseline, model_dtype
 from .dry_run import assumed_states
 from .links import BACKEND_CONNECTIONS, longest_latency, window_rate
-from .loss import outer_settings
 from .results import Row
 from .search import MAX_QUANTIZING_WORKERS
 
@@ -46,7 +44,7 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
             f"the batch size, and {balanced[0].timed_batch_size} samples per GPU; set yours with "
             "--cluster.timed_batch_size."
         )
-    if outer_settings(cluster) and any(row.is_tuned for row in rows):
+    if any(row.is_tuned for row in rows):
         yield (
             "The tuned method's outer settings are a starting point: they come from another "
             "model, so tune outer_lr and outer_momentum for yours."
@@ -55,12 +53,9 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
     if has_faults:
         yield (
             f"The table averages over the fault schedule, which ends at "
-            f"{last_fault_seconds(cluster):g} s; absent workers count as idle. Suggestions and the "
-            "winner map assume no faults."
+            f"{last_fault_seconds(cluster):g} s; absent workers count as idle. Suggestions, the "
+            "winner map and the rows with fewer machines assume no faults."
         )
-    solo_throughput = 1 / (mean_seconds(cluster.compute) + cluster.optimizer_seconds)
-    if cluster.workers > 1 and all(row.prediction.throughput < solo_throughput for row in rows):
-        yield "With these settings, every method is slower than one worker training alone."
     # State each method's note once, after the names of all the methods that it applies to.
     methods_by_note: dict[str, list[str]] = {}
     for row in rows:

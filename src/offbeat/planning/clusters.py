@@ -126,11 +126,13 @@ def with_straggler(cluster: Cluster, factor: float) -> Cluster:
     return replace(cluster, slow=cluster.slow | {rank: cluster.slow.get(rank, 1.0) * factor})
 
 
+def link_bandwidth(cluster: Cluster, rank: int) -> float:
+    """Return the bandwidth of a worker's link in its slower direction, in bytes per second."""
+    link = cluster.access.get(rank)
+    return min(getattr(link, direction, None) or cluster.bandwidth for direction in ("up", "down"))
+
+
 def lowest_bandwidth(cluster: Cluster) -> float:
     """Return the bandwidth of the slowest link, in bytes per second."""
-    rates = [
-        getattr(cluster.access.get(rank), direction, None) or cluster.bandwidth
-        for rank in range(cluster.workers)
-        for direction in ("up", "down")
-    ]
+    rates = [link_bandwidth(cluster, rank) for rank in range(cluster.workers)]
     return min(*rates, cluster.backbone.bandwidth if cluster.backbone else math.inf)

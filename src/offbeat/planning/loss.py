@@ -18,6 +18,7 @@ from ..cluster import Cluster
 from ..compression import E3M0, Half, Identity
 from ..core.method import Method
 from ..methods import DiLoCo, StreamingDiLoCo
+from ..methods.capabilities import untuned_note
 from .clusters import parameter_count
 from .deployment import is_baseline
 
@@ -124,15 +125,10 @@ def outside_evidence(cluster: Cluster, task: str | None, optimizer: str) -> str 
     return why_outside_scale(cluster)
 
 
-def outer_settings(cluster: Cluster) -> dict[str, Any]:
-    """Return the settings of Streaming DiLoCo that were tuned for a job of about this size."""
-    if parameter_count(cluster) < PARAMETER_RANGE[0]:
-        runs = read_evidence("benchmark")["runs"]
-        return next(run["outer"] for run in runs if run["method"] == "StreamingDiLoCo")
-    if why_outside_scale(cluster):
-        return {}
-    # As tuned by Douillard et al., 2025 for two workers, and by Charles et al., 2025.
-    return {"outer_lr": 0.4 if cluster.workers <= 2 else 0.6 if cluster.workers <= 4 else 0.8}
+def outer_settings(method: Method) -> dict[str, Any]:
+    """Return the settings that the benchmark tuned for this kind of DiLoCo, with AdamW."""
+    runs = read_evidence("benchmark")["runs"]
+    return next(run["outer"] for run in runs if run["method"] == type(method).__name__)
 
 
 def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> LossEstimate | None:
@@ -146,8 +142,13 @@ def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> Loss
         return _benchmark_estimate(method, "Muon" if "muon" in optimizer.lower() else "AdamW")
     if not (0.4 <= method.outer_lr <= 1 and 0.6 <= method.outer_momentum <= 0.9):
         return None  # The outer optimizer differs too much from those of the published runs.
+    is_streaming = isinstance(method, StreamingDiLoCo)
+    if untuned_note(method) or (is_streaming and method.mixing and cluster.workers > 2):
+        return None  # The published runs are tuned, and those with mixing have two workers.
     low, gap, high = published_fit().gaps(size, cluster.workers, method.local_steps, four_bits)
-    steps = steps_factor(low, size), steps_factor(high, size)
+    # At worst, the steps during the overlap are wasted, because merging without mixing drops them.
+    wasted = method.overlap / method.local_steps if is_streaming and not method.mixing else 0
+    steps = steps_factor(low, size), steps_factor(high, size) / (1 - wasted)
     return LossEstimate(gap, (low, high), steps_factor(gap, size), steps, "published")
 
 

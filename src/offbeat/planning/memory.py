@@ -104,6 +104,8 @@ def _peak_bytes(
 def _run_one_period(deployment: Deployment) -> DryRun:
     """Return a finished dry run that is just long enough for the method to create all its state."""
     method, _ = merge_local_steps(deployment.method)
+    if isinstance(method, DiLoCo | StreamingDiLoCo):
+        method = replace(method, outer_warmup=0)  # The momentum exists only after the warm-up.
     workers = deployment.cluster.workers
     if method.family == "all-reduce" or isinstance(method, DiLoCo | StreamingDiLoCo):
         workers = fewest_workers(method, workers)  # Their state is independent of the peers.
@@ -134,7 +136,7 @@ def _temporary_copies(deployment: Deployment, node: Node) -> float:
     elif method.outer_steps or method.family == DPSGD.family:
         copies = 2 + largest_setting(method, "overlap")  # The outgoing and incoming vectors.
     else:
-        copies = 1  # The mean, or the gradient buckets.
+        copies = int(workers * deployment.gpus > 1)  # The mean, or the gradient buckets.
     if compresses(method):
         # Compressing needs further copies, but fewer for a plain cast to 16 bits.
         copies += 3 if isinstance(getattr(method, "compressor", None), Half) else 7

@@ -11,6 +11,7 @@ import functools
 import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -47,13 +48,14 @@ from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
 from . import clusters, links, loss
 from .assumptions import assumptions
+from .baselines import fast_subsets, fastest_machine, on_machines
 from .bottlenecks import bottleneck, breakdown
 from .convergence import train_proxy
 from .deployment import Deployment, deploy, model_dtype
 from .hugging_face import model_settings
 from .memory import fit_in_memory
 from .prediction import Prediction, default_steps, predict
-from .results import BALANCED_SUFFIX, TIE_FRACTION, MapCell, Plan, Row, winner
+from .results import BALANCED_SUFFIX, TIE_FRACTION, Baseline, MapCell, Plan, Row, winner
 from .search import search
 from .suggestions import suggest
 
@@ -120,7 +122,8 @@ def plan(
     Nothing is trained unless `problem` is given. For language model pretraining, published runs
     or the `communication` benchmark give an estimate of the additional steps that the DiLoCo
     family needs to reach DDP's loss. If a worker is always slow, each method that gains from
-    balanced batches gets a second row with them.
+    balanced batches gets a second row with them. One machine, and DDP without the slow machines,
+    are planned too, as `Plan.baselines`.
 
     Args:
         methods: The methods, as a list or keyed by display name, which are planned as given.
@@ -224,6 +227,7 @@ def plan(
             rows, goal, caveats = train_proxy(rows, problem, experiment, goal, rates, jobs, done)
             notes += caveats
             target_text = f"{goal.describe('test')} on {type(problem).__name__}"
+    baselines, reasons = _plan_baselines(plan_method, rows)
     return Plan(
         cluster=cluster,
         rows=rows,
@@ -232,9 +236,10 @@ def plan(
         utilization=utilization,
         optimizer=optimizer_name,
         target=target_text,
-        notes=notes,
+        notes=[*notes, *reasons],
         gpu_memory=capacity,
         outside_evidence=why_no_estimate,
+        baselines=baselines,
     )
 
 
@@ -288,6 +293,25 @@ def _plan_methods(
                 map_predictions[name] = grid
             done(name)
     return rows, failures, map_predictions
+
+
+def _plan_baselines(
+    plan_method: _MethodPlanner, rows: Sequence[Row]
+) -> tuple[list[Baseline], list[str]]:
+    """Return one machine and the fastest DDP on fewer machines, and a note if one is too small."""
+    cluster = plan_method.cluster
+    baselines: list[Baseline] = []
+    notes: list[str] = []
+    if cluster.workers > 1:
+        try:
+            baselines.append(plan_method.baseline(fastest_machine(cluster), rows))
+        except ValueError as error:
+            notes.append(f"The model does not fit on one machine: {error}.")
+    subsets: list[Baseline] = []
+    for machines in fast_subsets(cluster):
+        with suppress(RunError, ValueError, OverflowError):  # As for DDP on all machines.
+            subsets.append(plan_method.baseline(machines, rows))
+    return baselines + sorted(subsets, key=lambda row: row.prediction.step_seconds)[:1], notes
 
 
 def _by_name(methods: Mapping[str, Method] | Sequence[Method]) -> dict[str, Method]:
@@ -391,6 +415,27 @@ class _MethodPlanner:
         except OverflowError:
             return name, "its steps take years; check the unit of the bandwidth", []
 
+    def baseline(self, machines: tuple[int, ...], rows: Sequence[Row]) -> Baseline:
+        """Plan DDP on these machines. It needs as many steps as the DDP among `rows`."""
+        count, factor = len(machines), self.cluster.workers / len(machines)
+        min_workers = min(self.min_workers, count) if self.min_workers and count > 1 else None
+        planner = replace(self, utilization=None, winner_map=False, min_workers=min_workers)
+        planner = replace(planner, cluster=on_machines(self.cluster, machines))
+        row, _ = planner._plan("", AllReduceSGD())
+        name = f"{row.deployment.keeps or 'AllReduceSGD'} on {count} machines"
+        row = replace(
+            row,
+            name=name if count > 1 else "One machine",
+            prediction=replace(row.prediction, throughput=factor * row.prediction.throughput),
+            loss=loss.LossEstimate() if any(each.loss for each in rows) else None,
+        )
+        ddp = next((each for each in rows if each.is_baseline), None)
+        if ddp and ddp.seconds_to_target is not None:
+            steps = ddp.seconds_to_target / ddp.prediction.step_seconds
+            seconds = steps * row.prediction.step_seconds
+            row = replace(row, seconds_to_target=seconds, learning_rate=ddp.learning_rate)
+        return Baseline(**vars(row), machines=machines, batch_factor=factor)
+
     def _plan(self, name: str, method: Method | None) -> tuple[Row, list[Prediction]]:
         """Plan a method, or search for one if it is None."""
         if method is not None:
@@ -431,7 +476,7 @@ class _MethodPlanner:
                 return False
 
         tuned = search(self.cluster, self.utilization, self.min_workers, fits, predict_fault_free)
-        return replace(tuned, **loss.outer_settings(self.cluster))
+        return replace(tuned, **loss.outer_settings(tuned))
 
     def _predict(self, method: Method, timed: Cluster, steps: int | None = None) -> Prediction:
         steps = steps or self.steps

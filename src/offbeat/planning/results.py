@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -110,6 +110,19 @@ class Row:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Baseline(Row):
+    """DDP's updates on fewer machines. Its step covers the global batch of the whole cluster.
+
+    Args:
+        machines: The ranks of the machines that it uses.
+        batch_factor: How many times as many samples each of them takes per step.
+    """
+
+    machines: tuple[int, ...]
+    batch_factor: float
+
+
+@dataclass(frozen=True, kw_only=True)
 class MapCell:
     """The methods' performance on a variation of the cluster.
 
@@ -183,6 +196,8 @@ class Plan:
         notes: Assumptions and caveats.
         gpu_memory: The memory of each GPU in bytes, if it was given.
         outside_evidence: Why loss estimates do not apply to this job, or None if they do.
+        baselines: One machine, and DDP without the slow machines, where those can run. They are
+            not among `rows`, so `best`, `command` and `snippet` always use all machines.
     """
 
     cluster: Cluster = field(repr=False)
@@ -195,6 +210,7 @@ class Plan:
     notes: Sequence[str] = ()
     gpu_memory: float | None = None
     outside_evidence: str | None = None
+    baselines: Sequence[Baseline] = ()
 
     def __repr__(self) -> str:
         return f"Plan(methods={len(self.rows)}, best={self.best.name!r})"
@@ -208,6 +224,18 @@ class Plan:
         if self.rows[0].seconds_to_target is not None:
             return self.rows[0]
         return winner(self.rows, {row.name: row.prediction for row in self.rows}, self.utilization)
+
+    @property
+    def sufficient_baseline(self) -> Baseline | None:
+        """The baseline that beats `best` or is within 5% of it. One machine wins a tie."""
+
+        def seconds(row: Row) -> float:
+            if self.best.seconds_to_target is not None:
+                return row.seconds_to_target or math.inf
+            return row.seconds_to_loss or row.prediction.step_seconds
+
+        limit = (1 + TIE_FRACTION) * min(map(seconds, [self.best, *self.baselines]))
+        return next((row for row in self.baselines if seconds(row) <= limit), None)
 
     @property
     def balanced_baseline(self) -> Row | None:
@@ -272,11 +300,20 @@ class Plan:
         return DataFrame(self.records())
 
     def save(self, directory: Path | str) -> None:
-        """Write plan.csv, and map.csv if there is a winner map."""
+        """Write plan.csv, and baselines.csv and map.csv if there are baselines and a winner map."""
         directory = Path(directory)
         directory.mkdir(parents=True, exist_ok=True)
         records = self.records()
         write_rows(directory / "plan.csv", records[0], (record.values() for record in records))
+        if self.baselines:
+            records = [
+                {"machines": " ".join(map(str, row.machines)), "batch_factor": row.batch_factor}
+                | record
+                for row, record in zip(
+                    self.baselines, replace(self, rows=self.baselines).records(), strict=True
+                )
+            ]
+            write_rows(directory / "baselines.csv", records[0], map(dict.values, records))
         if self.cells:
             write_rows(
                 directory / "map.csv",

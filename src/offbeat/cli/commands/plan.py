@@ -43,6 +43,9 @@ _USED_FIELDS = ("problem", "cluster", "optimizer", "budget", "schedule", "partit
 _UNUSED_FIELDS = tuple(name for name in EXPERIMENT_FIELDS if name not in _USED_FIELDS)
 _METHOD_KEYS = ("method", "methods")
 _PROXY_OPTIONS = ("target", "rates", "tune", "budget", "schedule", "partition")
+_TABLE_WIDTH = 100
+_REPORT_COLUMNS = ("range", "batches/s", "sent per\nstep", "mean\nstaleness")
+"""The columns that the terminal leaves to the report, so that its table fits `_TABLE_WIDTH`."""
 
 
 def plan(options: Sequence[str]) -> int:
@@ -248,7 +251,9 @@ def _proxy_settings(parsed: Namespace, experiment: Experiment, given: set[str]) 
 
 def _print(result: planning.Plan) -> None:
     print(f"{text.title(result)}\n{text.setup(result)}\n")
-    rows = text.table(result)
+    shown = text.main_rows(result)
+    rows = text.table(result, shown)
+    omitted = [*_REPORT_COLUMNS, *(["utilization", "seconds to\nsame loss"] * bool(result.target))]
     head, *columns = (
         Column(
             title=title,
@@ -256,11 +261,14 @@ def _print(result: planning.Plan) -> None:
             justify="left" if title == "bottleneck" else "right",
         )
         for title in rows[0]
+        if title not in omitted
     )
     out = console()
-    for table in fit_tables([head], columns, out.width):
+    for table in fit_tables([head], columns, min(out.width, _TABLE_WIDTH)):
         out.print(table)
         out.print()
+    if others := len(result.rows) - len(shown):
+        print(f"The report has {others} more row{'s' if others > 1 else ''}.\n")
     for failure in text.failures(result):
         print(f"{failure}\n")
     if result.utilization and (suggestions := text.suggestions(result)):

@@ -4,25 +4,32 @@ A plan has one row per method, with its predicted speed on the user's cluster. D
 A row's `deployment` says how to run it. If plain PyTorch suffices, `deployment.keeps` is "DDP" or
 "FSDP". `row.loss` estimates how many times as many steps as DDP the method needs for the same loss.
 `plan.target` is set only if the methods also trained a small *proxy* problem.
+`plan.baselines` make DDP's updates on fewer machines.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from ...cluster.speeds import mean_seconds, worker_seconds
 from ...experiments.description import has_staleness
+from ...methods.capabilities import untuned_note
 from ...methods.elastic import min_workers_of
-from ...planning import Plan, Row, Suggestion
+from ...planning import Baseline, Plan, Row, Suggestion
 from ...planning.clusters import parameter_count
 from ...planning.links import network_of
+from ...planning.loss import outer_settings
 from ...planning.results import BALANCED_SUFFIX, TIE_FRACTION
+from ...util.labels import label
+from ...util.notices import format_numbered
 
 MAX_LOCAL_WORKERS = 16
 """The maximum number of workers that a printed command starts on one machine."""
+BEST_ROWS = 3
+"""The number of leading methods that the terminal shows."""
 
 EVIDENCE = {
     "published": (
@@ -93,8 +100,14 @@ def setup(plan: Plan) -> str:
     return "; ".join(parts) + "."
 
 
-def table(plan: Plan) -> list[dict[str, str]]:
-    """Return the cells of each row, keyed by column title."""
+def main_rows(plan: Plan) -> list[Row]:
+    """Return the best few methods, DDP, and those that the advice names."""
+    named = [*plan.rows[:BEST_ROWS], plan.best, plan.alternative]
+    return [row for row in plan.rows if row.is_baseline or row in named]
+
+
+def table(plan: Plan, rows: Sequence[Row] | None = None) -> list[dict[str, str]]:
+    """Return the cells of `rows`, by default all, and of the baselines, keyed by column title."""
     has_estimates = any(row.loss and not row.is_baseline for row in plan.rows)
 
     def cells(row: Row) -> dict[str, str]:
@@ -119,7 +132,10 @@ def table(plan: Plan) -> list[dict[str, str]]:
             "bottleneck": row.bottleneck,
         }
 
-    return [cells(row) for row in plan.rows]
+    def rank(row: Row) -> tuple[float, float]:
+        return row.seconds_to_target or math.inf, row.prediction.step_seconds
+
+    return [cells(row) for row in sorted([*(rows or plan.rows), *plan.baselines], key=rank)]
 
 
 def _range_text(row: Row) -> str:
@@ -136,12 +152,15 @@ def _speed_text(row: Row) -> str:
 
 def recommendation(plan: Plan) -> str:
     """Return the paragraph that recommends a method and explains the trade-off."""
-    best = plan.best
+    best, sentences = plan.best, [*_fewer_machines(plan), *_balancing(plan)]
     if best.seconds_to_target is not None:
         verdict = f"{best.name} reaches {plan.target} first, in {number(best.seconds_to_target)} s."
-        return " ".join([*_balancing(plan), verdict, *_trade_off(plan)])
-    verdict = f"Keep {_name(best)}" if best.deployment.keeps else f"Use {best.name}"
-    sentences = [*_balancing(plan), f"{verdict}: {_speed_text(best)}.", *_trade_off(plan)]
+        verdict = f"With all machines, {verdict}" if plan.sufficient_baseline else verdict
+        return " ".join([*sentences, verdict, *_trade_off(plan)])
+    verdict = f"Keep {_name(best)}" if best.deployment.keeps else f"Use {advised(best).name}"
+    if plan.sufficient_baseline:
+        verdict = f"With all machines, the best choice is {_name(advised(best))}"
+    sentences += [f"{verdict}: {_speed_text(best)}.", *_trade_off(plan)]
     if best.is_tuned and plan.utilization and best.prediction.utilization < plan.utilization:
         sentences.append(
             f"No published setting reaches {plan.utilization:.0%}; the limit is {best.bottleneck}."
@@ -156,43 +175,89 @@ def recommendation(plan: Plan) -> str:
     return " ".join(sentences)
 
 
+def advised(row: Row) -> Row:
+    """Return the row to print as advice, in which tuned outer settings replace the defaults."""
+    if not untuned_note(method := row.deployment.method):
+        return row
+    method = replace(method, **outer_settings(method))
+    name = label(method) + (BALANCED_SUFFIX if row.prediction.is_balanced else "")
+    return replace(row, name=name, deployment=replace(row.deployment, method=method))
+
+
 def _name(row: Row) -> str:
+    if isinstance(row, Baseline):
+        return row.name if len(row.machines) > 1 else "one machine"
     keeps = row.deployment.keeps
     if not keeps:
         return row.name
     return f"{keeps} with balanced batches" if row.prediction.is_balanced else keeps
 
 
+def _gain(row: Row, other: Row) -> float:
+    return other.prediction.step_seconds / row.prediction.step_seconds
+
+
+def _gains_text(row: Row, others: Sequence[Row], steps_factor: float = 1) -> str:
+    return " and ".join(
+        f"{number(_gain(row, other) / steps_factor)} times as fast as {_name(other)}"
+        for other in others
+    )
+
+
+def _fastest(rows: Iterable[Row]) -> list[Row]:
+    """Return the row with the shortest step, in a list that is empty if there is none."""
+    return sorted(rows, key=lambda row: row.prediction.step_seconds)[:1]
+
+
+def _fewer_machines(plan: Plan) -> Iterator[str]:
+    """Recommend a baseline first, if all machines together are not clearly faster."""
+    if row := plan.sufficient_baseline:
+        yield f"Use {_name(row)}: {number(row.prediction.step_seconds)} s per step."
+        plain = [each for each in plan.rows if each.is_baseline and not each.prediction.is_balanced]
+        if plain:
+            yield f"That is {_gains_text(row, plain[:1])} on all machines, with the same updates."
+
+
 def _balancing(plan: Plan) -> Iterator[str]:
-    """Recommend balanced batches first, since they cost nothing in loss."""
+    """Recommend balanced batches before other methods, since they cost nothing in loss."""
     if row := plan.balanced_baseline:
-        plain = plan[row.name.removesuffix(BALANCED_SUFFIX)].prediction.step_seconds
-        yield (
-            "A worker is always slow, so try --balance-batches first: it makes DDP "
-            f"{number(plain / row.prediction.step_seconds)} times as fast with the same updates."
-        )
+        others = [plan[row.name.removesuffix(BALANCED_SUFFIX)], *_fastest(plan.baselines)]
+        advice = "A worker is always slow, so try --balance-batches first: it is"
+        intro = advice if _tries_balancing(plan) else "Balancing the batches would be"
+        yield f"{intro} {_gains_text(row, others)}, with the same updates."
+
+
+def _tries_balancing(plan: Plan) -> bool:
+    """Return whether balanced DDP is clearly faster than every baseline."""
+    row = plan.balanced_baseline
+    return row is not None and all(_gain(row, each) > 1 + TIE_FRACTION for each in plan.baselines)
 
 
 def _trade_off(plan: Plan) -> Iterator[str]:
     """Weigh the gain per step of the best alternative to DDP against its additional steps."""
+    is_stated = plan.sufficient_baseline or plan.balanced_baseline
+    if plan.best.is_baseline and plan.baselines and not is_stated:
+        yield f"That is {_gains_text(plan.best, _fastest(plan.baselines))}."
     if (row := plan.alternative) is None:
         return
-    subject, verb = ("It", "is") if row is plan.best else (row.title, "would be")
-    if baseline := next((each for each in plan.rows if each.is_baseline), None):
-        gain = baseline.prediction.step_seconds / row.prediction.step_seconds
-        speed = f"{number(gain)} times as fast as {_name(baseline)}"
-        yield f"{subject} is {speed} per step, so it {verb} " + (
+    subject, verb = ("it", "is") if row is plan.best else (row.title, "would be")
+    ddp = _fastest(each for each in plan.rows if each.is_baseline)
+    # The faster of DDP and the best baseline comes first, and sets the break-even.
+    if others := sorted([*ddp, *_fastest(plan.baselines)], key=lambda other: _gain(row, other)):
+        gain = _gain(row, others[0])
+        yield f"Per step, {subject} is {_gains_text(row, others)}, so it {verb} " + (
             f"worth it unless it needs over {number(gain)} times as many steps."
             if gain > 1
             else "worth it only if it needs fewer steps."
         )
         if row.loss:
             fast, slow = (number(gain / factor) for factor in row.loss.steps_range)
-            expected = number(gain / row.loss.steps_factor)
-            yield f"To the same loss, expect {expected} times as fast (range {slow} to {fast})."
+            expected = [_gains_text(row, [other], row.loss.steps_factor) for other in others]
+            expected[0] += f" (range {slow} to {fast})"
+            yield f"To the same loss, expect {' and '.join(expected)}."
             if gain <= row.loss.steps_range[1]:
                 yield "At the pessimistic end, it gains nothing."
-    elif "AllReduceSGD" not in plan.failures:
+    if not ddp and "AllReduceSGD" not in plan.failures:
         yield "Add AllReduceSGD to the methods to see the break-even against DDP."
     if (loss := row.loss) and loss.source:
         (low, high), (source, assumption) = loss.gap_range, EVIDENCE[loss.source]
@@ -203,12 +268,17 @@ def _trade_off(plan: Plan) -> Iterator[str]:
     elif plan.best.seconds_to_target is None:
         reason = plan.outside_evidence or "the evidence does not cover this method or setting"
         yield f"There is no estimate of its steps: {reason}."
+    if advised(row) is not row:
+        yield (
+            f"{row.title} was planned with untuned outer settings, which can lose to LocalSGD. The "
+            "commands below have tuned ones from a small model instead, as a starting point."
+        )
 
 
 def measurement(plan: Plan) -> list[tuple[str, str]]:
     """Return a sentence and a command that measure the loss of the best alternative to DDP."""
     row, cluster = plan.alternative, plan.cluster
-    if row is None or (method := row.deployment.script_method) is None:
+    if row is None or (method := advised(row).deployment.script_method) is None:
         return []
     workers = min(cluster.workers, MAX_LOCAL_WORKERS)
     command = f'offbeat compare AllReduceSGD {method} --script "train.py $ARGS" --workers {workers}'
@@ -225,12 +295,35 @@ def measurement(plan: Plan) -> list[tuple[str, str]]:
 
 
 def next_steps(plan: Plan) -> list[tuple[str, str]]:
-    """Return the best method's `instructions`, preceded by balanced DDP's if that is faster."""
-    row = plan.balanced_baseline
-    if row is None or row is plan.best or not row.deployment.is_launchable:
-        return instructions(plan.best)
-    (sentence, command), *_ = instructions(row)
-    return [(f"First try balanced batches. {sentence}", command), *instructions(plan.best)]
+    """Return how to run what the advice names first, and then the best method's `instructions`."""
+    steps, row = instructions(advised(plan.best)), plan.balanced_baseline
+    if baseline := plan.sufficient_baseline:
+        steps[:1] = [(f"To use all machines instead: {intro}", code) for intro, code in steps[:1]]
+        return [*_baseline_instructions(baseline, plan.cluster.workers), *steps]
+    if row and row is not plan.best and row.deployment.is_launchable and _tries_balancing(plan):
+        (sentence, command), *_ = instructions(row)
+        return [(f"First try balanced batches. {sentence}", command), *steps]
+    return steps
+
+
+def _baseline_instructions(row: Baseline, workers: int) -> list[tuple[str, str]]:
+    left_out = set(range(workers)) - set(row.machines)
+    verb, ranks = min(("Use only", row.machines), ("Leave out", left_out), key=lambda x: len(x[1]))
+    sentence = (
+        f"{verb} {format_numbered('machine', ranks)}, and take {row.batch_factor:.3g} times as "
+        "many samples per GPU and step. Accumulate gradients if they do not fit at once."
+    )
+    if min_workers_of(row.deployment.method) is not None:
+        (intro, command), *rest = instructions(row)
+        return [(f"{sentence} {intro}", command), *rest]
+    count = len(row.machines)
+    job = f'--nnodes {count} --node-rank "$NODE_RANK" --master-addr "$MASTER_ADDR"'
+    command = f"torchrun {job if count > 1 else '--standalone'} --nproc-per-node"
+    where = f"On each, with NODE_RANK from 0 to {count - 1}, run:" if count > 1 else "Run:"
+    return [
+        (f"{sentence} {where}", f"{command} {row.deployment.gpus} train.py"),
+        *instructions(row),
+    ]
 
 
 def instructions(row: Row) -> list[tuple[str, str]]:
@@ -315,6 +408,8 @@ def notes(plan: Plan) -> list[str]:
         "The range is from nominal links to half the predicted bandwidth and twice the overheads."
     )
     notes = [*plan.notes, *([span] if plan.rows[0].step_range else []), memory]
+    if plan.baselines:
+        notes.append("Fewer machines keep the global batch by accumulating gradients.")
     if any(row.loss and not row.is_baseline for row in plan.rows):
         notes.append("Seconds to the same loss are per step of DDP. A dash marks a lack of data.")
     return notes
