@@ -11,8 +11,9 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
 
 from offbeat.problems.batch import Batch, as_batch, to_device
 from offbeat.problems.problem import DataError
@@ -64,6 +65,8 @@ class _LazySplit(Samples):
 class DatasetSplit(_LazySplit):
     """A map-style dataset, read one batch at a time.
 
+    A `TensorDataset` of inputs and targets, or a `Subset` of one, is indexed as a whole.
+
     Args:
         dataset: any object with `__len__` and `__getitem__`. Its `targets` attribute, if present,
             is used to stratify and partition by class without reading the samples.
@@ -78,10 +81,23 @@ class DatasetSplit(_LazySplit):
         self._subset: Tensor | None = None
         """The indices in `dataset` of this split's samples, or None for all of them."""
 
+    @property
+    def is_one_tensor(self) -> bool:
+        is_plain = self.collate_fn is None and type(self).batch is DatasetSplit.batch
+        return is_plain and _is_pair_of_tensors(self.dataset)
+
+    def is_uniform(self, batch_size: int) -> bool:
+        """Return whether all samples have one shape, as they are stacked without being padded."""
+        return self.is_one_tensor or (self.collate_fn is None and batch_size > 1)
+
     def __len__(self) -> int:
         return len(self.dataset if self._subset is None else self._subset)
 
     def batch(self, indices: Tensor) -> Batch:
+        if self.is_one_tensor:
+            with suppress(IndexError, ValueError):  # Reading each sample locates the error.
+                batch = _index_tensors(self.dataset, self._dataset_indices(indices).numpy())
+                return batch if self._device == "cpu" else to_device(batch, self._device)
         keys: list[int] = self._dataset_indices(indices).tolist()
         samples: list[Any] = []
         read_many = getattr(self.dataset, "__getitems__", None)
@@ -110,6 +126,40 @@ class DatasetSplit(_LazySplit):
 
     def _dataset_indices(self, indices: Tensor) -> Tensor:
         return indices if self._subset is None else self._subset[indices]
+
+
+def _reads_like(dataset: object, kind: type) -> bool:
+    """Return whether a dataset is of this class, and does not override how samples are read."""
+    methods = ("__getitem__", "__getitems__")
+    return isinstance(dataset, kind) and all(
+        getattr(type(dataset), name, None) is getattr(kind, name, None) for name in methods
+    )
+
+
+def _is_pair_of_tensors(dataset: Any) -> bool:
+    if _reads_like(dataset, Subset):
+        return _is_pair_of_tensors(dataset.dataset)
+    if not _reads_like(dataset, TensorDataset) or len(dataset.tensors) != 2:
+        return False
+    return all(type(t) is Tensor and t.is_cpu and not t.is_sparse for t in dataset.tensors)
+
+
+def _index_tensors(dataset: Any, rows: NDArray[Any]) -> Batch:
+    """Return what collating the samples in `rows` gives, if `_is_pair_of_tensors(dataset)`."""
+    while isinstance(dataset, Subset):
+        positions: Any = dataset.indices
+        if isinstance(positions, Tensor | np.ndarray):
+            rows = np.asarray(positions)[rows]
+        else:
+            rows = np.array([positions[row] for row in rows.ravel().tolist()]).reshape(rows.shape)
+        dataset = dataset.dataset
+    if rows.min() < 0:  # `index_select` rejects negative indices.
+        rows = np.where(rows < 0, rows + len(dataset.tensors[0]), rows)
+    flat = torch.from_numpy(rows.ravel().astype(np.int64))
+    inputs, targets = (tensor.index_select(0, flat) for tensor in dataset.tensors)
+    if rows.ndim > 1:
+        return inputs.unflatten(0, rows.shape), targets.unflatten(0, rows.shape)
+    return inputs, targets
 
 
 class StreamSplit(_LazySplit):

@@ -22,6 +22,11 @@ class Samples(ABC):
     sequential: ClassVar[bool] = False
     """Whether only consecutive indices can be read."""
 
+    @property
+    def is_one_tensor(self) -> bool:
+        """Whether the inputs are one tensor in memory. `batch` then takes indices of any shape."""
+        return False
+
     @abstractmethod
     def __len__(self) -> int: ...
 
@@ -96,6 +101,10 @@ class Split(Samples):
                         f"a split needs one target per sample: {len(value)} inputs, "
                         f"{len(self.targets)} targets"
                     )
+
+    @property
+    def is_one_tensor(self) -> bool:
+        return isinstance(self.inputs, Tensor)
 
     def __len__(self) -> int:
         return len(self.targets)

@@ -29,8 +29,11 @@ class GlobalRandomState:
         self._state: tuple[Any, ...] | None = None
 
     @contextmanager
-    def active(self) -> Generator[None]:
-        """Use and advance this state inside the `with` block, then restore the caller's state."""
+    def active(self, *, advance: bool = True) -> Generator[None]:
+        """Use this state inside the `with` block, then restore the caller's state.
+
+        Without `advance`, the state is not saved for a later block, which is faster.
+        """
         with keeping_random_state():
             if self._state is None:
                 seed_generators(*self._seeds)
@@ -39,4 +42,5 @@ class GlobalRandomState:
             try:
                 yield
             finally:
-                self._state = get_random_state()
+                if advance:
+                    self._state = get_random_state()

@@ -5,15 +5,13 @@ A *replica* is one of R copies of the model that train together with different o
 
 from __future__ import annotations
 
-from typing import TypeGuard
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from ..experiments.training.evaluation import Evaluation
 from ..experiments.training.experiment_setup import ExperimentSetup
-from ..problems import Problem, Samples, Split, Supervised
+from ..problems import Problem, Samples, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from .layers import forward
@@ -64,18 +62,19 @@ class ReplicaEvaluation(Evaluation):
             columns["train_loss"], columns["train_accuracy"] = self._means(parameters, sample)
         return [{name: values[i] for name, values in columns.items()} for i in range(len(models))]
 
-    def _means(self, parameters: list[Tensor], split: Split) -> tuple[list[float], list[float]]:
+    def _means(self, parameters: list[Tensor], split: Samples) -> tuple[list[float], list[float]]:
         """Return each replica's loss and accuracy."""
         assert self._layers is not None
         replicas = parameters[0].shape[1]
         batch_size = max(self._problem.batch_size, BATCH_BYTES // (self._sample_bytes * replicas))
-        totals = torch.zeros(2, replicas, dtype=torch.float64)
+        totals, count = torch.zeros(2, replicas, dtype=torch.float64), 0
         for inputs, targets in split.batches(batch_size):
             logits = forward(self._layers, parameters, inputs[None], fuse=self._fuse)[0].mT
             losses = F.cross_entropy(logits, targets.expand(replicas, -1), reduction="none")
             totals[0] += losses.sum(dim=1).cpu()
             totals[1] += (logits.max(dim=1).indices == targets).sum(dim=1).cpu()
-        losses, accuracies = (totals / (split.targets != IGNORE_INDEX).sum().item()).tolist()
+            count += int((targets != IGNORE_INDEX).sum())
+        losses, accuracies = (totals / count).tolist()
         return losses, accuracies
 
 
@@ -86,5 +85,5 @@ def _has_standard_metrics(problem: Problem) -> bool:
     return all(getattr(type(problem), name) is getattr(base, name) for name in _METRIC_METHODS)
 
 
-def _has_classes(samples: Samples) -> TypeGuard[Split]:
-    return isinstance(samples, Split) and samples.targets.dtype == torch.int64
+def _has_classes(samples: Samples) -> bool:
+    return samples.is_one_tensor and next(samples.batches(1))[1].dtype == torch.int64

@@ -18,7 +18,7 @@ from torch.func import functional_call, vmap
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..experiments.training.vmap import TRACE_TOLERANCE
-from ..problems import Problem, Split, Supervised
+from ..problems import Problem, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from ..tensors.batch_norm import drop_running_statistics
@@ -40,7 +40,7 @@ class StackedModel:
 
     def __init__(self, setup: ExperimentSetup) -> None:
         train, module = setup.data.train, setup.models.make()
-        if not (isinstance(train, Split) and torch.is_tensor(train.inputs)):
+        if not train.is_one_tensor:
             raise ValueError("replicas require training inputs in one in-memory tensor")
         if setup.behavior.draws:
             raise ValueError("replicas require a model that draws no random numbers")
@@ -50,7 +50,8 @@ class StackedModel:
             raise ValueError(f"replicas cannot be used: {setup.behavior.untraceable}")
         if unused := setup.behavior.unused:
             raise ValueError(f"replicas cannot skip the unused parameter {unused[0]}")
-        self.layers = stackable_layers(module, train.inputs.ndim)
+        inputs, targets = train.batch(torch.arange(setup.batch_size) % len(train))
+        self.layers = stackable_layers(module, inputs.ndim)
         slow = (*SERIAL_UNDER_VMAP, Convolution)
         if self.layers is None and (
             has_sparse_gradients(module) or any(isinstance(m, slow) for m in module.modules())
@@ -62,7 +63,6 @@ class StackedModel:
         self._names = setup.layout.names
         self._loss = setup.problem.loss
         self.is_cross_entropy = _uses_cross_entropy(setup.problem)
-        inputs, targets = train.batch(torch.arange(setup.batch_size) % len(train))
         with torch.no_grad():
             self.working_bytes = setup.initial.nbytes + _activation_bytes(module, inputs.clone())
             """The size of one replica's parameters and its activations for one minibatch."""

@@ -60,7 +60,8 @@ class BatchLoader:
             batch = _read(self._data.train, indices, seed)
         if self._data.augment is None:
             return batch
-        with GlobalRandomState(seed, 0, 2).active():  # Another random stream than `_read` uses.
+        # This is another random stream than `_read` uses.
+        with GlobalRandomState(seed, 0, 2).active(advance=False):
             seed_generators(torch.initial_seed(), torch.device(self._device))
             augmented: object = self._data.augment(*batch)
         if not isinstance(augmented, tuple | list) or len(augmented) != 2:  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -77,7 +78,9 @@ class BatchLoader:
 
 
 def _read(samples: Samples, indices: Tensor, seed: int) -> Batch:
-    with GlobalRandomState(seed).active():
+    if samples.is_one_tensor:  # None of the user's code runs.
+        return samples.batch(indices)
+    with GlobalRandomState(seed).active(advance=False):
         return samples.batch(indices)
 
 
