@@ -177,9 +177,11 @@ def test_balance_batches_adds_a_row_after_each_synchronous_method(launches, caps
     assert "needs a synchronous method" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("flag", ["--resume", "--warm", "--short"])
-def test_script_that_resumes_from_another_run_is_rejected(flag, launches, capsys):
-    assert compare(f"AllReduceSGD DiLoCo --workers 2 --script 'train.py {flag}'") != 0
+@pytest.mark.parametrize(
+    ("flag", "fails"), [("--resume", True), ("--short", True), ("--warm", False)]
+)
+def test_a_resumed_job_is_rejected_and_a_suspected_one_warned_of(flag, fails, launches, capsys):
+    assert bool(compare(f"AllReduceSGD DiLoCo --workers 2 --script 'train.py {flag}'")) == fails
     assert "checkpoints" in "".join(capsys.readouterr())
 
 

@@ -39,6 +39,7 @@ _ROUTINE = re.compile(
     r"|rank \d+ (has (waited|joined|finished)|took) "
 )
 """Matches the start of a job's routine log messages, which are not warnings."""
+_WARM_START = "it starts near another job's final loss; if it loads checkpoints, put them in {out}"
 
 
 class ScriptFailed(ValueError):
@@ -153,7 +154,7 @@ class Jobs:
             (folder / "out").mkdir(parents=True)
             self._launch(method, folder, {"{lr}": f"{rate or 0:g}", "{seed}": str(seed)}, seed)
         run = load_run(folder / "run") if (folder / "run" / "run.json").exists() else None
-        if run is None or not run.metrics or self._has_resumed(run):
+        if run is None or not run.metrics or RESUMED_NOTE in run.notes:
             raise ScriptFailed(
                 f"under {method}, the script took no step or continued from a checkpoint; make it "
                 "train from scratch, with checkpoints in {out}, such as --checkpoint {out}/model.pt"
@@ -161,20 +162,18 @@ class Jobs:
         (folder / "finished").touch()
         run.metrics = smooth_losses(run.metrics)
         self.warnings.setdefault(method, {}).update(_warnings(folder / "output.txt"))
+        if self._starts_warm(run):
+            self.warnings[method][_WARM_START] = _WARM_START
         self.finished.append(run)
         return run
 
-    def _has_resumed(self, run: Run) -> bool:
-        """Return whether the script resumed from a checkpoint.
-
-        A script that loads only weights is detected by starting near another run's final loss.
-        """
+    def _starts_warm(self, run: Run) -> bool:
+        """Return whether a run starts near another's final loss, as if it had loaded weights."""
         first = _first_loss(run)
         spans = ((_first_loss(other), final_value(other)) for other in self.finished)
         # "Near" means that the other run's loss fell by over 20%, and that this run starts at least
         # four fifths of the way down.
-        is_warm = any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)
-        return RESUMED_NOTE in run.notes or is_warm
+        return any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)
 
     def _launch(self, method: str, folder: Path, placeholders: dict[str, str], seed: int) -> None:
         """Run the script once, in a copy of the working directory unless it takes {out}."""
