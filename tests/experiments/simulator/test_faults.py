@@ -276,7 +276,10 @@ def test_no_evaluation_is_recorded_after_the_server_crashes():
 
 
 def test_run_ends_without_an_error_when_all_workers_crash():
-    _, run = simulate(SGD(), *(fault("crash", rank, at=0.1) for rank in range(4)))
+    crashes = (fault("crash", rank, at=0.1) for rank in range(4))
+    _, run = simulate(SGD(), *crashes, fault("join", 0, at=0.2))
+    assert "worker 0 could not join at 0.2 s: no workers remain" in run.notes
+    assert FAULT_KINDS.index("join") not in run.trace.faults["kind"]
     assert run.error is None
     assert len(run.trace.gradients) > 10
     assert "node 3 departed; the remaining nodes continued" in run.notes

@@ -17,6 +17,7 @@ from ...runtime.engine.clock import VirtualClock, nanoseconds
 from ...runtime.engine.scheduler import Scheduler
 from ...runtime.engine.tasks import Task
 from ...util.errors import Diverged, RunError
+from ..training.experiment_setup import ExperimentSetup
 from .coordinator import Coordinator
 from .delivery import Post
 from .modelled_collectives import ModelledCollectives
@@ -28,6 +29,7 @@ NEVER = 1 << 62
 class FaultTarget(Protocol):
     """The part of `Simulation` that `FaultSchedule` uses."""
 
+    setup: ExperimentSetup
     clock: VirtualClock
     scheduler: Scheduler
     trace: Trace
@@ -107,7 +109,8 @@ class FaultSchedule:
 
     def _befall(self, fault: Fault) -> None:
         """Apply a fault whose time has come."""
-        self._trace_fault(fault.rank, fault.kind, fault.factor)
+        if fault.kind != "join":  # A join is traced only if it succeeds.
+            self._trace_fault(fault.rank, fault.kind, fault.factor)
         if fault.kind == "crash":
             self.depart(fault.rank, crashed=True)
         elif fault.kind == "leave":
@@ -118,7 +121,13 @@ class FaultSchedule:
         elif fault.kind == "slow":
             self.slowed[fault.rank] = fault.factor
         else:
-            self._join(fault.rank)
+            try:
+                self._join(fault.rank)
+                self._trace_fault(fault.rank, fault.kind, fault.factor)
+            except ModelLost as lost:
+                self._simulation.setup.notes.append(
+                    f"worker {fault.rank} could not join at {fault.at:g} s: {lost}"
+                )
         self._simulation.scheduler.drain()
 
     def _recover(self, rank: int) -> None:
@@ -196,10 +205,7 @@ class FaultSchedule:
             self._join_elastic(rank, self.coordinator)
             return
         nodes = simulation.nodes
-        try:
-            start = simulation.scheduler.method.model(nodes)
-        except ModelLost:
-            return
+        start = simulation.scheduler.method.model(nodes)
         self._reconnect(rank)
         node = simulation._place(rank, start)
         self._copy_progress(node, nodes)
