@@ -19,7 +19,6 @@ OPTION_HELP = {
     "advertise": "HOST or HOST:PORT at which other machines reach this one, such as its public "
     "address behind NAT. Defaults to OFFBEAT_ADVERTISE.",
 }
-"""The help of each option, in the order of the parameters of `Access.of`."""
 
 
 def shared_secret(file: str | None) -> bytes:
@@ -58,6 +57,6 @@ def export_to_environment(**options: str | None) -> None:
 def read_access_options(**options: str | None) -> Access:
     """Read the access options, or their environment variables. Raises UsageError if invalid."""
     try:
-        return Access.of(*(options.get(name) for name in OPTION_HELP), dashes="--")
+        return Access.of(**options, dashes="--")
     except ValueError as error:
         raise UsageError(str(error)) from error
