@@ -1,7 +1,8 @@
 """Appending to, reading, merging and saving traces."""
 
 import pickle
-import sys
+import tracemalloc
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,16 @@ from tests.support.runtime import Records, SerializedTrace, records
 
 def rows(count: int, first: int = 0) -> list[tuple[float, ...]]:
     return [(k % 3, 10 * k, 10 * k + 7, k / 8) for k in range(first, first + count)]
+
+
+def bytes_kept(action: Callable[[], object]) -> int:
+    """Return the bytes that `action` allocates and does not free."""
+    tracemalloc.start()
+    try:
+        action()
+        return tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize(
@@ -45,13 +56,13 @@ def test_table_is_read_only_and_unaffected_by_later_appends() -> None:
 
 
 def test_appended_rows_are_packed_compactly() -> None:
+    def append_all() -> None:
+        for k in range(2 * ROWS_PER_ARRAY):
+            table.append((0, 1, 0, 1000 + k, k, k, k, 0))
+
     table = Rows(TABLES["messages"])
-    for k in range(10 * ROWS_PER_ARRAY):
-        table.append((0, 1, 0, 1000 + k, k, k, k, 0))
-    held = sum(sys.getsizeof(piece) for piece in table._packed)
-    # As tuples, rows of eight numbers would be ten times as large.
-    assert held < 50 * 10 * ROWS_PER_ARRAY
-    assert len(table._latest) < ROWS_PER_ARRAY
+    # As tuples, rows of eight numbers would take over 150 bytes each.
+    assert bytes_kept(append_all) < 100 * 2 * ROWS_PER_ARRAY
 
 
 def test_merge_renumbers_message_kinds() -> None:
@@ -109,8 +120,7 @@ def test_host_trace_is_limited_to_max_rows(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("has_room", [True, False])
 def test_a_long_trace_moves_to_disk_and_reads_the_same(monkeypatch, tmp_path, has_room):
-    def filled():
-        trace = Trace()
+    def filled(trace):
         for k in range(3 * ROWS_PER_ARRAY + 5):
             trace.rows["waits"].append((k % 7, k, k + 1))
         return trace
@@ -118,12 +128,12 @@ def test_a_long_trace_moves_to_disk_and_reads_the_same(monkeypatch, tmp_path, ha
     def no_room(*_):
         raise OSError("No space left on device")
 
-    expected = filled()
+    expected = filled(Trace())
     monkeypatch.setattr("offbeat.core.rows.MAX_BYTES", 1000)
     monkeypatch.setattr("offbeat.core.trace.MAX_CACHED_ROWS", 0)
-    trace = filled()
+    trace = Trace()
+    assert bytes_kept(lambda: filled(trace)) < expected.waits.nbytes
     waits = trace.rows["waits"]
-    assert (waits._packed, len(waits._latest)) == ([], 5)
     if not has_room:
         monkeypatch.setattr("offbeat.core.rows._File.append", no_room)
     trace.save(tmp_path / "trace.npz")
