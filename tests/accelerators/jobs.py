@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
 from offbeat import compression, methods
+from offbeat.distributed.balancing.settings import Balance
+from offbeat.distributed.monitoring.clock import BusyClock
 from offbeat.distributed.protocol import snapshot_vote
 from offbeat.distributed.protocol.backends import Backends
 from offbeat.distributed.protocol.torch_collectives import TorchCollectives
@@ -28,6 +30,8 @@ from offbeat.topology import RandomMatching
 from tests.accelerators import backend, stand_in
 from tests.accelerators.stand_in import DEVICE
 from tests.support.balancing import Data
+from tests.support.balancing import balanced as balanced_job
+from tests.support.launching import start
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 
 SHORT = {"local_steps": 2, "period": 2, "overlap": 1}
@@ -316,32 +320,59 @@ def test_training_loop_matches_the_cpu_without_extra_synchronizations_or_kernels
 
 def balanced(out):
     connect()
-    rank, data = rank_and_size()[0], Data(320)
+    rank, data = rank_and_size()[0], Data(640)
 
-    def train(device, is_balanced):
+    def train(model, optimizer, loader):
+        """Return the batch sizes, and the steps that have waited for the device."""
+        sizes, waits = [], []
+        for step, batch in enumerate(loader):
+            inputs, targets = (batch[key].to(next(model.parameters()).device) for key in "xy")
+            scale = torch.ones(()).to(inputs.device)  # Reading it waits, as with a `GradScaler`.
+            before = stand_in.synchronizations.value
+            optimizer.zero_grad()
+            ((model(inputs) - targets).square().mean() * scale).backward()
+            waits += [step] * (stand_in.synchronizations.value > before)
+            optimizer.step()
+            sizes.append(len(inputs))
+        return sizes, waits
+
+    def fresh(device):
         torch.manual_seed(0)
-        model, sizes = torch.nn.Linear(4, 1).to(device), []
+        model = torch.nn.Linear(4, 1).to(device)
         loader = DataLoader(data, 8, sampler=DistributedSampler(data))
-        sgd = torch.optim.SGD(model.parameters(), lr=0.05)
-        with offbeat.distribute(model, sgd, method=methods.AllReduceSGD()) as optimizer:
-            for batch in optimizer.balance(loader, speeds=(3, 1)) if is_balanced else loader:
-                inputs, targets = batch["x"].to(device), batch["y"].to(device)
-                before = stand_in.synchronizations.value
-                optimizer.zero_grad()
-                (model(inputs) - targets).square().mean().backward()
-                assert stand_in.synchronizations.value == before
-                optimizer.step()
-                sizes.append(len(inputs))
-            if is_balanced:
-                assert sizes[-1] == (12, 4)[rank]
-                assert 0 < min(optimizer._balancer.agreement.seconds) < 120  # From device events.
-        return model.weight.detach().cpu()
+        return model, torch.optim.SGD(model.parameters(), lr=0.05), loader
 
-    torch.testing.assert_close(train(DEVICE, True), train("cpu", False))
+    expected, sgd, loader = fresh("cpu")
+    with offbeat.distribute(expected, sgd, method=methods.AllReduceSGD()) as optimizer:
+        train(expected, optimizer, loader)
+    model, sgd, loader = fresh(DEVICE)
+    with offbeat.distribute(model, sgd, method=methods.AllReduceSGD()) as optimizer:
+        sizes, waits = train(model, optimizer, optimizer.balance(loader, speeds=(3, 1)))
+    assert sizes[-1] == (12, 4)[rank]  # Fixed speeds are exempt from the memory limit.
+    assert waits == [0, 1, 2, 3, *[step for step, size in enumerate(sizes) if size != 8][:3]]
+    torch.testing.assert_close(model.weight.cpu(), expected.weight)
+
+    # Under `launch`, with speeds from the device's events. Rank 1 seems much slower.
+    finished = BusyClock.finished
+
+    def slowed(clock, **options):
+        for label, seconds in finished(clock, **options):
+            assert 0 < seconds < 120
+            if type(label) is tuple and (split := label[0]):  # The monitor's laps are left alone.
+                label = split, 1000.0 * (split.sizes or [8, 8])[1]
+                seconds += 1000 * split.own * (1, 3)[rank]
+            yield label, seconds
+
+    start(keeps_ddp=True, balance=Balance())
+    with mock.patch.object(BusyClock, "finished", slowed), balanced_job():
+        model, sgd, loader = fresh(DEVICE)
+        sizes, _ = train(torch.nn.parallel.DistributedDataParallel(model), sgd, loader)
+    assert sizes[-1] == (10, 6)[rank]  # The memory suffices for 10.3 samples.
+    torch.testing.assert_close(model.weight.cpu(), expected.weight)
     assert not stand_in.violations.value
 
 
-def test_balanced_batches_are_timed_without_waiting_for_the_device(tmp_path):
+def test_balanced_batches_fit_the_memory_and_wait_for_the_device_only_in_checks(tmp_path):
     assert_fine(run_ranks(balanced, 2, tmp_path))
 
 

@@ -29,6 +29,8 @@ vars(_module).update(
     manual_seed_all=generator.manual_seed,
     get_rng_state=lambda device: generator.get_state(),
     set_rng_state=lambda state, device: generator.set_state(state),
+    max_memory_allocated=lambda device: 70,
+    get_device_properties=lambda device: types.SimpleNamespace(total_memory=100),
     get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
 )
 torch.utils.rename_privateuse1_backend(DEVICE)

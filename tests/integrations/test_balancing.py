@@ -15,24 +15,18 @@ import torch.distributed._functional_collectives as functional
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 from offbeat import RunError, load_run
+from offbeat.integrations.ddp import hooks
 from offbeat.methods import ADPSGD, AllReduceSGD, DiLoCo, LocalSGD
 from tests.support.balancing import Data, Seen, assert_same_steps, balanced, sizes_of
 from tests.support.launching import connect, start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.patches import assert_active_patches_are_documented
-from tests.support.runtime import (
-    Balance,
-    CannotBalance,
-    Plan,
-    Timing,
-    agreement,
-    distribute,
-    revise_plan,
-)
+from tests.support.runtime import Balance, agreement, distribute
 
 
 def network():
@@ -45,7 +39,7 @@ def loader_of(samples=480, batch_size=8, **options):
     return DataLoader(data, batch_size, sampler=DistributedSampler(data), **options)
 
 
-def train(batches, during=None, after=None, model=None, reduction="mean"):
+def train(batches, during=None, after=None, model=None, loss=F.mse_loss):
     """Return the weights and the indices of each step. Callbacks get the output and the step."""
     model, seen = model or DDP(network()), Seen()
     optimizer = torch.optim.SGD(model.parameters(), 0.02, momentum=0.5)
@@ -55,7 +49,7 @@ def train(batches, during=None, after=None, model=None, reduction="mean"):
         if during:
             during(output, step)
         optimizer.zero_grad()
-        F.mse_loss(output, batch["y"], reduction=reduction).backward()
+        loss(output, batch["y"]).backward()
         optimizer.step()
         if after:
             after(output, step)
@@ -65,6 +59,10 @@ def train(batches, during=None, after=None, model=None, reduction="mean"):
 def gather(output, step, first=0):
     if step >= first:
         dist.all_gather([torch.empty_like(output) for _ in range(2)], output.detach())
+
+
+def mixed(output, target):
+    return F.mse_loss(output, target) + 0.01 * output.abs().sum()
 
 
 # Scripts that are balanced
@@ -96,8 +94,39 @@ def habits():
     return torch.cat([weights, average, torch.stack(draws), *extras]), seen
 
 
-def summed():
-    return train(loader_of(), reduction="sum")
+def summed_inside_the_model():
+    """DDP passes the loss through a node of its own."""
+
+    class Model(nn.Sequential):
+        def forward(self, x, y):
+            return {"output": (output := self[0](x)), "loss": (output - y).square().sum() / 8}
+
+    model, seen = DDP(Model(network()), find_unused_parameters=True), Seen()
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    for batch in loader_of(320):
+        seen.add(batch["index"])
+        optimizer.zero_grad()
+        model(batch["x"], batch["y"])["loss"].backward()
+        optimizer.step()
+    return flat(model), seen
+
+
+def on_a_fixed_graph():
+    """The model's input is not the batch. The batch sampler is a subclass."""
+
+    class Batches(BatchSampler):
+        pass
+
+    data, model, seen = Data(320), DDP(network()), Seen()
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    for batch in DataLoader(data, batch_sampler=Batches(DistributedSampler(data), 8, False)):
+        seen.add(batch["index"])
+        optimizer.zero_grad()
+        loss = F.mse_loss(model(data.x)[batch["index"]], batch["y"])
+        with torch.device("cpu"):  # This makes `backward` call itself.
+            torch.autograd.backward(loss)
+        optimizer.step()
+    return flat(model), seen
 
 
 def scaled_and_compiled():
@@ -182,8 +211,9 @@ def one_rank_alone():
 
 
 BALANCED = (
-    *(habits, summed, scaled_and_compiled, synchronized_statistics, two_backward_passes),
-    *(prefetching_thread, uneven_lengths, early_breaks, one_rank_alone),
+    *(habits, summed_inside_the_model, on_a_fixed_graph, scaled_and_compiled),
+    *(synchronized_statistics, two_backward_passes, prefetching_thread),
+    *(uneven_lengths, early_breaks, one_rank_alone),
 )
 
 
@@ -192,7 +222,7 @@ def recorded_losses(folder, *, balances, reduction):
     sgd = torch.optim.SGD(model.parameters(), 0.002)
     with distribute(model, sgd, method=AllReduceSGD(), timeout=120, out=folder) as optimizer:
         if balances:
-            optimizer.balance(loader, speeds=(3, 1), loss=reduction)
+            optimizer.balance(loader, speeds=(3, 1))
         for batch in loader:
             optimizer.zero_grad()
             F.mse_loss(model(batch["x"]), batch["y"], reduction=reduction).backward()
@@ -207,7 +237,7 @@ def balanced_scripts(out):
     expected = {script: script() for script in BALANCED}
     start(keeps_ddp=True, balance=Balance())
     for script, (weights, seen) in expected.items():
-        with balanced(speeds=(3, 1), loss="sum" if script is summed else "mean"):
+        with balanced(speeds=(3, 1)):
             found, found_seen = script()
         assert [12, 4] in sizes_of(found_seen), script
         assert_same_steps(found_seen, seen)
@@ -218,18 +248,22 @@ def balanced_scripts(out):
             train(itertools.islice(loader, 30 - 18 * dist.get_rank()), model=model)
     with balanced(speeds=(3, 1), max_batch_size=10):
         assert sizes_of(train(loader_of())[1])[-1] == [10, 6]
+    for speeds, sizes in (((2.2, 1), [12, 4]), ((11, 5), [11, 5])):
+        with balanced(speeds=speeds, loss="mean"):
+            assert sizes_of(train(loader_of(160), loss=mixed)[1])[-1] == sizes
     with balanced(speeds=(30, 1)):
         model = DDP(nn.Sequential(nn.BatchNorm1d(4), network()))
-        assert sizes_of(train(loader_of(), model=model)[1])[-1] == [14, 2]
+        assert sizes_of(train(loader_of(140, 7), model=model)[1])[-1] == [12, 2]
     assert [t for t in threading.enumerate() if t.name == "offbeat-balance"] == []
 
 
 def test_balanced_scripts_use_the_same_samples_and_reach_the_same_weights_as_ddp(tmp_path):
     assert_fine(ended := run_ranks(balanced_scripts, 2, tmp_path))
     output = ended[0].output
-    assert not re.search("equal batches|behind|has just changed", output)
-    assert output.count("assumes that the loss is a mean over the batch") == len(BALANCED) + 2
-    assert "batch sizes 12, 4; " in output
+    assert not re.search("because (?!the script has drawn)|has just changed|assumes", output)
+    assert output.count("keeps equal batches in this epoch") == 1  # The prefetcher's first.
+    assert output.count("for a loss that is a sum") == 1
+    assert re.search(r"sizes 12, 4 \(slowest: rank 1\); .*; 65% of the steps were balanced", output)
     assert "would give it smaller batches" not in output
     assert "offbeat:" not in ended[1].output
 
@@ -241,43 +275,40 @@ def measured(out):
     connect()
     weights, _ = train(loader_of(1280))
     start(keeps_ddp=True, balance=Balance())
-    rank, generator = dist.get_rank(), random.Random(dist.get_rank())
+    generator = random.Random(dist.get_rank())
 
-    def sizes(cost, samples=1280):
+    def changes(cost, samples=1280):
+        """Return the weights, and each step at which rank 0's size changes, with that size."""
         with balanced(cost=cost):
-            found, found_seen = train(loader_of(samples, 8))
-        return found, sizes_of(found_seen)
-
-    def changes(sizes):
-        return [(k, new) for k, (old, new) in enumerate(itertools.pairwise(sizes), 1) if old != new]
+            found, seen = train(loader_of(samples, 8))
+        pairs = enumerate(itertools.pairwise(sizes[0] for sizes in sizes_of(seen)), 1)
+        return found, [(step, new) for step, (old, new) in pairs if old != new]
 
     def noise():
         return generator.uniform(0.95, 1.05) * (10 if generator.random() < 0.1 else 1)
 
-    found, equal = sizes(lambda step, size: 0.01 * size * noise())
-    assert changes(equal) == []
+    found, equal = changes(lambda step, size, rank: 0.01 * size * noise())
+    assert equal == []
     assert found.equal(weights)
-    ((step, first),) = changes(sizes(lambda step, size: 0.01 * size * (1, 3)[rank] * noise())[1])
-    assert (step <= 15, first) == (True, [12, 4])
-    _, varying = sizes(lambda step, size: 0.01 * size * (1, 3)[rank and step < 60], 2560)
-    assert [new for _, new in changes(varying)] == [[12, 4], [8, 8]]
-    _, constant = sizes(lambda step, size: 0.1 * (1, 3)[rank])
-    assert [new for _, new in changes(constant)] == [[12, 4], [8, 8]]
+    _, (trial, *_, last) = changes(lambda step, size, rank: 0.01 * size * (1, 3)[rank] * noise())
+    assert (trial[1], last) == (12, (trial[0] + 2, 12))
+    assert last[0] <= 15
+    _, varying = changes(lambda step, size, rank: 0.01 * size * (1, 3)[rank == (step < 50)])
+    ((step, size),) = varying[3:]
+    assert (step <= 50 + 16, size) == (True, 4)
+    print("constant", flush=True)
+    _, constant = changes(lambda step, size, rank: 0.1 * (1, 3)[rank], 2560)
+    (undone, equal), (retried, unequal), (_, equal_again) = constant[3:]
+    assert (equal, unequal, equal_again) == (8, 12, 8)
+    assert retried - undone >= 64
 
 
 @pytest.mark.slow
 def test_batch_sizes_follow_lasting_speed_changes_and_ignore_stalls(tmp_path):
     assert_fine(ended := run_ranks(measured, 2, tmp_path))
-    (problem,) = re.findall("keeps equal batches, because (.*?);", ended[0].output)
-    assert problem == "rank 1 is as slow with 4 samples as with 8"
-
-
-def test_balancing_gives_up_on_smaller_batches_only_if_timings_are_steady():
-    plan, fast = Plan(speeds=(3.0, 1.0), equal_seconds=0.3), Timing.of([0.1] * 8)
-    noisy, steady = Timing.of([0.1, 0.2, 0.3, 0.5]), Timing.of([0.29, 0.3, 0.3, 0.31])
-    assert revise_plan(plan, [fast, noisy], 8, 1, None) == plan
-    with pytest.raises(CannotBalance, match="as slow with 4 samples"):
-        revise_plan(plan, [fast, steady], 8, 1, None)
+    helped, constant = ended[0].output.split("constant")
+    assert "because" not in helped
+    assert constant.count("returns to equal batches for a while, because the new sizes") == 1
 
 
 # Scripts that are left to DDP
@@ -292,14 +323,45 @@ def own_data():
     return DataLoader(Data(240, seed=dist.get_rank()), 8)
 
 
-def count(output, step):
-    dist.all_reduce(torch.tensor(len(output)))
+class OwnIterator(DataLoader):
+    def __iter__(self):
+        return _SingleProcessDataLoaderIter(self)
+
+
+def detection_loss(output, target):
+    """A mean, and a sum that is divided by a count of all ranks."""
+    dist.all_reduce(count := target.abs().sum())
+    return F.mse_loss(output, target) + output.abs().sum() / count.item()
+
+
+def dispatched():
+    from accelerate.data_loader import prepare_data_loader
+    from accelerate.state import PartialState
+
+    PartialState(cpu=True)
+    return prepare_data_loader(
+        DataLoader(Data(480), 8), torch.device("cpu"), put_on_device=True, dispatch_batches=True
+    )
+
+
+def in_pieces():
+    """Return the sizes of a script that adds up the mean losses of pieces of a fixed size."""
+    model, seen = DDP(network()), Seen()
+    for batch in loader_of(num_workers=1):
+        seen.add(batch["index"])
+        *first, last = zip(batch["x"].split(8), batch["y"].split(8), strict=True)
+        with model.no_sync():
+            for x, y in first:
+                F.mse_loss(model(x), y).backward()
+        F.mse_loss(model(last[0]), last[1]).backward()
+    return sizes_of(seen)
 
 
 DECLINED = {
     r"all_gather at \S+test_balancing.py:\d+ may": lambda: train(loader_of(), during=gather),
     r"all_gather at \S+ may depend": lambda: train(loader_of(), after=gather),
-    r"all_reduce at .* pass --balance-loss sum": lambda: train(loader_of(), during=count),
+    "the loss seems to mix means and sums": lambda: train(loader_of(), loss=detection_loss),
+    "OwnIterator replaces DataLoader's": lambda: train(OwnIterator(Data(8), 8)),
     "a functional or compiled collective": lambda: train(
         loader_of(), during=lambda x, _: functional.all_reduce(x.detach(), "sum", dist.group.WORLD)
     ),
@@ -308,6 +370,7 @@ DECLINED = {
     "the batch sampler list may group": lambda: train(
         DataLoader(Data(480), batch_sampler=list(loader_of().batch_sampler))
     ),
+    "rank 0 loads the batches of all ranks": lambda: train(dispatched()),
     "two loaders feed one step": lambda: train(map(dict.__or__, loader_of(), loader_of())),
     "a batch size of 1 is too small": lambda: train(loader_of(60, 1)),
     r"the ranks' loaders have the batch sizes \[4, 8\]": lambda: train(
@@ -324,6 +387,8 @@ def declined_scripts(out):
     for script, weights in zip(DECLINED.values(), expected, strict=True):
         with balanced(speeds=(3, 1)):
             assert script()[0].equal(weights)
+    with balanced(speeds=(3, 1)):
+        assert [sizes for sizes in in_pieces() if sizes != [8, 8]] == [[12, 4]]
     late = functools.partial(gather, first=20)
     for where in ("during", "after"):
         message = r"all_gather at \S+ may depend .* train without --balance-batches"
@@ -331,6 +396,8 @@ def declined_scripts(out):
             train(loader_of(), **{where: late})
     with pytest.raises(RuntimeError, match="shape"), balanced(speeds=(3, 1)):
         train(loader_of(), during=lambda output, _: output.view(8))
+    with balanced(speeds=(3, 1)):  # FSDP2 starts on the meta device.
+        hooks._add_to_balancer(nn.Linear(4, 1, device="meta"))
     with pytest.raises(RunError, match="--balance-speeds has 3 values"), balanced(speeds=(1, 2, 3)):
         train(loader_of())
 
@@ -338,8 +405,9 @@ def declined_scripts(out):
 @pytest.mark.slow
 def test_scripts_that_cannot_be_balanced_train_unchanged_and_print_the_reason(tmp_path):
     assert_fine(ended := run_ranks(declined_scripts, 2, tmp_path))
+    pieces = "the model did not get the 12 samples that rank 0 .* may differ from DDP's"
     problems = re.findall("--balance-batches keeps equal batches, because (.*)", ended[0].output)
-    for problem, pattern in zip(problems, DECLINED, strict=True):
+    for problem, pattern in zip(problems, [*DECLINED, pieces, "the model is sharded"], strict=True):
         assert re.match(pattern, problem)
     for rank, size in enumerate((12, 4)):
         (line,) = re.findall("has just changed (.*?);", ended[rank].output)

@@ -1,5 +1,10 @@
-"""A seeded property test: balanced jobs use DDP's samples in each step, and reach its weights."""
+"""A seeded property test: balanced jobs use DDP's samples in each step, and reach its weights.
 
+The only exception is a masked mean, which must get a notice.
+"""
+
+import contextlib
+import io
 import os
 import random
 from dataclasses import dataclass, field
@@ -17,11 +22,11 @@ from tests.support.launching import start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.paces import gathered
-from tests.support.runtime import Balance, agreement, epoch
+from tests.support.runtime import Balance
 
 pytestmark = pytest.mark.slow
 
-EPOCHS, SIZE = 2, 6
+EPOCHS, STEPS, SIZE = 2, 36, 6
 
 
 class Lazy(Sampler):
@@ -45,9 +50,6 @@ class Resumable(DistributedSampler):
             self.position += 1
             yield index
 
-    def state_dict(self):
-        return {"position": self.position}
-
 
 def weighted(data):
     count = len(data) // dist.get_world_size()
@@ -61,6 +63,22 @@ def tensor_indices(data):
 SAMPLERS = (DistributedSampler, Lazy, Resumable, weighted, tensor_indices)
 
 
+def per_item_of_all_ranks(output, target):
+    dist.all_reduce(count := (target > 0).sum() + 1)
+    return (output - target).square().sum() / count
+
+
+LOSSES = (
+    (F.mse_loss, "is a mean"),
+    (lambda output, target: (output - target).square().sum() / SIZE, "is a sum"),
+    (lambda output, target: (output - target).square().sum() / len(output), "is a mean"),
+    (per_item_of_all_ranks, "is a sum"),
+    (lambda output, target: F.mse_loss(output, target) + output.sum() / 100, "seems to mix"),
+    (lambda output, target: output.square().sum() / ((target > 0).sum() + 1), "update differs"),
+)
+"""Each loss, with a part of the notice that it must get."""
+
+
 @dataclass
 class Case:
     """A seeded random configuration. Rank 0 is slow at first, and the last rank later."""
@@ -68,36 +86,42 @@ class Case:
     number: int
     seen: Seen = field(default_factory=Seen)
     values: list = field(default_factory=list)
+    notice: str = "balancing batches for a loss"
+    skipped: int = 0
 
     def __post_init__(self):
         draw = random.Random(self.number)
         self.sampler = SAMPLERS[self.number % len(SAMPLERS)]
         self.workers, self.window = draw.choice((0, 0, 1)), draw.choice((1, 2, 3))
-        self.drop_last, self.switch = draw.random() < 0.5, draw.randrange(16, 24)
-        self.data = Data(SIZE * dist.get_world_size() * 36 + draw.randrange(1, 20))
+        self.drop_last, self.switch = draw.random() < 0.5, draw.randrange(24, 30)
+        self.data = Data(SIZE * dist.get_world_size() * STEPS + draw.randrange(1, 20))
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02, momentum=0.5)
         torch.manual_seed(dist.get_rank())
 
-    def cost(self, step, size):
+    def cost(self, step, size, rank):
         slow = 0 if step < self.switch else dist.get_world_size() - 1
-        return 0.01 * size * (3 if dist.get_rank() == slow else 1)
+        return 0.01 * size * (3 if rank == slow else 1)
 
     def loader(self, sampler):
         options = {"num_workers": self.workers, "drop_last": self.drop_last}
         return DataLoader(self.data, SIZE, sampler=sampler, **options)
 
-    def loss(self, model, batch):
+    def loss(self, model, batch, function=F.mse_loss):
         self.seen.add(batch["index"])
-        return F.mse_loss(model(batch["x"]), batch["y"])
+        return function(model(batch["x"]), batch["y"])
 
 
 def plain_loop(case, out):
     model, loader = DistributedDataParallel(case.model), case.loader(case.sampler(case.data))
-    for _ in range(EPOCHS):
+    function, case.notice = LOSSES[case.number % len(LOSSES)]
+    case.skipped = (0, 1, 20, 0, 0, 2, STEPS - 1)[case.number]
+    for epoch in range(EPOCHS):
         for number, batch in enumerate(loader, 1):
-            (case.loss(model, batch) / case.window).backward()
+            if epoch == 0 and number <= case.skipped:
+                continue
+            (case.loss(model, batch, function) / case.window).backward()
             case.values += [torch.rand(()).item(), getattr(loader.sampler, "position", 0)]
             if number % case.window == 0:
                 case.optimizer.step()
@@ -112,8 +136,11 @@ def with_accelerate(case, out):
     own = Accelerator(cpu=True, gradient_accumulation_steps=case.window, dataloader_config=split)
     loader = case.loader(RandomSampler(case.data))
     model, optimizer, loader = own.prepare(case.model, case.optimizer, loader)
-    for _ in range(EPOCHS):
-        for batch in loader:
+    case.skipped = int(case.number == 2)
+    for epoch in range(EPOCHS):
+        for number, batch in enumerate(loader):
+            if epoch == 0 and number < case.skipped:
+                continue
             with own.accumulate(model):
                 own.backward(case.loss(model, batch))
                 optimizer.step()
@@ -121,7 +148,10 @@ def with_accelerate(case, out):
 
 
 def with_the_trainer(case, out):
-    """Odd cases divide by the tokens of all ranks, as language models do."""
+    """Odd cases divide by the tokens of all ranks, as language models do.
+
+    The others accept that count too, but return a mean, as BERT's classifier does.
+    """
     from transformers import Trainer, TrainingArguments
 
     class Mean(nn.Module):
@@ -129,7 +159,7 @@ def with_the_trainer(case, out):
             super().__init__()
             self.network = case.model
 
-        def forward(self, x, y, index, labels):
+        def forward(self, x, y, index, labels, **kwargs):
             if self.training:
                 case.seen.add(index)
             return {"loss": F.mse_loss(self.network(x), y), "logits": x}
@@ -213,22 +243,30 @@ def compare(out, script, cases):
     os.environ.update(LOCAL_WORLD_SIZE=size, TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     dist.init_process_group("gloo")
-    epoch.BLOCK, agreement.MAX_STEPS = 4, 8  # Follow a change of speed within a short job.
     expected = []
     for number in range(cases):
         expected.append(case := Case(number))
         script(case, out)
     start(keeps_ddp=True, balance=Balance())
+    has_switched = False
     for ddp in expected:
         case = Case(ddp.number)
-        with balanced(cost=case.cost):
+        with contextlib.redirect_stderr(io.StringIO()) as output, balanced(cost=case.cost):
             script(case, out)
-        sizes = sizes_of(case.seen)
-        assert any(step[0] < step[-1] for step in sizes), (case.number, sizes)
-        assert any(step[0] > step[-1] for step in sizes), (case.number, sizes)
+        sizes, said = sizes_of(case.seen), gathered(output.getvalue())[0]
+        assert case.notice in said, (case.number, said)
+        if case.skipped < STEPS - 1:  # An epoch with one step needs no notice.
+            assert ("may either have skipped" in said) == bool(case.skipped), (case.number, said)
+        assert "already divided" not in said, (case.number, said)
         assert_same_steps(case.seen, ddp.seen)
+        slower = {step[0] < step[-1] for step in sizes if step[0] != step[-1]}
+        assert bool(slower) != (case.notice == "seems to mix"), (case.number, sizes)
+        has_switched |= len(slower) == 2
+        if case.notice == "update differs":
+            continue
         torch.testing.assert_close(flat(case.model), flat(ddp.model), msg=str(case.number))
         assert case.values == pytest.approx(ddp.values, rel=1e-5), case.number
+    assert has_switched
 
 
 @pytest.mark.parametrize(
@@ -236,10 +274,9 @@ def compare(out, script, cases):
     [
         (plain_loop, 3, 7),
         (with_accelerate, 2, 3),
-        (with_the_trainer, 2, 3),
+        (with_the_trainer, 2, 2),
         (with_lightning, 2, 2),
     ],
 )
 def test_each_balanced_step_has_the_same_samples_and_update_as_ddp(script, ranks, cases, tmp_path):
-    assert_fine(ended := run_ranks(compare, ranks, tmp_path, script, cases))
-    assert "equal batches" not in ended[0].output
+    assert_fine(run_ranks(compare, ranks, tmp_path, script, cases))

@@ -4,6 +4,7 @@ import contextlib
 from unittest import mock
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import Dataset
 
 from offbeat.distributed.balancing import balancer
@@ -45,14 +46,17 @@ def assert_same_steps(seen, expected):
 
 
 class Clock:
-    """Each backward pass takes `cost(step, batch_size)` seconds."""
+    """Each backward pass takes `cost(step, batch_size, rank)` seconds, and waits for the others."""
 
     def __init__(self, cost):
         self._cost, self._steps, self._laps = cost, 0, []
 
-    def lap(self, split):
-        self._steps += 1
-        self._laps = [(split, self._cost(self._steps, split.own if split else 0))]
+    def lap(self, label):
+        self._steps, self._laps = self._steps + 1, []
+        if split := label[0]:
+            sizes = split.sizes or [split.own] * dist.get_world_size()
+            costs = [self._cost(self._steps, size, rank) for rank, size in enumerate(sizes)]
+            self._laps = [((split, max(costs)), costs[dist.get_rank()])]
 
     def finished(self):
         return self._laps

@@ -290,7 +290,7 @@ class DistributedOptimizer(Optimizer):
         *,
         speeds: Sequence[float] | None = None,
         max_batch_size: int | None = None,
-        loss: Literal["mean", "sum"] = "mean",
+        loss: Literal["mean", "sum"] | None = None,
     ) -> Loader:
         """Divide each step's samples among the ranks in proportion to their speeds.
 
@@ -301,7 +301,8 @@ class DistributedOptimizer(Optimizer):
             loader: A `DataLoader` of a map-style dataset, which must be the same on all ranks.
             speeds: The relative speed of each rank. By default they are measured while training.
             max_batch_size: The largest batch that a rank may get.
-            loss: Whether the loss is a mean or a sum over the batch.
+            loss: Whether the loss is a mean or a sum over the batch. By default, that is read from
+                the autograd graph.
 
         Returns:
             `loader`.

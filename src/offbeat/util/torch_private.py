@@ -72,6 +72,8 @@ GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
 (LOCAL_TENSOR,) = TORCH.declare("torch.distributed.tensor:DTensor", "_local_tensor")
 (ORIGINAL_MODULE,) = TORCH.declare("torch._dynamo:OptimizedModule", "_orig_mod")
 (COMPILED_CALL,) = TORCH.declare("torch.nn:Module", "_compiled_call_impl")
+(NODE_OUTPUTS,) = TORCH.declare("torch.autograd.graph:Node", "_input_metadata")
+(LOADER_ITERATOR,) = TORCH.declare("torch.utils.data.dataloader", "_BaseDataLoaderIter")
 (_ENGINE,) = TORCH.declare("torch.autograd:Variable", "_execution_engine")
 
 
@@ -94,6 +96,8 @@ tree_map = _find("torch.utils._pytree:tree_map")
 to_kwargs = _find("torch.distributed.utils:_to_kwargs")
 current_autograd_node = _find("torch._C:_current_autograd_node")
 disable_dynamo = _find("torch._compile:_disable_dynamo", torch.compiler.disable)
+make_subclass = _find("torch:Tensor._make_subclass")
+without_subclass_overrides = _find("torch._C:DisableTorchFunctionSubclass")
 fused_sgd = _find("torch:_fused_sgd_", None)
 
 _MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")

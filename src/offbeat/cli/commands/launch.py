@@ -85,7 +85,8 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
     },
     ("--balance-loss", "--balance_loss"): {
         "choices": LOSS_REDUCTIONS,
-        "help": "Whether the script's loss is a mean (the default) or a sum over the batch.",
+        "help": "Whether the script's loss is a mean or a sum over the batch. By default, that is "
+        "read from the autograd graph.",
     },
     ("--share-batches", "--share_batches"): {
         "action": "store_true",

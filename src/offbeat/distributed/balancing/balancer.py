@@ -3,39 +3,43 @@
 `optimizer.balance()` and `offbeat launch --balance-batches` create a `Balancer`. The script *draws*
 a batch by calling `next` on its loader. In each backward pass, the balancer finds the loader and
 the batch that *feed* it, weights the gradient so that the mean over ranks is unchanged, and times
-the step. If the script does something that unequal batches would break, balancing is turned off
-with a notice.
+the step. If `Checks` or another observation shows that unequal batches would break the script,
+balancing is turned off with a notice.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import time
 import weakref
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, dataloader
 
 from ...core.method import Method
 from ...runtime.rendezvous.torchrun import Rank
 from ...tensors.batch_norm import is_batch_norm
+from ...util.callers import is_called_from
 from ...util.errors import RunError
 from ...util.notices import say
 from ...util.patches import wrap
 from ...util.private_names import require
-from ...util.torch_private import KEPT_ITERATOR, disable_dynamo
+from ...util.torch_private import KEPT_ITERATOR, LOADER_ITERATOR, disable_dynamo
 from ..backward_calls import outermost
 from ..collective_calls import CollectiveCall, observe_collectives
 from ..monitoring.clock import BusyClock
 from ..monitoring.counters import BalancingStatus
 from . import loaders
 from .agreement import Agreement
+from .checks import Checks
 from .collectives import STREAK_STEPS, CollectiveWatch, Phase
 from .epoch import Epoch, Split
 from .settings import Balance, averages_every_gradient
+from .terms import Kind
 
 MAX_UNFED_PASSES = 10
 """Balancing is turned off after this many backward passes without a batch from a loader."""
@@ -56,8 +60,9 @@ class Balancer:
     def __init__(self, job: Rank, settings: Balance, method: Method, worker_size: int) -> None:
         require(KEPT_ITERATOR)
         settings.require_ranks(job.size)
-        self.settings, self.agreement = settings, Agreement(job, settings, least=1)
-        group_size = job.size if averages_every_gradient(method) else worker_size
+        is_lockstep = averages_every_gradient(method)
+        self.settings, self.agreement = settings, Agreement(job, settings, is_lockstep=is_lockstep)
+        group_size = job.size if is_lockstep else worker_size
         first_rank = job.rank // group_size * group_size
         self._averaged_ranks = slice(first_rank, first_rank + group_size)
         """The ranks whose gradients are averaged with this one's in every step."""
@@ -65,11 +70,13 @@ class Balancer:
         """Whether a record of the job has the loss of each rank, not only of a worker's first."""
         self.loaders = None if settings.is_launched else weakref.WeakSet[DataLoader[Any]]()
         """The loaders to balance, or None for all that feed a DDP wrapper."""
-        self.is_summed = settings.loss == "sum"
-        """Whether the loss is a sum over the samples, and so already grows with the batch."""
-        self.share = 1.0
-        """The latest batch's size relative to the mean of all ranks."""
-        self.collectives = CollectiveWatch(self.agreement)
+        self.loss_weight = 1.0
+        """The weight of the latest loss in the mean over all ranks."""
+        self.collectives, self._checks = CollectiveWatch(self.agreement), Checks(self.agreement)
+        self._bypassing_loader: str | None = None
+        """The class of a loader that the script has iterated without `DataLoader.__iter__`."""
+        self._first_draws: list[int] = []
+        """The cursor's `first_draws` in the last two epochs that have trained."""
         self._iterated_loaders = weakref.WeakSet[DataLoader[Any]]()
         self._training_epoch: Epoch | None = None
         self._drawn_from: dict[Epoch, None] = {}
@@ -77,21 +84,28 @@ class Balancer:
         self._has_forward = False
         self._unfed_passes = self._double_fed_passes = 0
         """The numbers of consecutive backward passes that no loader, or several loaders, fed."""
+        self._passes = self._divided_passes = 0
         self._last_change, self._recent_draws = Split(0), 0
         """The latest change of sizes, and for how many more draws a failure is blamed on it."""
         self._last_lap_split: Split | None = None
-        self._clock: BusyClock[Split | None] | None = None
+        self._last_lap_end = time.monotonic()
+        self._clock: BusyClock[tuple[Split | None, float]] | None = None
+        """Its laps are labeled with the batch's split, and with their seconds including waits."""
         self.cleanup = cleanup = contextlib.ExitStack()
         cleanup.enter_context(observe_collectives(self._on_collective))
         reason = "Exchange the indices of a step's samples between ranks"
         cleanup.enter_context(wrap(DataLoader, "__iter__", self.iterate, reason))
-        reason = "Weight the gradient by this rank's share of the samples"
+        reason = "Name a loader that replaces `DataLoader.__iter__`"
+        iterator_class = LOADER_ITERATOR.of(dataloader)
+        cleanup.enter_context(wrap(iterator_class, "__init__", self._create_iterator, reason))
+        reason = "Read the loss, and weight the gradient by this rank's share of the samples"
         patch = wrap(torch.autograd, "backward", outermost(self._backward), reason, disable_dynamo)
         cleanup.enter_context(patch)
 
     def add_model(self, model: nn.Module) -> None:
         if self._clock is None:
-            self._clock = BusyClock[Split | None](next(model.parameters()).device)
+            self.agreement.device = next(model.parameters()).device
+            self._clock = BusyClock[tuple[Split | None, float]](self.agreement.device)
             self.cleanup.callback(self._clock.close)
         if any(map(is_batch_norm, model.modules())):
             self.agreement.least = 2  # Batch norm cannot train on one value per channel.
@@ -119,8 +133,14 @@ class Balancer:
         epoch = self._newest_epoch  # Either branch has called `_begin_epoch`.
         on_draw = functools.partial(self._on_draw, epoch)
         on_drop = functools.partial(self._on_drop, epoch)
-        epoch.loader = loader
+        epoch.loader, epoch.is_accelerated = loader, is_called_from("accelerate.data_loader")
         return loaders.WatchedIterator(iterator, on_draw, on_drop)
+
+    def _create_iterator(self, original: Any, iterator: Any, /, loader: DataLoader[Any]) -> None:
+        has_own_iterator = type(loader).__iter__ is not DataLoader.__iter__
+        if has_own_iterator and not isinstance(loader.batch_sampler, loaders.EpochSampler):
+            self._bypassing_loader = type(loader).__name__
+        original(iterator, loader)
 
     def _begin_epoch(self, batches: Iterator[Any]) -> Epoch:
         self._newest_epoch = Epoch(batches, self.agreement)
@@ -140,9 +160,9 @@ class Balancer:
             self._drawn_from[epoch] = None
         if has_ended or not epoch.has_joined:  # Relax the checks, since validation may gather.
             self.collectives.phase, self.collectives.batch_size = Phase.OTHER, None
-        elif self.collectives.phase is Phase.OTHER:
+        elif self.collectives.phase is Phase.OTHER and self.loaders is not None:
             # Only `launch` calls `on_forward`. Otherwise, assume that the forward pass begins now.
-            self.collectives.phase = Phase.DRAWN if self.loaders is None else Phase.FORWARD
+            self.collectives.phase = Phase.FORWARD
 
     def _on_drop(self, epoch: Epoch) -> None:
         """Leave an epoch whose iterator the script has released."""
@@ -155,10 +175,11 @@ class Balancer:
 
     # Steps
 
-    def on_forward(self) -> None:
+    def on_forward(self, inputs: Any) -> None:
         """Call this when a DDP wrapper begins a forward pass that records gradients."""
         self._has_forward, self.collectives.phase = True, Phase.FORWARD
         self.collectives.restart_count()
+        self._checks.on_forward(inputs)
 
     def _feeding_epoch(self) -> Epoch | None:
         """Return the epoch whose batch this backward pass is for."""
@@ -188,7 +209,9 @@ class Balancer:
             self._training_epoch = None
             if is_training:
                 self._unfed_passes += 1
-            if self._unfed_passes == MAX_UNFED_PASSES:
+            if is_training and (name := self._bypassing_loader):
+                self.agreement.decline(f"{name} replaces DataLoader's iterator with its own")
+            elif self._unfed_passes == MAX_UNFED_PASSES:
                 caveat = "; stored batches, as in itertools.cycle, keep their sizes without weights"
                 problem = "no DataLoader feeds the steps"
                 self.agreement.decline(problem + caveat if self.agreement.has_divided else problem)
@@ -196,21 +219,24 @@ class Balancer:
         self._unfed_passes = 0
         if is_training and not (epoch.has_joined or epoch.cursor.has_ended):
             epoch.join()
-            self._announce_loss_assumption()
+            self._first_draws = [*self._first_draws[-1:], epoch.cursor.first_draws]
+        if epoch.has_joined:
+            self._leave_if_skipped(epoch)
         split = epoch.splits.get(batch_number)
         if split is not None and epoch.has_joined and not epoch.cursor.has_ended:
             self.collectives.batch_size = split.own
         return split
 
-    def _announce_loss_assumption(self) -> None:
-        if self.agreement.problem is not None:
-            return
-        self.agreement.say_once(
-            "balancing batches for a loss that sums over the samples of all ranks"
-            if self.is_summed
-            else "balancing batches, which assumes that the loss is a mean over the batch; if it "
-            f"is a sum, {self.settings.summed_loss_advice}"
-        )
+    def _leave_if_skipped(self, epoch: Epoch) -> None:
+        """Keep an epoch's batches equal if it is unclear which one a backward pass is for."""
+        usual_first_draws = self._first_draws[0] if len(self._first_draws) > 1 else None
+        epoch.cursor.check_lead(usual_first_draws, usual_lag=int(epoch.is_accelerated))
+        if epoch.cursor.is_in_doubt and self.agreement.problem is None:
+            epoch.leave()
+            self.agreement.say_once(
+                f"{self.settings.name()} keeps equal batches in this epoch, because the script has "
+                "drawn batches that it may either have skipped or prefetched"
+            )
 
     def _backward(
         self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
@@ -223,9 +249,10 @@ class Balancer:
         if any(loss.numel() > 1 for loss in losses):
             self.agreement.decline("the script calls backward() on a tensor that is not a loss")
         split = self._next_split()
-        weight = self._weight(split)
+        fits = split is not None and self._checks.before_backward(losses, split)
+        weight = self._weight(split if fits else None)
         if self._records_every_rank:
-            BalancingStatus.loss_weight = 1.0 if self.is_summed else self.share
+            BalancingStatus.loss_weight = self.loss_weight
         with contextlib.ExitStack() as stack:
             if weight != 1:
                 for loss in losses:
@@ -234,43 +261,48 @@ class Balancer:
             stack.callback(setattr, self.collectives, "phase", Phase.OTHER)
             original(tensors, grad_tensors, *args, **kwargs)
         self.collectives.restart_count()
+        self._publish_status(split)
         self._record_step_time(split)
 
     def _weight(self, split: Split | None) -> float:
         """Return the weight that turns the mean over ranks into the gradient of all samples.
 
         With batch sizes of 6 and 10, a mean loss gets the weights 6/8 and 10/8, and a summed loss
-        needs none. This also updates `share`.
+        needs none. This also updates `loss_weight`.
         """
         if split is None or split.sizes is None:
-            self.share = 1.0
+            self.loss_weight = 1.0
             return 1.0
         averaged_sizes = split.sizes[self._averaged_ranks]
         equal_size = sum(split.sizes) / len(split.sizes)
-        self.share = split.own / equal_size
-        size = equal_size if self.is_summed else split.own
+        size = equal_size if self._checks.kind is Kind.SUM else split.own
+        self.loss_weight = size / equal_size
         return size * len(averaged_sizes) / sum(averaged_sizes)
 
+    def _publish_status(self, split: Split | None) -> None:
+        self._passes += 1
+        self._divided_passes += split is not None and split.sizes is not None
+        BalancingStatus.sizes = self.agreement.sizes
+        BalancingStatus.divided_share = self._divided_passes / self._passes
+
     def _record_step_time(self, split: Split | None) -> None:
-        """Time this step, and record each finished step that had the planned batch size."""
+        """Time this step, and record each finished step that had the planned batch sizes."""
         if self._clock is None:
             return
         agreement = self.agreement
-        BalancingStatus.sizes = sizes = agreement.sizes
-        self._clock.lap(split)
-        for lap_split, seconds in self._clock.finished():  # An accelerator may lag behind.
-            is_planned = bool(sizes) and lap_split and lap_split.own == sizes[agreement.job.rank]
-            if is_planned and lap_split is self._last_lap_split and agreement.seconds:
-                agreement.seconds[-1] += seconds  # Another backward pass for the same batch.
-            elif is_planned:
-                agreement.seconds.append(seconds)
+        start, self._last_lap_end = self._last_lap_end, time.monotonic()
+        self._clock.lap((split, self._last_lap_end - start))
+        for (lap_split, whole), busy in self._clock.finished():  # An accelerator may lag behind.
+            sizes = lap_split and (lap_split.sizes or [lap_split.own] * agreement.job.size)
+            if sizes == agreement.sizes:
+                agreement.times.add(busy, whole, is_new_batch=lap_split is not self._last_lap_split)
             self._last_lap_split = lap_split
 
     # Problems
 
     def _on_collective(self, call: CollectiveCall) -> None:
         """Stop balancing if a collective needs equal batches, or raise if they differ already."""
-        if (problem := self.collectives.problem(call, is_summed=self.is_summed)) is None:
+        if (problem := self.collectives.problem(call)) is None:
             return
         if self.agreement.has_divided:
             raise RunError(
@@ -297,3 +329,4 @@ class Balancer:
         self.cleanup.close()
         self._training_epoch, self._drawn_from = None, {}
         BalancingStatus.sizes, BalancingStatus.loss_weight = None, 1.0
+        BalancingStatus.divided_share = 0.0

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from ...util.callers import is_called_from
 from ..collective_calls import CollectiveCall, count_world_collectives
 from .agreement import Agreement
+from .exchange import ABSENT
 
 _TRUSTED_MODULES = (
     "torch.nn.modules._functions",  # SyncBatchNorm
@@ -28,9 +29,8 @@ STREAK_STEPS = 3
 
 
 class Phase(enum.Enum):
-    """The script's place in a step. `DRAWN` lasts from drawing a batch until its forward pass."""
+    """The script's place in a step."""
 
-    DRAWN = enum.auto()
     FORWARD = enum.auto()
     BACKWARD = enum.auto()
     OTHER = enum.auto()
@@ -47,7 +47,7 @@ class CollectiveWatch:
         self._expected_count = self._streak = 0
         """The expected count of collectives, and how many steps in a row have exceeded it."""
 
-    def problem(self, call: CollectiveCall, *, is_summed: bool) -> str | None:
+    def problem(self, call: CollectiveCall) -> str | None:
         """Return why this call prevents unequal batches, or None if it is harmless."""
         if call.group is dist.group.WORLD:
             self._expected_count += 1
@@ -66,16 +66,6 @@ class CollectiveWatch:
             return problem
         if "gather" in call.method and tensor.dim():
             return problem if self._depends_on_batch_size(call, tensor.shape) else None
-        is_count = (
-            call.method == "allreduce" and tensor.numel() == 1 and not tensor.is_floating_point()
-        )
-        # A loss that is divided by an all-reduced count is a sum. Such a script reduces the count
-        # from its first step, so this check ends once batches are divided.
-        agreement = self._agreement
-        if is_count and self.phase is not Phase.OTHER and not (is_summed or agreement.has_divided):
-            return (
-                f"{problem} (if the loss is divided by it, {agreement.settings.summed_loss_advice})"
-            )
         return None
 
     def _depends_on_batch_size(self, call: CollectiveCall, shape: torch.Size) -> bool:
@@ -91,7 +81,8 @@ class CollectiveWatch:
         if (call.location, shape) in self._compared_shapes:
             return False
         self._compared_shapes.add((call.location, shape))
-        return agreement.differs(f"shape/{len(self._compared_shapes)}", str(shape))
+        shapes = agreement.gather(f"shape/{len(self._compared_shapes)}", str(shape).encode())
+        return len({*shapes} - {ABSENT}) > 1
 
     def restart_count(self) -> None:
         """Treat all collectives so far as seen, for `has_hidden_collectives`."""

@@ -7,11 +7,17 @@ and B a backward pass:
 - A plain loop is D B D B, for batches 0 and 1.
 - Accelerate's loader is D D B D B, also for batches 0 and 1. Its lag is one.
 - A loop that fetches two micro-batches at once is D D B B D D B B, for batches 0 to 3.
+
+A script that resumes by skipping a batch is also D D B D B, but for batches 1 and 2. So a lag
+counts only if it is expected.
 """
 
 from __future__ import annotations
 
 import threading
+
+MAX_THREAD_LEAD = 16
+"""A prefetching thread is assumed to hold at most this many batches."""
 
 
 class Cursor:
@@ -26,7 +32,8 @@ class Cursor:
     def __init__(self) -> None:
         self.first_draws = 0
         """The number of draws before the first backward pass."""
-        self.has_ended = self._is_threaded = False
+        self.has_ended = self.is_in_doubt = self._is_threaded = False
+        """`is_in_doubt` says whether the script may have skipped batches."""
         self._draws = self._draws_at_last_pass = 0
         self._group_passes = self._max_group_passes = 0
         """The number of backward passes in the current group, and the most in any earlier one."""
@@ -48,8 +55,24 @@ class Cursor:
     @property
     def has_unused_batches(self) -> bool:
         """Whether the epoch has ended, but backward passes for its last batches are to come."""
+        draws_ahead = self._is_threaded or (self._lag is not None and self.first_draws > 1)
         # The final draw returned no batch, so the last batch has the number `_draws - 2`.
-        return self.has_ended and self._position < self._draws - 2
+        has_unused = self.has_ended and self._position < self._draws - 2
+        return has_unused and draws_ahead and not self.is_in_doubt
+
+    def check_lead(self, usual_first_draws: int | None, usual_lag: int) -> None:
+        """Set `is_in_doubt` if the draws are further ahead of the backward passes than expected.
+
+        Args:
+            usual_first_draws: The previous epoch's `first_draws`, or None in the first epoch.
+            usual_lag: The lag to expect in the first epoch.
+        """
+        if self._is_threaded:
+            self.is_in_doubt |= self.latest - self._position > MAX_THREAD_LEAD
+        elif usual_first_draws is None:
+            self.is_in_doubt |= (self._lag or 0) > usual_lag
+        else:
+            self.is_in_doubt |= self.first_draws > usual_first_draws
 
     def on_backward(self) -> int | None:
         """Count a backward pass. Return the number of its batch, or None if all are used up."""

@@ -2,7 +2,7 @@
 
 A fast rank loads samples by the indices that a slow rank gives away, which is wrong if an index
 means another sample there. So each rank posts a `fingerprint`, and `Agreement` stops balancing
-unless they `are_alike`.
+unless they match.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from ...util.random_state import keeping_random_state, seed_generators
+from .settings import CannotBalance
 
 Fingerprint = list[list[float]]
 """A row with a checksum of the dataset's length, and then a row for each probed sample.
@@ -52,14 +53,22 @@ def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
     return _FINGERPRINTS[loader]
 
 
-def are_alike(fingerprints: Sequence[Fingerprint]) -> bool:
-    """Return whether fingerprints match, with a tolerance because processors round differently."""
-    return all(
-        math.isnan(a + b) or math.isclose(a, b, rel_tol=1e-4)
-        for other in fingerprints[1:]
-        for row, other_row in zip(fingerprints[0], other, strict=False)
-        for a, b in zip(row, other_row, strict=False)
-    )
+def require_alike(fingerprints: Sequence[Fingerprint]) -> None:
+    """Raise CannotBalance unless the fingerprints match. Processors may round differently."""
+    for other in fingerprints[1:]:
+        pairs = [
+            (a, b)
+            for row, other_row in zip(fingerprints[0], other, strict=False)
+            for a, b in zip(row, other_row, strict=False)
+            if not math.isnan(a + b)
+        ]
+        if not all(math.isclose(a, b, rel_tol=1e-4) for a, b in pairs):
+            raise CannotBalance("the ranks have different datasets, and cannot load each other's")
+        if len(pairs) == 1:  # These are the lengths.
+            raise CannotBalance(
+                "the ranks may have different datasets: no sample could be compared, since those "
+                "tried were unreadable or random"
+            )
 
 
 class _Probe(Dataset[Fingerprint]):
@@ -92,7 +101,7 @@ class _Probe(Dataset[Fingerprint]):
 
 
 def _length_row(dataset: Any) -> list[float]:
-    """Return a checksum of the length, since `are_alike` would accept two close lengths."""
+    """Return a checksum of the length, since `require_alike` would accept two close lengths."""
     return [*_summarize(str(len(dataset) if hasattr(dataset, "__len__") else 0))]
 
 
@@ -100,9 +109,12 @@ def _summarize(value: Any, depth: int = 4) -> Iterator[float]:
     """Yield one number for each tensor, array, image, text or number in a sample."""
     if isinstance(value, str | bytes):
         yield zlib.crc32(value.encode() if isinstance(value, str) else value)
+    elif isinstance(value, np.ndarray) and value.dtype.kind in "OSU":  # Objects or text.
+        yield from _summarize(value.tolist(), depth)
     elif isinstance(value, Tensor | int | float) or hasattr(value, "__array_interface__"):
         array = value.detach().to_dense().cpu() if isinstance(value, Tensor) else np.array(value)
-        values = torch.as_tensor(array).flatten().abs().double()
+        values = torch.as_tensor(array).flatten()
+        values = values.abs().double() if values.is_complex() else values.double().abs()
         # Give each position its own weight, so that the order of the elements matters.
         yield float(values @ torch.linspace(1, 2, len(values), dtype=torch.float64))
     elif depth:  # Descend into a container, or into the attributes of any other object.

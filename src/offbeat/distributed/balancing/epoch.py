@@ -5,11 +5,15 @@ sampler and posts its *surplus*: the indices beyond its planned size. When that 
 ranks append the surplus to their own batches. With a batch size of 8 and planned sizes of 6 and 10,
 rank 1 takes the last two indices of rank 0. Each step thus uses the same samples as without
 balancing.
+
+The job's first divided batch is a *trial*. Later ones stay equal until it has passed the checks, so
+that a script for which balancing is wrong takes at most one wrong step.
 """
 
 from __future__ import annotations
 
 import itertools
+import operator
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -23,13 +27,8 @@ from .agreement import Agreement, Post
 from .cursor import Cursor
 from .datasets import fingerprint
 from .exchange import Exchange
-from .loaders import batch_size_of, has_stateful_sampler, why_not_divisible
-from .sizes import Timing
+from .loaders import batch_size_of, has_stateful_sampler, state_of, why_not_divisible
 
-BLOCK = 16
-"""The usual number of steps in a block."""
-_EARLY_BLOCK_COUNT, _EARLY_BLOCK_STEPS = 16, 1
-"""The first blocks of a job are shorter, so that batch sizes settle early."""
 _KEPT_SPLITS = 4096
 """The number of recent splits to keep, since a loader draws batches before their backward pass."""
 
@@ -59,12 +58,16 @@ class Epoch(Iterator[list[Any]]):
 
     loader: DataLoader[Any]
     """The loader. This attribute exists only while the script holds the loader's iterator."""
+    is_accelerated = False
+    """Whether a loader of Accelerate draws from it."""
 
     def __init__(self, batches: Iterator[Any], agreement: Agreement) -> None:
         self._batches, self._agreement = batches, agreement
         self.cursor, self.splits = Cursor(), dict[int, Split]()
         """`splits` has the split of each drawn batch, by its number within the epoch."""
-        self.has_joined = self._has_read_all = False
+        self.has_joined = self._has_trial = False
+        self._stateful_reads = 0
+        """The number of reads that have changed the sampler's attributes."""
         self._drawn = self._next_exchange_at = self._post_count = 0
         self._extra_lead = 0
         """How many batches further than this rank's loader the most eager loader has drawn."""
@@ -101,31 +104,51 @@ class Epoch(Iterator[list[Any]]):
     def _read(self, number: int) -> list[Any] | None:
         """Return the sampler's batch of this number, or None if the epoch is shorter."""
         while self._drawn + len(self._read_ahead) <= number:
-            random_state = comparable_random_state() if self._key_prefix is not None else None
-            batch = next(self._batches, None)
-            if random_state is not None and random_state != comparable_random_state():
-                # The sampler uses a global generator. Stop reading ahead, which would reorder its
-                # random numbers and the script's.
-                self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
+            is_watched = self._key_prefix is not None and self._agreement.plan.reads_ahead
+            batch = self._read_and_watch() if is_watched else next(self._batches, None)
             if batch is None:
-                self._has_read_all = True
                 return None
             self._read_ahead.append(batch)
         return self._read_ahead[number - self._drawn]
 
+    def _read_and_watch(self) -> list[Any] | None:
+        """Read the next batch, and stop reading ahead if the script could notice that.
+
+        It would if the sampler uses a global generator, or if it counts its position.
+        """
+        sampler = self.loader.batch_sampler
+        random_state, state = comparable_random_state(), state_of(sampler)
+        batch = next(self._batches, None)
+        self._stateful_reads += state != state_of(sampler)
+        # Allow one change, since many samplers count their epochs.
+        if self._stateful_reads > 1 or random_state != comparable_random_state():
+            self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
+        return batch
+
     def join(self) -> None:
         """Start exchanging. Call this in the first backward pass, which all ranks take together."""
         with self._lock:
-            agreement, self.has_joined = self._agreement, True
+            agreement, loader, self.has_joined = self._agreement, self.loader, True
             self._key_prefix = str(agreement.next_epoch())
-            if problem := why_not_divisible(self.loader, agreement.least, agreement.settings):
+            if problem := why_not_divisible(
+                loader, agreement.least, agreement.settings, is_accelerated=self.is_accelerated
+            ):
                 agreement.decline(problem)
-            elif self._has_read_all and self._drawn > self.cursor.first_draws:
+            if agreement.problem is not None:
+                self.leave()
+                return
+            agreement.batch_size = batch_size_of(loader)
+            agreement.times.window = max(loader.num_workers, 1)
+            if (
+                loader.num_workers
+                and 0 < (length := operator.length_hint(loader)) < 2 * self._drawn
+            ):
                 agreement.say_once(
-                    f"{agreement.settings.name()} cannot divide an epoch that the loader requests "
-                    "at once; lower its num_workers or prefetch_factor"
+                    f"{agreement.settings.name()} leaves {self._drawn} of an epoch's {length} "
+                    "batches equal, because the loader requests them in advance; lower its "
+                    "num_workers or prefetch_factor"
                 )
-            if has_stateful_sampler(self.loader):
+            if has_stateful_sampler(loader):
                 agreement.plan = replace(agreement.plan, reads_ahead=False)
             self._stale_keys, agreement.stale_keys = agreement.stale_keys, []
             self._next_exchange_at = self._drawn
@@ -145,8 +168,7 @@ class Epoch(Iterator[list[Any]]):
 
     def _block_length(self) -> int:
         """Return the next block's length. It covers all batches that the loop draws at once."""
-        is_early = self._agreement.plan.exchanges < _EARLY_BLOCK_COUNT
-        return max(_EARLY_BLOCK_STEPS if is_early else BLOCK, self.cursor.first_draws)
+        return max(self._agreement.block_length, self.cursor.first_draws)
 
     def _post(self, start: int, count: int) -> None:
         """Post this rank's timing, and its surplus indices for `count` batches from `start`."""
@@ -157,12 +179,10 @@ class Epoch(Iterator[list[Any]]):
         batches: dict[int, tuple[int, list[Any]]] = {}
         for number in range(start, start + count):
             if plan.speeds is not None and (batch := self._read(number)) is not None:
-                size = agreement.divide(len(batch), plan.speeds)[agreement.job.rank]
+                size = agreement.divider(len(batch)).sizes(plan.speeds)[agreement.job.rank]
                 batches[number] = len(batch), list(batch[size:])
-        post = Post(
-            plan=agreement.plan,
-            timing=Timing.of(list(agreement.seconds)),
-            batch_size=batch_size_of(self.loader),
+        post = replace(
+            agreement.status(),
             block=max(count, 1),
             drawn=self._drawn,
             dataset=fingerprint(self.loader) if batches else None,
@@ -203,11 +223,14 @@ class Epoch(Iterator[list[Any]]):
     def _divide(self, posts: Sequence[Post]) -> None:
         """Pool each batch's surplus indices, and hand them to the faster ranks in rank order."""
         rank, speeds = self._agreement.job.rank, posts[0].plan.speeds
+        has_passed_trial = all(post.has_passed_trial for post in posts)
         for number, (length, _) in posts[rank].batches.items():
+            if self._has_trial and not has_passed_trial:
+                return
             offers = [post.batches.get(number, (0, [])) for post in posts]
             if speeds is None or any(other_length != length for other_length, _ in offers):
                 continue
-            sizes = self._agreement.divide(length, speeds)
+            sizes = self._agreement.divider(length).sizes(speeds)
             surplus = itertools.chain.from_iterable(indices for _, indices in offers)
             # Skip the indices that the lower ranks take, then take what this rank lacks.
             start = sum(max(size - length, 0) for size in sizes[:rank])
@@ -215,5 +238,5 @@ class Epoch(Iterator[list[Any]]):
             kept = self._read_ahead[number - self._drawn][: sizes[rank]]
             indices = [*kept, *taken]
             if len(set(sizes)) > 1:
-                self._agreement.has_divided = True
+                self._agreement.has_divided = self._has_trial = True
                 self._divided[number] = indices, Split(sizes[rank], sizes, speeds)

@@ -3,30 +3,39 @@
 from __future__ import annotations
 
 import copy
+import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+import numpy as np
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset
 
 from ...util.torch_private import KEPT_ITERATOR
 from .settings import Balance
 
+_MAX_STATE_PARTS = 32
+"""`state_of` summarizes a longer container by its length."""
+
+
+def _samplers(loader: DataLoader[Any]) -> list[Any]:
+    """Return the samplers with which Accelerate shards and skips batches, then the one inside."""
+    samplers: list[Any] = [loader.batch_sampler]
+    while type(samplers[-1]).__module__ == "accelerate.data_loader":
+        samplers.append(samplers[-1].batch_sampler)
+    return samplers
+
 
 def _batch_sampler(loader: DataLoader[Any]) -> Any:
-    """Return the batch sampler inside those with which Accelerate shards and skips batches."""
-    sampler: Any = loader.batch_sampler
-    while type(sampler).__module__ == "accelerate.data_loader":
-        sampler = sampler.batch_sampler
-    return sampler
+    return _samplers(loader)[-1]
 
 
 def batch_size_of(loader: DataLoader[Any]) -> int:
     """Return the batch size of one rank, which Accelerate's `split_batches` reduces."""
     size: int = _batch_sampler(loader).batch_size
-    outer: Any = loader.batch_sampler
-    while hasattr(outer, "batch_sampler"):
+    for outer in _samplers(loader):
         size //= outer.num_processes if getattr(outer, "split_batches", False) else 1
-        outer = outer.batch_sampler
     return size
 
 
@@ -35,20 +44,42 @@ def has_stateful_sampler(loader: DataLoader[Any]) -> bool:
     return hasattr(getattr(_batch_sampler(loader), "sampler", None), "state_dict")
 
 
+def state_of(value: Any, depth: int = 5) -> Any:
+    """Summarize a sampler's attributes. The result changes if it counts what it has yielded."""
+    if isinstance(value, int | np.integer):
+        return value
+    if isinstance(value, Tensor | np.ndarray):
+        return value.tolist() if math.prod(value.shape) == 1 else None
+    if not depth or isinstance(value, Dataset):
+        return None
+    parts = (
+        value if isinstance(value, dict | list | deque | set) else getattr(value, "__dict__", {})
+    )
+    if len(parts) > _MAX_STATE_PARTS:
+        return len(parts)
+    return [state_of(x, depth - 1) for x in (parts.values() if isinstance(parts, dict) else parts)]
+
+
 def has_indices(loader: DataLoader[Any]) -> bool:
     return loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
 
 
 def why_not_divisible(
-    loader: DataLoader[Any], min_batch_size: int, settings: Balance
+    loader: DataLoader[Any], min_batch_size: int, settings: Balance, *, is_accelerated: bool
 ) -> str | None:
-    """Return why this loader's batches cannot be divided, or None if they can."""
+    """Return why this loader's batches cannot be divided, or None if they can.
+
+    Args:
+        is_accelerated: Whether a loader of Accelerate draws from this one.
+    """
     if isinstance(loader.dataset, IterableDataset):
         return f"{type(loader.dataset).__name__} is an iterable dataset, which has no indices"
     if loader.batch_sampler is None:
         return "the loader has batch_size=None, so it does not form batches from samples"
-    if type(sampler := _batch_sampler(loader)) is not BatchSampler:
+    if type(sampler := _batch_sampler(loader)).__iter__ is not BatchSampler.__iter__:
         return f"the batch sampler {type(sampler).__name__} may group samples or vary in size"
+    if is_accelerated and not any(hasattr(each, "num_processes") for each in _samplers(loader)):
+        return "rank 0 loads the batches of all ranks, as under Accelerate's dispatch_batches=True"
     if loader.num_workers and not getattr(loader, "in_order", True):
         return "the loader has in_order=False, so a batch's weight is unknown"
     if (size := batch_size_of(loader)) <= min_batch_size:

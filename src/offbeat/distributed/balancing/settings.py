@@ -10,13 +10,17 @@ from ...core.method import Method
 LOSS_REDUCTIONS = ("mean", "sum")
 
 
+class CannotBalance(Exception):
+    """Balancing must be turned off. The message completes "keeps equal batches, because ..."."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Balance:
     """The arguments of `DistributedOptimizer.balance`, or the options of `offbeat launch`."""
 
     speeds: tuple[float, ...] | None = None
     max_batch_size: int | None = None
-    loss: str = "mean"
+    loss: str | None = None
     is_launched: bool = False
     """Whether these came from `offbeat launch`, so that messages name its flags."""
 
@@ -26,7 +30,7 @@ class Balance:
         if self.max_batch_size is not None and self.max_batch_size < 1:
             name = self.name("max_batch_size")
             raise ValueError(f"{name} is {self.max_batch_size}; it must be positive")
-        if self.loss not in LOSS_REDUCTIONS:
+        if self.loss not in (None, *LOSS_REDUCTIONS):
             raise ValueError(f"{self.name('loss')} is {self.loss!r}; it must be 'mean' or 'sum'")
 
     def name(self, setting: str = "") -> str:

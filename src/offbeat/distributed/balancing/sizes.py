@@ -1,8 +1,9 @@
 """Decide on batch sizes. These are pure functions, so all ranks reach the same decision.
 
-`Agreement` calls `revise_plan` with all ranks' step times to get new relative speeds, and `divide`
-turns those into batch sizes. `least` and `most` are the smallest and the largest batch that a rank
-may get.
+`Agreement` calls `revise_plan` with all ranks' step times to get new relative speeds, and a
+`Divider` turns those into batch sizes. The ranks' busy times only suggest new sizes, because a
+loader that works in the background distorts them. The time of the whole step decides whether the
+new sizes stay.
 """
 
 from __future__ import annotations
@@ -10,36 +11,22 @@ from __future__ import annotations
 import functools
 import math
 import statistics
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ...util.apportion import apportion
+from .settings import CannotBalance
+from .terms import Kind
+from .timing import MAX_SAMPLES, MIN_SAMPLES, SHIFT_FACTOR, Pace, Timing
 
-MIN_STEPS, MAX_STEPS = 4, 32
-"""The minimum and maximum number of recent steps from which a rank's speed is estimated."""
 MIN_SAVED_SECONDS = 0.002
 """The minimum saving per step that justifies a change of batch sizes."""
 NOISE_FACTOR = 1.1
-"""Speeds or times count as equal within this factor."""
-
-
-@dataclass(frozen=True)
-class Timing:
-    """The median of a rank's seconds per batch, with a confidence interval."""
-
-    low: float
-    median: float
-    high: float
-    steps: int
-
-    @classmethod
-    def of(cls, seconds: Collection[float]) -> Timing | None:
-        """Summarize step times, if there are enough. The median ignores stalls and validation."""
-        if (count := len(seconds)) < MIN_STEPS:
-            return None
-        # Trim this many values from each end. The rest bound the median with about 80% confidence.
-        ordered, trimmed = sorted(seconds), int(count / 2 - 0.65 * math.sqrt(count))
-        return cls(ordered[trimmed], ordered[count // 2], ordered[-1 - trimmed], count)
+"""Speeds count as equal within this factor."""
+KEPT_RATIO = 0.98
+"""New sizes stay if their steps take less than this fraction of the earlier time."""
+FIRST_PAUSE = 64
+"""The number of steps without a change after new sizes have failed. Each failure doubles it."""
 
 
 @dataclass(frozen=True)
@@ -48,86 +35,141 @@ class Plan:
 
     Args:
         speeds: The proportions in which batches are divided, or None to keep them equal.
-        equal_seconds: The slowest rank's step time with equal batches. It is reset to None once
-            measurements show that the new sizes have changed that time.
+        step_seconds: The latest measured time of a whole step.
+        earlier_speeds: The speeds before the latest change.
+        earlier_seconds: The time of a whole step before that change.
+        earlier_slowest: The rank that was slowest before that change.
+        is_on_probation: Whether that change has yet to prove faster.
+        failures: The number of consecutive changes that have not.
+        pause: The number of steps until the next change may be tried.
+        loss: The kind of loss that the first, equal batches suggest. None until all have read it.
         reads_ahead: False if the sampler of any rank must not be read before a batch is due.
         exchanges: The number of complete exchanges so far.
     """
 
     speeds: tuple[float, ...] | None = None
-    equal_seconds: float | None = None
+    step_seconds: float = math.inf
+    earlier_speeds: tuple[float, ...] | None = None
+    earlier_seconds: float = math.inf
+    earlier_slowest: int = 0
+    is_on_probation: bool = False
+    failures: int = 0
+    pause: int = 0
+    loss: Kind | None = None
     reads_ahead: bool = True
     exchanges: int = 0
 
 
-class CannotBalance(Exception):
-    """Balancing must be turned off. The message completes "keeps equal batches, because ..."."""
+@dataclass(frozen=True)
+class Divider:
+    """Divides the samples of a step among the ranks.
+
+    Args:
+        batch_size: The mean number of samples per rank.
+        least: The smallest batch that a rank may get.
+        most: The largest batch that a rank may get.
+        unit: A factor of `batch_size` and of all resulting sizes.
+    """
+
+    batch_size: int
+    least: int = 1
+    most: int | None = None
+    unit: int = 1
+
+    def sizes(self, speeds: tuple[float, ...]) -> list[int]:
+        """Return each rank's batch size, proportional to its speed."""
+        return _divide(self, speeds)
+
+    def sizes_within(self, speeds: tuple[float, ...], limits: Sequence[int]) -> list[int]:
+        """Like `sizes`, but give no rank more than its own limit."""
+        sizes = self.sizes(speeds)
+        while exceeded := [most for size, most in zip(sizes, limits, strict=True) if size > most]:
+            sizes = replace(self, most=max(exceeded)).sizes(speeds)
+        return sizes
 
 
 @functools.lru_cache(16)
-def divide(batch_size: int, speeds: tuple[float, ...], least: int, most: int | None) -> list[int]:
-    """Return each rank's batch size, proportional to its speed, with a mean of `batch_size`."""
-    if not least < batch_size < (most or math.inf):
-        return [batch_size] * len(speeds)
-    return apportion(batch_size * len(speeds), speeds, least, most or math.inf)
+def _divide(divider: Divider, speeds: tuple[float, ...]) -> list[int]:
+    unit = divider.unit
+    mean, least = divider.batch_size // unit, math.ceil(divider.least / unit)
+    most = math.inf if divider.most is None else divider.most // unit
+    if not least < mean < most:
+        return [divider.batch_size] * len(speeds)
+    return [unit * count for count in apportion(mean * len(speeds), speeds, least, most)]
 
 
-def revise_plan(
-    plan: Plan, timings: Sequence[Timing], batch_size: int, least: int, most: int | None
-) -> Plan:
-    """Return the plan, with new speeds if even a pessimistic estimate saves enough time.
+def revise_plan(plan: Plan, paces: Sequence[Pace], divider: Divider, limits: Sequence[int]) -> Plan:
+    """Return the plan, after judging its latest change or trying a new one.
+
+    Args:
+        limits: The largest batch for which each rank has memory, at least the equal size.
 
     Raises:
-        CannotBalance: If the slowest rank is as slow as it was with equal batches.
+        CannotBalance: If only those limits keep the batches equal.
     """
-    sizes = divide(batch_size, plan.speeds or (1.0,) * len(timings), least, most)
-    slowest = max(range(len(timings)), key=lambda rank: timings[rank].median)
-    plan = _check_first_change(plan, slowest, timings[slowest], sizes[slowest], batch_size)
-    measured_speeds = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
-    typical_speed = statistics.median_high(measured_speeds)
-    # Treat speeds close to the typical one as equal, because such differences are noise.
-    speeds = tuple(
-        typical_speed if 1 / NOISE_FACTOR < speed / typical_speed < NOISE_FACTOR else speed
-        for speed in measured_speeds
-    )
-    new_sizes = divide(batch_size, speeds, least, most)
-    # Compare the best case of the current sizes with the worst case of the new ones.
-    current_seconds = max(timing.low for timing in timings)
-    predicted_seconds = max(
-        t.high * new / old for t, new, old in zip(timings, new_sizes, sizes, strict=True)
-    )
-    min_gain = _min_gain(plan, min(timing.steps for timing in timings))
-    if current_seconds - predicted_seconds < max(min_gain * current_seconds, MIN_SAVED_SECONDS):
+    whole = max((pace.whole for pace in paces), key=lambda timing: timing.median)
+    plan = replace(plan, step_seconds=whole.median)
+    if plan.is_on_probation:
+        return _judge(plan, whole)
+    busy = [pace.busy for pace in paces]
+    slowest = max(range(len(busy)), key=lambda rank: busy[rank].median)
+    # End a pause if the steps get much slower, or if a change of speeds explains the failure.
+    is_explained = plan.failures == 1 and slowest != plan.earlier_slowest
+    if plan.pause > 0 and whole.low < SHIFT_FACTOR * plan.earlier_seconds and not is_explained:
         return plan
-    if len(set(new_sizes)) == 1:
-        return replace(plan, speeds=None, equal_seconds=None)
-    equal_seconds = timings[slowest].median if plan.speeds is None else plan.equal_seconds
-    return replace(plan, speeds=speeds, equal_seconds=equal_seconds)
-
-
-def _check_first_change(
-    plan: Plan, slowest: int, timing: Timing, size: int, batch_size: int
-) -> Plan:
-    """Raise CannotBalance if a much smaller batch has not changed the slowest rank's step time.
-
-    Return the plan, without `equal_seconds` once that time has clearly changed, to end this check.
-    """
-    if plan.equal_seconds is None:
+    sizes = divider.sizes(plan.speeds or (1.0,) * len(paces))
+    speeds = _speeds(sizes, busy)
+    new_sizes = divider.sizes_within(speeds, limits)
+    if not _promises_gain(sizes, new_sizes, busy):
+        if len({*sizes, *new_sizes}) == 1 and _promises_gain(sizes, divider.sizes(speeds), busy):
+            raise CannotBalance("the faster ranks may lack the memory for larger ones")
         return plan
-    low_ratio, high_ratio = timing.low / plan.equal_seconds, timing.high / plan.equal_seconds
-    is_unchanged = low_ratio > 1 / NOISE_FACTOR and high_ratio < NOISE_FACTOR
-    if is_unchanged and size <= 0.75 * batch_size:
-        raise CannotBalance(
-            f"rank {slowest} is as slow with {size} samples as with {batch_size}; "
-            "an asynchronous method with shared batches would not wait for it"
-        )
-    has_changed = high_ratio <= 1 / NOISE_FACTOR or low_ratio >= NOISE_FACTOR
-    return replace(plan, equal_seconds=None) if has_changed else plan
+    return replace(
+        plan,
+        speeds=tuple(new_sizes) if len(set(new_sizes)) > 1 else None,
+        earlier_speeds=plan.speeds,
+        earlier_seconds=whole.median,
+        earlier_slowest=slowest,
+        is_on_probation=True,
+    )
 
 
-def _min_gain(plan: Plan, timed_steps: int) -> float:
-    """Return the fraction of the step time that new sizes must save."""
+def _judge(plan: Plan, whole: Timing) -> Plan:
+    """Keep the latest change if steps have become faster, undo it if not, or wait to see."""
+    target = KEPT_RATIO * plan.earlier_seconds
+    # The first steps may only seem faster, since they use batches that were loaded in advance.
+    is_faster = whole.high < target and whole.samples >= 2 * MIN_SAMPLES
+    is_slower = whole.low > plan.earlier_seconds
+    if not (is_faster or is_slower or whole.samples >= MAX_SAMPLES // 2):
+        return plan
+    if whole.median < target:
+        return replace(plan, is_on_probation=False, failures=0, pause=0)
+    return replace(
+        plan,
+        speeds=plan.earlier_speeds,
+        is_on_probation=False,
+        failures=plan.failures + 1,
+        pause=FIRST_PAUSE * 2**plan.failures,
+    )
+
+
+def _speeds(sizes: Sequence[int], busy: Sequence[Timing]) -> tuple[float, ...]:
+    """Return each rank's samples per second. Small differences are noise, and are removed."""
+    speeds = [size / timing.median for size, timing in zip(sizes, busy, strict=True)]
+    typical = statistics.median_high(speeds)
+    return tuple(
+        typical if 1 / NOISE_FACTOR < speed / typical < NOISE_FACTOR else speed for speed in speeds
+    )
+
+
+def _promises_gain(sizes: Sequence[int], new_sizes: Sequence[int], busy: Sequence[Timing]) -> bool:
+    """Return whether the worst case of the new sizes clearly beats the best of the current ones."""
+    current = max(timing.low for timing in busy)
+    predicted = max(t.high * new / old for t, new, old in zip(busy, new_sizes, sizes, strict=True))
     # Each new size may make `torch.compile` recompile, so a small gain needs more evidence.
-    if timed_steps < MAX_STEPS // 2:
-        return 0.2
-    return 0.04 if plan.speeds and timed_steps == MAX_STEPS else 0.1
+    samples = min(timing.samples for timing in busy)
+    if samples < MAX_SAMPLES // 2:
+        min_gain = 0.2
+    else:
+        min_gain = 0.04 if len(set(sizes)) > 1 and samples == MAX_SAMPLES else 0.1
+    return current - predicted >= max(min_gain * current, MIN_SAVED_SECONDS)

@@ -57,6 +57,8 @@ class BalancingStatus:
 
     sizes: ClassVar[Sequence[int] | None] = None
     """Each rank's batch size: None unless batches are balanced, and empty if they cannot be."""
+    divided_share: ClassVar[float] = 0.0
+    """The fraction of the steps so far in which the ranks' batches were really unequal."""
     loss_weight: ClassVar[float] = 1.0
     """The weight of this worker's latest loss in the mean over all workers."""
 

@@ -109,7 +109,12 @@ class Status:
         """Name the slowest worker and the time that the others waited. Empty for one worker."""
         end = max(totals.seconds for totals in self.totals)
         spans = [Totals(totals.steps, end, totals.computing) for totals in self.totals]
-        return self._compare_speeds(spans) if len(spans) > 1 and any(s.steps for s in spans) else ""
+        if len(spans) == 1 or not any(span.steps for span in spans):
+            return ""
+        text = self._compare_speeds(spans)
+        if BalancingStatus.sizes is not None:
+            text += f"; {BalancingStatus.divided_share:.0%} of the steps were balanced"
+        return text
 
     def _compare_speeds(self, spans: Sequence[Totals]) -> str:
         """Describe the slowest worker and the waiting time, from each worker's span of steps."""
@@ -125,6 +130,9 @@ class Status:
         listed = ", ".join(map(str, sizes[:MAX_LISTED_WORKERS]))
         if len(sizes) > MAX_LISTED_WORKERS:
             listed += ", ..."
+        if len(set(sizes)) > 1:
+            slow = [rank for rank, size in enumerate(sizes) if size == min(sizes)]
+            listed += f" (slowest: {format_numbered('rank', slow[:MAX_LISTED_WORKERS])})"
         text = f"batch sizes {listed}; " if sizes else ""
         if others := [worker for worker in step_times if worker != slowest]:
             # The median is zero while an accelerator has not reported any compute time.

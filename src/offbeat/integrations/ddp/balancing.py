@@ -48,14 +48,15 @@ class ScriptBalancer(Balancer):
 
     def add_model(self, model: nn.Module) -> None:
         """Register a wrapped model. If its setup rules out balancing, keep equal batches."""
-        super().add_model(model)
-        if (module := sys.modules.get("transformers.trainer")) is not None:
-            self._patch_trainer(module.Trainer)
         group, job = getattr(model, "process_group", None), self.agreement.job
         if job.size == 1:
             self.agreement.decline("the job has one rank")
         elif group is None or group.size() not in (job.size, self._ranks_per_worker):
             self.agreement.decline("the model is sharded, or DDP spans only some of the ranks")
+        else:
+            super().add_model(model)
+            if (module := sys.modules.get("transformers.trainer")) is not None:
+                self._patch_trainer(module.Trainer)
 
     def _exit_join(self, original: Any, /, *args: Any) -> None:
         """Leave the balanced epoch before `Join` waits for the ranks that have more data."""
@@ -67,30 +68,14 @@ class ScriptBalancer(Balancer):
         if not (FINALIZE.exists() and UNLOGGED_LOSS.exists()):
             self.agreement.decline(str(FINALIZE.error()))
             return
-        reason = "Tell the `Trainer`'s token sums from means, and keep its reported losses right"
+        reason = "Keep the `Trainer`'s reported losses right"
         self.cleanup.enter_context(wrap(cls, "training_step", self._training_step, reason))
         self.cleanup.enter_context(wrap(cls, FINALIZE.name, self._finalize, reason))
 
-    def _training_step(
-        self,
-        original: Any,
-        trainer: Any,
-        /,
-        model: Any,
-        inputs: Any,
-        num_items_in_batch: Any = None,
-    ) -> Tensor:
-        """Wrap `Trainer.training_step` to detect how its loss is normalized.
-
-        If the `Trainer` divides a sum by the token count of all ranks, the loss already reflects
-        this rank's batch size. Otherwise it is a mean, so the value for the logs is weighted by
-        `share`, the batch's size relative to the mean size.
-        """
-        takes_count = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
-        has_count = num_items_in_batch is not None and trainer.args.average_tokens_across_devices
-        self.is_summed = self.settings.loss == "sum" or (takes_count and has_count)
-        loss = original(trainer, model, inputs, num_items_in_batch)
-        return loss if self.is_summed else loss * self.share
+    def _training_step(self, original: Any, /, *args: Any, **kwargs: Any) -> Tensor:
+        """Weight the loss that `Trainer.training_step` returns for the logs."""
+        loss = original(*args, **kwargs)
+        return loss * self.loss_weight
 
     def _finalize(self, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Average the unlogged loss over the ranks if their batches have differed in size."""

@@ -212,14 +212,14 @@ def _worker_mesh(device_type: str, worker_size: int, world: object) -> DeviceMes
 
 
 @disable_dynamo
-def _before_forward(wrapper: DistributedDataParallel) -> None:
+def _before_forward(wrapper: DistributedDataParallel, inputs: Any) -> None:
     _session().before_forward(wrapper)
     if _BALANCERS and torch.is_grad_enabled():
-        _BALANCERS[0].on_forward()
+        _BALANCERS[0].on_forward(inputs)
 
 
 def _forward(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
-    _before_forward(wrapper)
+    _before_forward(wrapper, (args, kwargs))
     return original(wrapper, *args, **kwargs)
 
 
