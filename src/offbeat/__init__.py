@@ -51,7 +51,8 @@ if TYPE_CHECKING:
     from .studies import load_study, run_study
     from .sweep import sweep as run_sweep
     from .tensors.batch_norm import reestimate_statistics
-    from .tensors.conv_pool import conv_relu_pool, fuse_conv
+    from .tensors.conv_pool import conv_relu_pool
+    from .tensors.fused_model import fuse_conv
     from .util.errors import RunError, TrainingFinished
 
 _moved.install()
@@ -79,7 +80,7 @@ _LOCATIONS = {
     "conv_relu_pool": "tensors.conv_pool",
     "distribute": "distributed",
     "export_results": "report.publication",
-    "fuse_conv": "tensors.conv_pool",
+    "fuse_conv": "tensors.fused_model",
     "load_run": "experiments.runs",
     "load_study": "studies",
     "message": "core.messages",

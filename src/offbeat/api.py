@@ -77,7 +77,7 @@ def simulate(
         full_batch: Compute every gradient on the worker's entire shard.
         delay: Apply each gradient this many optimizer steps late.
         delay_std: If positive, delays are normally distributed with this standard deviation.
-        fuse_conv: On CPU, run Conv2d, ReLU and MaxPool2d(2) in an nn.Sequential as one operation.
+        fuse_conv: On CPU, run Conv2d, ReLU and 2x2 max pooling as one faster operation.
         clip_norm: Clip each worker's gradient to this L2 norm.
         clip_mean: If the method averages gradients at every step, clip their mean instead.
         progress: True for a progress bar with the time remaining, or a callback that receives

@@ -164,8 +164,8 @@ def test_fused_convolution_matches_pytorch_in_unusual_uses(use):
 
 def test_only_dense_cpu_tensors_qualify_for_the_fused_kernels():
     x = torch.ones(2, 2)
-    assert conv_pool._are_plain(x)
-    assert not any(map(conv_pool._are_plain, [x.to("meta"), x.to_sparse(), x.to_mkldnn()]))
+    assert conv_pool.are_plain(x)
+    assert not any(map(conv_pool.are_plain, [x.to("meta"), x.to_sparse(), x.to_mkldnn()]))
 
 
 def test_invalid_shapes_raise_pytorchs_errors():

@@ -115,8 +115,8 @@ class Experiment:
         full_batch: Compute every gradient on the worker's entire shard.
         delay: Apply each gradient this many optimizer steps late, using offbeat.optim.Delayed.
         delay_std: If positive, delays are normally distributed with this standard deviation.
-        fuse_conv: On CPU, run Conv2d, ReLU and MaxPool2d(2) in an nn.Sequential as one faster
-            operation. Affects rounding.
+        fuse_conv: On CPU, run Conv2d, ReLU and 2x2 max pooling as one faster operation. Affects
+            rounding.
         data_version: How CSV and ImageFolder split and encode their files. Default: the latest.
             A saved experiment keeps its own: 1 from offbeat 0.2.0, and 2 from 0.3.0.
         clip_norm: Clip each worker's gradient to this L2 norm.

@@ -53,37 +53,42 @@ def conv_relu_pool(
         groups: as for `F.conv2d`.
     """
     pads = (padding, padding) if isinstance(padding, int) else padding
-    y = _try_fused(x, weight, bias, pads, groups)
+    y = try_fused(x, weight, bias, pads, groups)
     return _unfused(x, weight, bias, pads, groups) if y is None else y
 
 
-def fuse_conv(model: ModuleT) -> ModuleT:
+def fuse_sequentials(model: ModuleT) -> ModuleT:
     """Make every `nn.Sequential` in `model` use `conv_relu_pool` where it can, and return `model`.
 
-    This applies to a Conv2d followed by ReLU and MaxPool2d(2), in either order. The model keeps its
-    layers, parameters and state_dict. Layers with hooks run separately, as before. A fused model
-    can be traced or compiled, but not passed to `torch.jit.script`.
+    Layers with hooks run separately, as before.
     """
-    if not LANES:
-        return model
     for module in model.modules():
         if not isinstance(module, nn.Sequential):
             continue
-        if type(module).forward is nn.Sequential.forward and "forward" not in vars(module):
-            layers: list[Any] = list(module)
-            convs = [layers[i] for i in range(len(layers)) if fusable_padding(layers[i : i + 3])]
-            if any(conv.weight.is_cpu and conv.weight.dtype is torch.float32 for conv in convs):
-                replace(module, "forward", partial(_forward, module), "Call the fused kernel")
+        is_plain = type(module).forward is nn.Sequential.forward and "forward" not in vars(module)
+        if is_plain and any(map(has_kernel, fusable_convolutions(module))):
+            replace(module, "forward", partial(_forward, module), "Call the fused kernel")
     return model
 
 
+def fusable_convolutions(sequential: Any) -> list[nn.Conv2d]:
+    """Return the convolutions of an `nn.Sequential` that ReLU and pooling follow."""
+    layers: list[Any] = list(sequential)
+    return [layers[i] for i in range(len(layers)) if fusable_padding(layers[i : i + 3])]
+
+
+def has_kernel(conv: nn.Conv2d) -> bool:
+    """Return whether a kernel is installed for the device and dtype of a convolution."""
+    return bool(LANES) and conv.weight.is_cpu and conv.weight.dtype is torch.float32
+
+
 def is_fused(module: nn.Module) -> bool:
-    """Return whether `fuse_conv` has changed this module, not counting its children."""
+    """Return whether `fuse_sequentials` has changed this module, not counting its children."""
     return getattr(vars(module).get("forward"), "func", None) is _forward
 
 
 def is_customized(module: nn.Module) -> bool:
-    """Return whether a module has hooks or a replaced `forward`, other than by `fuse_conv`."""
+    """Return whether a module has hooks or a replaced `forward`, other than a fused one."""
     return ("forward" in vars(module) and not is_fused(module)) or has_module_hooks(module)
 
 
@@ -94,17 +99,32 @@ def fusable_padding(layers: Sequence[nn.Module]) -> tuple[int, int] | None:
     relu, pool = layers[1:]
     if type(relu) is not nn.ReLU:  # ReLU and max pooling commute, so accept either order.
         relu, pool = pool, relu
-    if not (
-        type(relu) is nn.ReLU
-        and type(pool) is nn.MaxPool2d
-        and (conv.stride, conv.dilation, conv.groups) == ((1, 1), (1, 1), 1)
-        and conv.padding_mode == "zeros"
-        and pool.kernel_size in (2, (2, 2))
-        and pool.stride in (2, (2, 2))
-        and pool.padding in (0, (0, 0))
-        and pool.dilation in (1, (1, 1))
-        and not (pool.ceil_mode or pool.return_indices or any(map(is_customized, layers)))
-    ):
+    if type(relu) is not nn.ReLU or type(pool) is not nn.MaxPool2d:
+        return None
+    window = pool.kernel_size, pool.stride, pool.padding, pool.dilation
+    if not is_2x2_pooling(*window, pool.ceil_mode, pool.return_indices):
+        return None
+    return None if any(map(is_customized, layers)) else supported_padding(conv)
+
+
+def is_2x2_pooling(
+    kernel_size: object,
+    stride: object = None,
+    padding: object = 0,
+    dilation: object = 1,
+    ceil_mode: bool = False,
+    return_indices: bool = False,
+) -> bool:
+    """Return whether these arguments of `F.max_pool2d` select the pooling that the kernel does."""
+    window = (kernel_size, 2), (stride or kernel_size, 2), (padding, 0), (dilation, 1)
+    is_2x2 = all(value in (n, (n, n), [n, n]) for value, n in window)
+    return is_2x2 and not (ceil_mode or return_indices)
+
+
+def supported_padding(conv: nn.Conv2d) -> tuple[int, int] | None:
+    """Return a convolution's padding if the kernel supports its settings, and otherwise None."""
+    settings = conv.stride, conv.dilation, conv.groups, conv.padding_mode
+    if settings != ((1, 1), (1, 1), 1, "zeros"):
         return None
     if conv.padding == "same":
         height, width = conv.kernel_size
@@ -123,7 +143,7 @@ def _forward(sequential: nn.Sequential, input: Any) -> Any:
             and type(layer) is nn.Conv2d
             and (padding := fusable_padding(layers[i : i + 3]))
         ):
-            y = _try_fused(input, layer.weight, layer.bias, padding)
+            y = try_fused(input, layer.weight, layer.bias, padding)
         input = layer(input) if y is None else y
         i += 1 if y is None else 3
     return input
@@ -135,7 +155,7 @@ def _unfused(
     return F.max_pool2d(F.relu(F.conv2d(x, weight, bias, 1, padding, 1, groups)), 2)
 
 
-def _are_plain(*tensors: Tensor) -> bool:
+def are_plain(*tensors: Tensor) -> bool:
     """Return whether these are float32 values in CPU memory, and nothing intercepts operators."""
     return (
         are_unintercepted(*tensors)
@@ -150,12 +170,12 @@ def _are_plain(*tensors: Tensor) -> bool:
     )
 
 
-def _try_fused(
+def try_fused(
     x: Tensor, weight: Tensor, bias: Tensor | None, padding: tuple[int, int], groups: int = 1
 ) -> Tensor | None:
     """Return the kernel's result, or None if PyTorch must handle these arguments."""
     tensors = (x, weight) if bias is None else (x, weight, bias)
-    if not (LANES and _are_plain(*tensors) and x.ndim == weight.ndim == 4):
+    if not (LANES and are_plain(*tensors) and x.ndim == weight.ndim == 4):
         return None
     batch, channels, height, width = x.shape
     filters, _, kernel_h, kernel_w = weight.shape
@@ -227,7 +247,7 @@ class _ConvPool(torch.autograd.Function):
         assert _conv_pool is not None
         x, weight, bias, positions = ctx.saved_tensors
         needed, creates_graph = ctx.needs_input_grad, torch.is_grad_enabled()
-        if not creates_graph and _are_plain(gradients[0], x, weight):
+        if not creates_graph and are_plain(gradients[0], x, weight):
             # Hooks on saved tensors may have changed their strides.
             dy, x, weight, positions = (
                 t.contiguous() for t in (gradients[0], x, weight, positions)

@@ -45,6 +45,12 @@ class SparseVector:
         return self.values.new_zeros(self.size).index_copy_(0, self.indices, self.values)
 
 
+def aligned_rows(like: Tensor, rows: int) -> Tensor:
+    """Return an uninitialized matrix (rows, d) whose rows are aligned as separate vectors are."""
+    padding = -len(like) % (ALIGNMENT // like.itemsize)
+    return like.new_empty(rows, len(like) + padding)[:, : len(like)]
+
+
 def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
     """Return the named parameters that require gradients. Frozen ones are treated like buffers."""
     return [(name, p) for name, p in module.named_parameters() if p.requires_grad]

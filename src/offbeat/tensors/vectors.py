@@ -147,7 +147,9 @@ def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
 def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
     """Return `torch.stack(vectors).mean(dim=0)` bitwise, without stacking large vectors (d,)."""
     first = vectors[0]
-    if not should_reduce_in_blocks(first):
+    # With several threads, splitting would change the rounding.
+    is_large = first.nbytes * len(vectors) >= LARGE
+    if not (is_large and first.is_cpu and torch.get_num_threads() == 1):
         return torch.stack(list(vectors)).mean(dim=0)
     mean = torch.empty_like(first)
     # PyTorch sums a tensor's last few columns in a different order. To round as it does on the
@@ -156,11 +158,6 @@ def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
     for start, stop in pairwise([*starts, len(first)]):
         mean[start:stop] = torch.stack([vector[start:stop] for vector in vectors]).mean(dim=0)
     return mean
-
-
-def should_reduce_in_blocks(vector: Tensor) -> bool:
-    """Whether a vector is large, and one CPU thread sums it, so that splitting changes no bits."""
-    return vector.nbytes >= LARGE and vector.is_cpu and torch.get_num_threads() == 1
 
 
 def concatenate(tensors: Sequence[Tensor], size: int, out: Tensor | None = None) -> Tensor:

@@ -88,18 +88,18 @@ def test_memory_optimizations_for_large_models_do_not_change_results(treat_as_la
 
 @pytest.mark.parametrize("count", [1, 2, 5, 19])
 @pytest.mark.parametrize("size", [1 << 15, (1 << 15) + 1, 50_021])
-def test_mean_and_consensus_of_large_models_equal_the_stacked_computation_bitwise(
+def test_mean_and_consensus_of_large_models_equal_the_stacked_computation(
     treat_as_large, count, size
 ):
     rows = list(torch.randn(count, size, generator=torch.Generator().manual_seed(0)))
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        distance = experiment_setup.consensus_distance(rows)
         treat_as_large()
-        assert vectors.should_reduce_in_blocks(rows[0])
         assert torch.equal(vectors.stacked_mean(rows), torch.stack(rows).mean(dim=0))
-        assert experiment_setup.consensus_distance(rows) == distance
+        distance = torch.stack(rows).double().var(dim=0, correction=0).sum().sqrt().item()
+        shifted = [row + 100 for row in rows]  # The distance is small beside the parameters.
+        assert experiment_setup.consensus_distance(shifted) == pytest.approx(distance, rel=1e-5)
     finally:
         torch.set_num_threads(threads)
 

@@ -90,3 +90,34 @@ def test_a_replay_uses_the_kernels_of_its_recording(tmp_path, monkeypatch):
     plain = offbeat.api.simulate_experiment(dataclasses.replace(run.experiment, fuse_conv=False))
     assert torch.equal(replay_run(run.experiment, journals).vector, plain.vector)
     assert not torch.equal(plain.vector, run.vector)
+
+
+class Own(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = nn.Conv2d(2, 4, 3, padding=1), nn.Conv2d(4, 5, 3)
+        self.out = nn.Linear(45, 3)
+
+    def forward(self, x):
+        x = F.relu(F.max_pool2d(self.second(self.first(x).tanh()), 2))
+        return self.out(F.dropout(x.flatten(1), 0.1, self.training))
+
+
+@pytest.mark.parametrize("factory", [Own, lambda: offbeat.fuse_conv(Own())])
+def test_a_models_own_forward_is_fused_alike_in_every_instance(factory, monkeypatch):
+    monkeypatch.setattr("offbeat.experiments.simulator.gradients.available_cores", lambda: 2)
+    fused = offbeat.simulate(AsyncSGD(), problem(factory), **SHORT, evaluator="serial")
+    pooled = offbeat.simulate(AsyncSGD(), problem(factory), **SHORT, evaluator="pool")
+    plain = offbeat.simulate(AsyncSGD(), problem(factory), **SHORT, fuse_conv=False)
+    assert ExperimentSetup(fused.experiment).models.deferred == ["second"]
+    assert (fused.fused_conv, plain.fused_conv) == (True, False)
+    assert torch.equal(fused.vector, pooled.vector)
+    assert not torch.equal(fused.vector, plain.vector)
+    torch.testing.assert_close(fused.state_dict, plain.state_dict)
+
+
+@pytest.mark.slow
+def test_a_replay_defers_the_convolutions_that_its_recording_did(tmp_path):
+    run = offbeat.run(LocalSGD(local_steps=2), problem(Own), **SHORT, directory=tmp_path)
+    assert (tmp_path / "journals" / FUSED_CONV).read_text() == "second"
+    assert torch.equal(replay_run(run.experiment, tmp_path / "journals").vector, run.vector)

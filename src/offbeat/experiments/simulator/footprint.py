@@ -61,8 +61,7 @@ def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states:
         draws = gradients / getattr(method, "local_steps", 1) if is_known else 0
         built = max(active, built * -math.expm1(-draws / built))
     is_large = setup.initial.nbytes >= LARGE
-    # Count copies of the model. A small one counts twice, because evaluation stacks all workers.
-    copies = 1 if method.shares_parameters else built * (1 if is_large else 2)
+    copies = 1 if method.shares_parameters else built  # Copies of the model
     if not (is_large and method.family == "local updates"):
         copies += active  # Pending gradients
     outer_step_copies = 2 * active if method.outer_steps else 0

@@ -58,10 +58,16 @@ class Gradients:
             programs = programs_of(setup.problem, setup.experiment.seed)
             unused = setup.behavior.unused if setup.marks else None
             return VmapEvaluator(setup.models.make(), loss, train, programs, unused=unused)
-        if self.evaluator == "pool":
-            threads = min(available_cores(), len(setup.workers))
+        threads = min(available_cores(), len(setup.workers))
+        # On one thread, the serial backend gives the pool's results without its overhead.
+        if self.evaluator == "pool" and (threads > 1 or setup.experiment.threads > 1):
             return PoolEvaluator(setup.models.make, loss, train, threads, marks=setup.marks)
         return setup.serial_evaluator(torch.empty_like if self._is_large else None)
+
+    def renew(self) -> None:
+        """Replace the backend, which must have no jobs, by a new one with new models."""
+        self._evaluator.close()
+        self._evaluator = self._make_evaluator()
 
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
         """Begin a worker's next gradient and return how many seconds it takes.
@@ -70,7 +76,7 @@ class Gradients:
             is_stable: whether the snapshot stays unchanged until the gradient is taken or dropped.
         """
         # Copy the snapshot: the backend may compute the gradient now, in a batch, or when due.
-        if not (self._evaluator.copies_snapshots or (is_stable and self.evaluator == "serial")):
+        if not (self._evaluator.copies_snapshots or is_stable):
             request.snapshot = request.snapshot.clone()
         self._submit(rank, request)
         self._draws[rank] += 1
@@ -127,8 +133,7 @@ class Gradients:
         """Continue from the result of `save`, whose requests must belong to this simulation."""
         if saved["backend"] != (self.evaluator, self._fell_back):
             self.evaluator, self._fell_back = saved["backend"]
-            self._evaluator.close()
-            self._evaluator = self._make_evaluator()
+            self.renew()
         self._draws = saved["draws"]
         # Advance each worker's sequence of compute times past those that were already drawn.
         for rank, count in enumerate(self._draws):

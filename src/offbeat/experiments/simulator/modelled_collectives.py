@@ -19,7 +19,7 @@ from ...core.trace import DELIVERED, Trace
 from ...runtime.engine.clock import VirtualClock
 from ...runtime.engine.scheduler import Scheduler
 from ...runtime.engine.tasks import Task
-from ...tensors.vectors import LARGE
+from ...tensors.vectors import SMALL_BYTES
 from ...util.errors import RunError
 from .delivery import Post
 
@@ -134,9 +134,9 @@ class ModelledCollectives:
         return price, entered, self.clock.now
 
     def _ended(self, ended: tuple[Task, Tensor]) -> None:
-        """Resume a member with the mean. A large mean is shared if the member only reads it."""
+        """Resume a member with the mean, which is shared if the member only reads it."""
         task, mean = ended
-        is_shared = mean.nbytes >= LARGE and self._never_modifies_mean(task.node)
+        is_shared = mean.nbytes > SMALL_BYTES and self._never_modifies_mean(task.node)
         # Copy the mean only now, so that the members reuse one cached block of memory.
         self.scheduler.resume(task, mean if is_shared else mean.clone())
         self.scheduler.drain()

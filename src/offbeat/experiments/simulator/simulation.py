@@ -29,7 +29,7 @@ from ...runtime.engine.in_flight import with_in_flight
 from ...runtime.engine.scheduler import Scheduler
 from ...runtime.engine.tasks import Task
 from ...system.garbage import collecting_every
-from ...tensors.parameters import Dense, as_flat_tensor
+from ...tensors.parameters import Dense, aligned_rows, as_flat_tensor
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
 from ..experiment import Experiment
@@ -57,7 +57,7 @@ OBJECTS_PER_WORKER = 100
 MOST_PREBUILT = 1024
 """Above this many workers, those that begin idle are built when their first message arrives."""
 LARGE_BYTES = 64 << 20
-"""The total size of all workers' parameters from which a garbage collection pays off."""
+"""The total size of all workers' parameters from which that, or a garbage collection, pays off."""
 _LARGE_SETUPS = WeakSet[ExperimentSetup]()
 """The setups of simulations of at least `LARGE_BYTES` that have not been freed yet."""
 
@@ -98,7 +98,7 @@ class Simulation(Executor):
         self.experiment = experiment
         if _LARGE_SETUPS:
             gc.collect()  # Earlier simulations hold their tensors in reference cycles.
-        self.setup = ExperimentSetup(experiment)
+        self.setup = ExperimentSetup(experiment, defer_conv=self.replicas == 1)
         self._on_demand = initial is None and self._builds_on_demand()
         require_memory(self.setup, self.replicas, on_demand=self._on_demand)
         if self.setup.initial.nbytes * experiment.cluster.workers >= LARGE_BYTES:
@@ -154,7 +154,7 @@ class Simulation(Executor):
         prebuilt_nodes = 0 if self._on_demand else cluster.workers + len(self.setup.servers)
         # The parameters of all nodes live in one matrix, of one row if all share them.
         rows = 1 if self.method.shares_parameters else prebuilt_nodes
-        self.matrix = self.setup.initial.new_empty(rows, self.setup.layout.size)
+        self.matrix = aligned_rows(self.setup.initial, rows)
         self._shared = CommonParameters(self.matrix[0]) if self.method.shares_parameters else None
 
     def _builds_on_demand(self) -> bool:
@@ -165,7 +165,9 @@ class Simulation(Executor):
         cluster, method = self.experiment.cluster, self.experiment.method
         if cluster.faults or self.replicas > 1 or method.shares_parameters:
             return False
-        return cluster.workers > max(MOST_PREBUILT, method.active_workers(cluster.workers))
+        is_large = self.setup.initial.nbytes * cluster.workers >= LARGE_BYTES
+        has_idle = cluster.workers > method.active_workers(cluster.workers)
+        return has_idle and (is_large or cluster.workers > MOST_PREBUILT)
 
     def _make_costs(self) -> Costs:
         cluster, setup = self.experiment.cluster, self.setup
@@ -537,7 +539,7 @@ class Simulation(Executor):
     ) -> Awaitable[Tensor]:
         """Average `values` with timed buckets, with a cost model, or else with real messages."""
         flat = as_flat_tensor(values).detach()
-        if not self._is_stable(node):
+        if not ((node.in_step or self._is_large) and self._is_stable(node)):
             flat = flat.clone()
         if isinstance(self.meetings, TimedCollectives):
             operand = self.read(self.meetings.operand, node, values, flat, tag)
@@ -547,8 +549,8 @@ class Simulation(Executor):
         return self._all_reduce.run(node, flat, group, tag)
 
     def _is_stable(self, node: Node) -> bool:
-        """Whether a node's vectors are large and cannot change while its only task waits."""
-        return self._is_large and node.shared is None and len(self.scheduler.tasks[node.rank]) == 1
+        """Whether a node's vectors cannot change while its only task waits."""
+        return node.shared is None and len(self.scheduler.tasks[node.rank]) == 1
 
     # Operations that the scheduler calls
 

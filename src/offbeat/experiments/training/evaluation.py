@@ -11,9 +11,9 @@ from itertools import islice
 import torch
 from torch import Tensor, nn
 
-from ...problems import Data, Samples, Split, call_model
+from ...problems import Data, DatasetSplit, Samples, Split, call_model
 from ...problems.batch import Batch
-from ...problems.evaluation import evaluate_model, evaluation_batch_size, mean_metrics
+from ...problems.evaluation import evaluate_model, mean_metrics
 from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import (
     MAX_ESTIMATION_SAMPLES,
@@ -24,6 +24,7 @@ from ...tensors.batch_norm import (
 from ..experiment import Experiment
 from ..metrics import COLUMNS
 from .determinism import fork_generators
+from .evaluation_size import fastest_batch_size
 from .gradient_backends import EvaluationBuffer, seed_generators
 from .validation import require_evaluable
 
@@ -62,7 +63,7 @@ class Evaluation:
             )
         with self._seeded_without_grad(), _eval_mode(module):
             require_evaluable(problem, module, data)
-            self._batch_size = evaluation_batch_size(problem, module, self._split)
+            self._batch_size = fastest_batch_size(problem, module, self._split)
         self._buffer = EvaluationBuffer(module)
         self._notes = notes
         self._checks_left = CHECKED_EVALUATIONS
@@ -126,7 +127,13 @@ class Evaluation:
     def _train_means(self, module: nn.Module, notes: list[str] | None = None) -> dict[str, float]:
         problem, sample = self._problem, self._train_sample
         assert sample is not None
-        size = self._batch_size if isinstance(sample, Split) else problem.batch_size
+        # The size was chosen for the evaluated split, whose samples may be read in another way.
+        is_alike = isinstance(sample, Split) or (
+            isinstance(sample, DatasetSplit)
+            and isinstance(self._split, DatasetSplit)
+            and sample.is_uniform(problem.batch_size)
+        )
+        size = self._batch_size if is_alike else problem.batch_size
         return mean_metrics(problem, module, sample, size, notes=notes)
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:

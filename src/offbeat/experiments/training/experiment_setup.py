@@ -19,13 +19,13 @@ from ...core.method import Holder
 from ...core.node import LocalData, Node, Runtime, Shard, SharedParameters, mean_recorded
 from ...core.suspensions import GradientRequest
 from ...problems import IID, Batches, ByGroup, Partition, Split, StreamSplit, shard, top_up
+from ...problems.batch import Batch
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.clipping import clip_gradient
 from ...tensors.conv_pool import MAX_THREADS, is_fused
-from ...tensors.parameters import Layout, Values, trained_parameters
-from ...tensors.vectors import should_reduce_in_blocks, stacked_mean
+from ...tensors.parameters import COPIED, Layout, Values, trained_parameters
 from ...util.lazy_list import LazyList
 from ..experiment import Experiment
 from ..metrics import Metrics
@@ -57,12 +57,15 @@ class ExperimentSetup:
     Args:
         legacy: train like earlier releases, in order to replay their recordings. They did not call
             the model's `train()`, read class weights or skip unused parameters.
+        defer_conv: whether to also fuse convolutions outside an `nn.Sequential`.
 
     Raises:
         ValueError: if any part of the experiment is invalid or unsupported.
     """
 
-    def __init__(self, experiment: Experiment, *, legacy: bool = False) -> None:
+    def __init__(
+        self, experiment: Experiment, *, legacy: bool = False, defer_conv: bool = True
+    ) -> None:
         began = time.monotonic()
         self.experiment = experiment
         self.problem = experiment.problem
@@ -72,12 +75,13 @@ class ExperimentSetup:
         if isinstance(train := self.data.train, StreamSplit):
             self.data = replace(self.data, train=train.seeded(experiment.seed))
         self._loader = BatchLoader(self.data, experiment.device)
-        self._is_indexed = isinstance(train, Split) and self.data.augment is None
+        is_in_memory = isinstance(train, Split) or train.is_one_tensor
+        self._is_indexed = is_in_memory and self.data.augment is None
         """Whether gradient backends can index the training data directly."""
         device = torch.device(experiment.device)
         fuse = experiment.fuse_conv and experiment.threads <= MAX_THREADS
         self.models = Models(self.problem, experiment.seed, device, fuse=fuse, legacy=legacy)
-        self.fused_conv = any(map(is_fused, self.module.modules()))
+        self._has_fused_sequential = any(map(is_fused, self.module.modules()))
         self._has_batch_norm = any(map(is_batch_norm, self.module.modules()))
         self.layout = Layout.of(self.module)
         trained = trained_parameters(self.module)
@@ -94,6 +98,8 @@ class ExperimentSetup:
         """Whether to mark missing gradients, so that steps skip them; see `tensors.missing`."""
         if self.models.are_copies:
             require_own_parameters(self.problem, self.behavior)
+        if defer_conv:
+            self.models.choose_deferred(self.module, lambda: self._first_batch()[0])
         cluster = experiment.cluster
         self.workers = range(cluster.workers)
         servers = experiment.method.server_count
@@ -121,6 +127,15 @@ class ExperimentSetup:
     def module(self) -> nn.Module:
         """The initial model, for checks. Deleting the attribute frees it until it is used again."""
         return self.models.make()
+
+    @property
+    def fused_conv(self) -> bool:
+        """Whether any convolution is fused."""
+        return self._has_fused_sequential or bool(self.models.deferred)
+
+    def _first_batch(self) -> Batch:
+        count = min(self.problem.batch_size, len(self.data.train))
+        return self._loader.read(torch.arange(count), seed=0)
 
     @property
     def hosts(self) -> list[int]:
@@ -304,9 +319,7 @@ class ExperimentSetup:
     def evaluator_name(self) -> EvaluatorName:
         """Return the simulator's gradient backend, or raise ValueError if it is unsuitable."""
         name, train = self.experiment.evaluator, self.data.train
-        is_one_tensor = (
-            self._is_indexed and isinstance(train, Split) and torch.is_tensor(train.inputs)
-        )
+        is_one_tensor = self._is_indexed and train.is_one_tensor
         if self.experiment.full_batch:
             if name not in ("auto", "serial"):
                 raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
@@ -462,10 +475,8 @@ def consensus_distance(parameters: Sequence[Tensor]) -> float:
     """Return the root mean square distance of vectors (d,) from their mean, or NaN if empty."""
     if not parameters:
         return float("nan")
-    if should_reduce_in_blocks(parameters[0]) and parameters[0].itemsize >= 4:
-        mean = stacked_mean(parameters)
-        squares = [(vector - mean).square_().sum() for vector in parameters]
-        return torch.stack(squares).mean().sqrt().item()
+    if parameters[0].nbytes * len(parameters) > COPIED:  # Too much to stack.
+        return _consensus_with_copies(parameters[1:], parameters[0], 1)
     stacked = torch.stack(list(parameters))
     stacked = stacked.to(torch.promote_types(stacked.dtype, torch.float32))
     stacked -= stacked.mean(dim=0)
@@ -474,13 +485,14 @@ def consensus_distance(parameters: Sequence[Tensor]) -> float:
 
 def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: int) -> float:
     """Return `consensus_distance` with `copies` copies of `start` added, without creating them."""
-    total, squares = torch.zeros_like(start), start.new_zeros(())
+    start = start.to(torch.promote_types(start.dtype, torch.float32))
+    total, change, squares = torch.zeros_like(start), torch.empty_like(start), start.new_zeros(())
     for vector in parameters:
-        change = vector - start  # Zero for each copy, so the copies add only to the count.
-        total += change
-        squares += change.dot(change)
+        # The change is zero for each copy, so the copies add only to the count.
+        total += torch.sub(vector.to(start.device), start, out=change)
+        squares += change.square_().sum()
     count = len(parameters) + copies
-    return (squares / count - (total / count).square().sum()).clamp(min=0).sqrt().item()
+    return (squares / count - total.div_(count).square_().sum()).clamp(min=0).sqrt().item()
 
 
 def _top_up_note(short: Sequence[int], batch_size: int) -> str:

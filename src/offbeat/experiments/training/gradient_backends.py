@@ -42,6 +42,8 @@ from .thread_kernels import kernels_available, thread_kernels
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 EvaluatorName = Literal["serial", "vmap", "pool"]
+BIND_BYTES = 1 << 15
+"""The number of bytes that take as long to copy as one parameter takes to bind to a vector."""
 _is_sparse = attrgetter("is_sparse")
 
 
@@ -123,7 +125,8 @@ class EvaluationBuffer:
             return
         again = again or snapshot is self._last_copied
         can_bind = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
-        if (again or snapshot.nbytes > COPIED) and can_bind and snapshot.is_contiguous():
+        is_costly = snapshot.nbytes > min(COPIED, BIND_BYTES * len(self.parameters))
+        if (again or is_costly) and can_bind and snapshot.is_contiguous():
             self._bind(snapshot)
         else:
             self.load(snapshot)
@@ -146,8 +149,9 @@ class EvaluationBuffer:
         """Make the module's parameters views of `flat`."""
         if flat is not self._bound:
             self._bound = flat
-            for parameter, view in zip(self.parameters, self.layout.views(flat), strict=True):
-                parameter.data = view
+            parts = flat.split_with_sizes(self.layout.sizes)
+            for parameter, part in zip(self.parameters, parts, strict=True):
+                parameter.data = part if parameter.ndim == 1 else part.view(parameter.shape)
 
 
 class Evaluator(ABC):

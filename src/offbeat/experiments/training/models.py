@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from ...problems import Problem
+from ...problems import Problem, call_model
+from ...problems.seeding import GlobalRandomState
 from ...tensors.checks import require_same_dtype_and_device
-from ...tensors.conv_pool import fuse_conv
+from ...tensors.conv_pool import fuse_sequentials
+from ...tensors.fused_model import defer, deferrable, stop_deferring, worth_deferring
 from ...tensors.parameters import trained_parameters
 from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
 from .determinism import fork_generators
@@ -26,7 +31,7 @@ class Models:
     originals are left unchanged: each instance is a copy that shares only the frozen parameters.
 
     As in a plain loop, the model's own `train()` decides which layers are in training mode. `fuse`
-    applies `fuse_conv` to each instance. See `ExperimentSetup` for `legacy`.
+    fuses each instance's convolutions; see `choose_deferred`. See `ExperimentSetup` for `legacy`.
 
     Raises:
         ValueError: if the model's parameters cannot be trained separately on each node.
@@ -47,6 +52,8 @@ class Models:
         self._seed = seed
         self._device = device
         self.notes: list[str] = []
+        self.deferred: list[str] = []
+        """The names of the convolutions that are fused inside the model's own `forward`."""
         # Build the model twice, to find out whether the problem reuses any layers or tensors.
         pair = [self._from_problem(), self._from_problem()]
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
@@ -69,7 +76,20 @@ class Models:
             require_same_dtype_and_device(trained_parameters(module))
         except ValueError as error:
             raise ValueError(f"{type(self._problem).__name__}: {error}") from None
-        return fuse_conv(module) if self._fuse and not is_compiled(module) else module
+        # After `fuse_conv` in the factory, rounding would depend on an instance's past calls.
+        stop_deferring(module)
+        if self._fuse and not is_compiled(module):
+            defer(fuse_sequentials(module), self.deferred)
+        return module
+
+    def choose_deferred(self, module: nn.Module, inputs: Callable[[], Any]) -> None:
+        """Select the convolutions that later instances defer, from one forward pass.
+
+        Deciding once makes all instances round alike. `module` is an instance, and is not changed.
+        """
+        if self._fuse and not is_compiled(module) and deferrable(module):
+            with fork_generators(self._device), GlobalRandomState(0).active():
+                self.deferred = worth_deferring(self.make(), partial(call_model, inputs=inputs()))
 
     def _enter_training_mode(self, module: nn.Module) -> None:
         """Call `train()`. Add a note, or raise, if that takes a layer out of eval mode."""

@@ -34,7 +34,11 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             surviving node holds a model.
     """
     fused_conv = (journals / FUSED_CONV).exists()
-    setup = ExperimentSetup(replace(experiment, fuse_conv=fused_conv), legacy=are_legacy(journals))
+    setup = ExperimentSetup(
+        replace(experiment, fuse_conv=fused_conv),
+        legacy=are_legacy(journals),
+        defer_conv=fused_conv and (journals / FUSED_CONV).stat().st_size > 0,
+    )
     if fused_conv and not setup.fused_conv:
         raise JournalError(
             "the run used fused convolutions, which are not available; reinstall offbeat with a "

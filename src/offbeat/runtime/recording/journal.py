@@ -44,7 +44,10 @@ INSIDE_A_STEP = {
 }
 """The kinds of event that occur without suspending the role."""
 FUSED_CONV = "fused-conv"
-"""An empty file that marks the journals of a run with fused convolutions."""
+"""A file that marks the journals of a run with fused convolutions.
+
+It lists those that were fused outside an `nn.Sequential`. Up to 0.5.0, it was always empty.
+"""
 
 
 class JournalError(RunError, ValueError):
@@ -221,7 +224,7 @@ class Journals:
         self._backup = folder.with_name(f"{folder.name}.earlier")
         self._has_made_folder = False
 
-    def make(self, *, fused_conv: bool = False) -> None:
+    def make(self, *, fused_conv: bool = False, deferred: Iterable[str] = ()) -> None:
         """Back up the existing folder, if any, and create an empty one.
 
         Raises:
@@ -236,7 +239,7 @@ class Journals:
             self._has_made_folder = True
             self.folder.mkdir(parents=True)
             if fused_conv:
-                (self.folder / FUSED_CONV).touch()
+                (self.folder / FUSED_CONV).write_text("\n".join(deferred), encoding="utf-8")
         except OSError as error:
             reason = error.strerror or error
             raise ValueError(f"cannot write to {self.folder}: {reason}") from error

@@ -86,7 +86,8 @@ class Coordinator:
         try:
             with self.members.open():
                 if journals is not None:
-                    journals.make(fused_conv=state.setup.fused_conv)
+                    setup = state.setup
+                    journals.make(fused_conv=setup.fused_conv, deferred=setup.models.deferred)
                 error = self._execute()
         finally:
             if journals is not None and not state.began:

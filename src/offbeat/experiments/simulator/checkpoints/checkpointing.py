@@ -49,6 +49,7 @@ SIGNAL_TIMEOUT = 60.0
 """Seconds for which a signal is deferred while nodes finish their rounds."""
 SHORT = 10.0
 """A signal within this many seconds of the start does not trigger an optional checkpoint."""
+_FUSION, _DEFERRED = "fused convolutions", "on, also outside nn.Sequential"
 
 
 class Checkpointing:
@@ -226,6 +227,10 @@ class Checkpointing:
                 f"the checkpoint {saved.path} is from before {change}; undo the change, or start "
                 "a new run"
             )
+        if simulation.setup.models.deferred and saved.versions.get(_FUSION) != _DEFERRED:
+            simulation.setup.models.deferred = []  # Keep rounding as the saved run did.
+            vars(simulation.setup).pop("evaluation", None)
+            simulation.gradients.renew()
         try:
             differing = state.load(simulation, saved)
             history.load(saved.history)
@@ -277,7 +282,9 @@ def with_checkpoints(
 
 
 def _versions(simulation: Simulation) -> dict[str, str]:
-    return versions() | {"fused convolutions": "on" if simulation.setup.fused_conv else "off"}
+    setup = simulation.setup
+    fusion = _DEFERRED if setup.models.deferred else "on" if setup.fused_conv else "off"
+    return versions() | {_FUSION: fusion}
 
 
 def _cannot_save(simulation: Simulation, problem: str) -> str:
