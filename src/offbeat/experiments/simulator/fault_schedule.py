@@ -39,8 +39,7 @@ class FaultTarget(Protocol):
 
     @property
     def nodes(self) -> list[Node]: ...
-    def _start_of(self, rank: int) -> Tensor: ...
-    def _place(self, rank: int, start: Tensor) -> Node: ...
+    def add_worker(self, rank: int, start: Tensor | None = None) -> Node: ...
     def cancelled(self, task: Task, request: GradientRequest) -> None: ...
 
 
@@ -191,7 +190,7 @@ class FaultSchedule:
         self.departed.discard(rank)
         for other in simulation.scheduler.nodes.values():
             other.departed.discard(rank)
-        node = simulation._place(rank, simulation._start_of(rank))
+        node = simulation.add_worker(rank)
         coordinator.attach(node, joining=True)
         simulation.scheduler.begin(node)
 
@@ -207,7 +206,7 @@ class FaultSchedule:
         nodes = simulation.nodes
         start = simulation.scheduler.method.model(nodes)
         self._reconnect(rank)
-        node = simulation._place(rank, start)
+        node = simulation.add_worker(rank, start)
         self._copy_progress(node, nodes)
         first_round = node.round
         # With a synchronous method, allow one gradient for each round that remains.

@@ -332,6 +332,10 @@ class Simulation(Executor):
             return False
         return self.clock.advance()
 
+    def add_worker(self, rank: int, start: Tensor | None = None) -> Node:
+        """Create a worker that joins late, by default with its initial parameters."""
+        return self._place(rank, self._start_of(rank) if start is None else start)
+
     def _start_of(self, rank: int) -> Tensor:
         return self.setup.initial if self._initial is None else self._initial(rank)
 
