@@ -21,7 +21,7 @@ from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
 from offbeat.report.html.progress import progress_view
 from offbeat.report.html.summary import ranking_view
 from offbeat.report.publication import saved_exhibits
-from offbeat.report.runs.curves import final_exhibits
+from offbeat.report.runs.curves import chart_of, final_exhibits
 from offbeat.report.runs.ranking import rankings
 from offbeat.sweep import Row, Rows
 from offbeat.testing import simulated, small_experiment
@@ -138,6 +138,7 @@ def test_tables_and_legends_show_runs_that_ended_off_their_training_loss():
         "0.1500",
     ]
     assert "SGD, delay 2: the run ended at training loss 0.15, not at its target" in table.note
+    assert chart_of(ranking, ["loss"]).caption.endswith("it passed the target too fast.")
     assert "training loss" in ranking_view(ranking)["columns"]
     (chart,) = final_exhibits(ranking).charts.values()
     assert "Final training loss: 0.150 to 0.199." in chart.caption

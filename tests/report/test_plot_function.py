@@ -174,7 +174,9 @@ def test_runs_of_one_script_share_figures_and_are_named_by_what_differs(
     ]
     with pytest.raises(ValueError, match="different problems"):
         offbeat.plot([*runs, job("other.py")])
+    runs[0].summary = "96% of the steps were balanced"
     page = offbeat.write_report(runs, tmp_path / "r").read_text("utf-8")
+    assert f"--out a (real)</strong>: {runs[0].summary}" in page
     assert not any(text in page for text in ("offbeat run --config", "seed 0", "seed: 0"))
     for k, run in enumerate(runs):
         run.save(tmp_path / str(k))

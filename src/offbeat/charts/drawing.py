@@ -169,7 +169,7 @@ def _range_of_means(panels: Iterable[Panel]) -> tuple[float, float]:
 def _set_category_ticks(axes: Axes, values: list[Any], x_chars: int) -> None:
     """Label the x-axis with categories, slanted if they do not fit in `x_chars` characters."""
     labels = list(map(position_text, values))
-    wrapped = [_wrap(text, x_chars // max(1, len(labels)) + 1) for text in labels]
+    wrapped = [_wrap(text, max(1, x_chars // max(1, len(labels)))) for text in labels]
     longest = max((len(line) for text in wrapped for line in text.split("\n")), default=0)
     slanted: Any = {"rotation": 35, "ha": "right"} if longest * len(labels) > x_chars else {}
     axes.set_xticks(

@@ -78,7 +78,7 @@ def check_size(over: Mapping[str, Sequence[Any]]) -> None:
 def check_swept_values(labels: Mapping[str, Sequence[str]], option: str = "--over") -> None:
     """Raise ValueError if the swept values, given as text, are empty, repeated or too many."""
     if not labels:
-        raise ValueError(f"no settings to sweep: pass {option} with a setting and its values")
+        raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
     check_size(labels)
     for name, values in labels.items():
         if not values:

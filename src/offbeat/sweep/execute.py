@@ -86,7 +86,7 @@ def sweep(
     """
     if isinstance(problem, Mapping):  # The problem was left out, so the next two arguments move up.
         problem, over, directory = None, problem, cast("Path | None", over) or directory
-    if not isinstance(over, Mapping):
+    if not (isinstance(over, Mapping) and over):
         raise ValueError(f"over is {over!r}; pass settings to sweep, as in {{'delay': [0, 4]}}")
     cells = grid(_base_experiment(experiment, {"problem": problem, **settings}), over)
     with tempfile.TemporaryDirectory() if directory is None else nullcontext(directory) as folder:

@@ -207,11 +207,12 @@ class Rows(list[Row]):
     def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
         """Return a panel for each of a metric's pivot tables."""
         scale = 100 if metric in PERCENT_METRICS else 1
+        miss = f"a run {' or '.join(dict.fromkeys(r.shortfall for r in self if r.shortfall))}"
         panels = [
             Panel(
                 title=_fixed_text(table),
                 y=self._quantity(metric),
-                series=[_series(table, column, scale) for column in table.column_values],
+                series=[_series(table, column, scale, miss) for column in table.column_values],
                 ceiling=scale if ceiling_of(metric) else None,
             )
             for table in pivots
@@ -257,8 +258,8 @@ def _parse_numbers(texts: Sequence[str]) -> list[float]:
     return []
 
 
-def _series(table: Pivot, column: str, scale: float) -> Series:
-    """Return one column of a pivot table as a series, marking the runs that fell short.
+def _series(table: Pivot, column: str, scale: float, miss: str) -> Series:
+    """Return one column of a pivot table as a series, with the note `miss` where runs fell short.
 
     `scale` is 100 for a fraction, which `measuring` put in `accuracy`, and 1 for one in `loss`.
     """
@@ -278,7 +279,6 @@ def _series(table: Pivot, column: str, scale: float) -> Series:
             note = failure_text(group).replace("diverged", "div.") or "n/a"
             note = re.sub(r" (?=\S+$)", "\n", note)  # A heat map shows it in a narrow cell.
             marks.append(Mark(x, list(map(value, group.rows)), note))
-            labels = dict.fromkeys(row.shortfall for row in group.rows if row.shortfall)
-            if labels:
-                events.append(replace(marks[-1], note=f"a run {' or '.join(labels)}"))
+            if group.shortfall:
+                events.append(replace(marks[-1], note=miss))
     return Series(_column_label(table, column), marks, events=events)

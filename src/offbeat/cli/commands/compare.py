@@ -353,8 +353,9 @@ def _compare_script(
         cluster = dataclasses.replace(cluster, compute=Cluster.compute)
     given = arguments.given - {"methods"}
     methods = dict(map(labeled_method, chosen))
-    _warn_of_untuned_methods([*methods.values()])
-    return compare_script.compare_script(methods, parsed, given, cluster)
+    code = compare_script.compare_script(methods, parsed, given, cluster)
+    _warn_of_untuned_methods([*methods.values()])  # Last, so that bad input gets only its error.
+    return code
 
 
 def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:

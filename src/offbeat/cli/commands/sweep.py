@@ -200,7 +200,7 @@ def _stable_tables(
             f"largest stable {parsed.stable}: no run failed, and every accuracy is more than "
             f"{parsed.margin:.1%} above chance ({chance:.1%})",
             [
-                Column(title=name, cells=[settings[name] for settings, _ in stable])
+                Column(title=name, cells=[value_words(name, each[name]) for each, _ in stable])
                 for name in other_settings
             ],
             [Column(title=parsed.stable, cells=limits)],

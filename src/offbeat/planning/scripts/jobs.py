@@ -36,7 +36,7 @@ MANIFEST = "script.json"
 _ROUTINE = re.compile(
     r"training with |the model that the script evaluates |balancing batches |recorded the job"
     r"|step [\d,]+\b|\w+: (rank|worker|no|batch sizes) "
-    r"|rank \d+ (has (waited|joined|finished)|took) "
+    r"|rank \d+ (has (waited|joined|finished)|took) |the outer settings of "
 )
 """Matches the start of a job's routine log messages, which are not warnings."""
 _WARM_START = "it starts near another job's final loss; if it loads checkpoints, put them in {out}"

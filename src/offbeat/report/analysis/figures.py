@@ -27,7 +27,8 @@ Figures = Iterator[Chart]
 def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
     parts = [results.setup, f"Measured on the {results.settings.split} split.", results.seeds_note]
-    caption = " ".join(filter(None, parts))
+    misses = summarize_labels([results.member(name).shortfall for name in results.analyses])
+    caption = " ".join(filter(None, [*parts, misses and f"Runs that fell short: {misses}."]))
     charts: dict[str, Chart] = {}
     for k, chart in enumerate((c for each in sections(results).values() for c in each), 1):
         name = re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60]

@@ -115,7 +115,9 @@ def grouped_notes(ranking: Ranking, *, errors: bool) -> list[tuple[str, str]]:
     """
     by_wording: dict[str, dict[int, str]] = {}  # Each run's text, by the text without its numbers.
     for k, entry in enumerate(ranking.named):
-        for text in filter(None, [entry.run.error] if errors else entry.run.notes):
+        # A job's summary says whether it was balanced. The report of one job opens with it.
+        summary = entry.run.summary if len(ranking.named) > 1 else ""
+        for text in filter(None, [entry.run.error] if errors else [summary, *entry.run.notes]):
             wording = re.sub(r"\d[\d.,e+-]*", "", text)
             # List a second such note of the same run separately, since it is another event.
             if k in by_wording.setdefault(wording, {}):

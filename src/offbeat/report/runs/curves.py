@@ -123,4 +123,5 @@ def chart_of(
     seeds = max(map(len, groups.values()))
     bands = f" Lines are means over {seeds} seeds, and bands show one standard deviation."
     caption = table.setup + bands if seeds > 1 else table.setup
+    caption += "".join(f" {note}." for note in table.shortfall_notes)
     return replace(chart, title=title[0].upper() + title[1:], caption=caption)
