@@ -213,7 +213,7 @@ class ReplicaSimulation(Simulation):
             "seconds": self.last_gradient / SECOND,
             "stop": stop,
             "error": error,
-            "notes": [*self._notes(), *rising_loss_notes(self._histories[replica])],
+            "notes": [*self._notes(stop), *rising_loss_notes(self._histories[replica])],
         }
 
     def _run_of(

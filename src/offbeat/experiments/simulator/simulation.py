@@ -423,12 +423,12 @@ class Simulation(Executor):
             seconds=self.last_gradient / SECOND,
             stop=self.stop or "finished",
             error=error,
-            notes=[*self._notes(), *rising_loss_notes(self.metrics)],
+            notes=[*self._notes(self.stop), *rising_loss_notes(self.metrics)],
             resolved={"evaluator": self.gradients.evaluator},
             fused_conv=self.setup.fused_conv,
         )
 
-    def _notes(self) -> list[str]:
+    def _notes(self, stop: str | None) -> list[str]:
         departed = sorted(self.departed)
         notes = [f"node {rank} departed; the remaining nodes continued" for rank in departed]
         if self.fault_schedule.coordinator is not None:
@@ -443,7 +443,7 @@ class Simulation(Executor):
             )
         end = self.last_gradient / SECOND
         late = [fault for fault in self.experiment.cluster.faults if fault.at > end]
-        if late and end > 0 and self.stop not in ("interrupted", "error"):
+        if late and end > 0 and stop not in ("interrupted", "error"):
             notes.append(
                 f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
