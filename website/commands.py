@@ -7,7 +7,7 @@ import re
 from unittest import mock
 
 from offbeat.cli import main
-from offbeat.cli.help import COMMANDS
+from offbeat.cli.help import COMMANDS, GROUPS
 
 from .markup import fenced, literal
 
@@ -49,8 +49,10 @@ def command_page(command: str) -> str:
 
 def add_commands(pages: dict[str, str]) -> list[str]:
     """Add each command's page to `pages`, and return their navigation items."""
-    for name, command in COMMANDS.items():
-        pages[f"commands/{name}.md"] = command_page(name)
-        link = f"[`offbeat {name}`](../commands/{name}.md)"
-        pages["reference/commands.md"] += f"\n{link}\n:   {literal(command.summary)}\n"
-    return [f"- [{name}](commands/{name}.md)" for name in COMMANDS]
+    for title, names in GROUPS.items():
+        pages["reference/commands.md"] += f"\n## {title}\n"
+        for name in names:
+            pages[f"commands/{name}.md"] = command_page(name)
+            link = f"[`offbeat {name}`](../commands/{name}.md)"
+            pages["reference/commands.md"] += f"\n{link}\n:   {literal(COMMANDS[name].summary)}\n"
+    return [f"- [{name}](commands/{name}.md)" for names in GROUPS.values() for name in names]

@@ -1,6 +1,7 @@
 """Help opens with examples and common options, which work outside the repository."""
 
 import importlib
+import itertools
 import shlex
 import shutil
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.cli import main
-from offbeat.cli.help import COMMANDS, example_lines, short_help
+from offbeat.cli.help import COMMANDS, GROUPS, example_lines, overview, short_help
 
 REQUIRED = {
     "simulate": "",
@@ -108,3 +109,9 @@ def test_common_options_in_the_help_pass_validation_together(name, without_train
     ]
     with pytest.raises(ReadyToTrain):
         main(" ".join([name, REQUIRED[name], *options]).split())
+
+
+def test_the_overview_lists_every_command_once_in_a_group():
+    listed = [line.split()[0] for line in overview().splitlines() if line.startswith("  ")]
+    assert [name for name in listed if name != "offbeat"] == [*itertools.chain(*GROUPS.values())]
+    assert sorted(itertools.chain(*GROUPS.values())) == sorted(COMMANDS)

@@ -281,16 +281,28 @@ COMMANDS = {
     ),
 }
 """Each command is the function `offbeat.cli.commands.NAME.NAME`."""
+GROUPS = {
+    "Start here": ("simulate", "compare", "sweep", "run"),
+    "Answer research questions": ("study", "analyze", "hogwild"),
+    "Read and share results": ("report", "export", "replay", "cite"),
+    "Choose a method for your cluster": ("plan", "calibrate"),
+    "Train your own script (experimental)": ("launch", "store"),
+    "See what is available": ("methods", "problems", "clusters", "topologies", "doctor"),
+}
+"""The commands by purpose, in the order in which they are listed."""
 
 
 def overview() -> str:
     """Return the text of `offbeat --help`."""
     examples = [example_lines(name)[0] for name in ("simulate", "compare", "run")]
-    commands = [f"{name:<12}{command.summary}" for name, command in COMMANDS.items()]
+    groups = (
+        _section(title, [f"{name:<12}{COMMANDS[name].summary}" for name in names])
+        for title, names in GROUPS.items()
+    )
     return (
         "usage: offbeat COMMAND [OPTIONS]\n\n"
         + _section("Examples", examples)
-        + _section("Commands", commands)
+        + "".join(groups)
         + "Run `offbeat COMMAND -h` for examples and common options, or `--help` for all options."
     )
 
