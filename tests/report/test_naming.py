@@ -160,7 +160,7 @@ def test_a_comparison_varies_a_setting_of_the_methods_that_have_it(capsys):
     } | {"SGD": 0}
     (chart,) = final_exhibits(ranking).charts.values()
     assert (chart.x, chart.names) == ("local steps", ["LocalSGD", "DiLoCo"])
-    assert main([*line.split(), "--varying", "method.outer_lr=0.7,1"]) == 2  # Another comparison.
+    assert main([*line.split(), "--varying", "method.outer_lr=1", "--out=b"]) == 0
     assert "untuned" not in capsys.readouterr().err
 
 

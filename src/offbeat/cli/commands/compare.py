@@ -245,8 +245,6 @@ def _compare_methods(
     _warn_of_unused_options(arguments, parsed.tune)
     listed = (split_name_and_values("--over", text) for text in parsed.over)
     over = {name: _parse_values(name, texts, methods.values()) for name, texts in listed}
-    if not any(name.startswith("method.outer_") for name in [*over, *variants[0].values]):
-        _warn_of_untuned_methods([*methods.values()])
     entries, over_combinations = len(candidates), math.prod(map(len, over.values()))
     total_runs = run_count(entries, rates, parsed.tune, parsed.trials, seeds, over_combinations)
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
@@ -279,6 +277,8 @@ def _compare_methods(
                 return INTERRUPTED
         page = _write_report(result, directory)
     _print(result)
+    if not any(name.startswith("method.outer_") for name in [*over, *variants[0].values]):
+        _warn_of_untuned_methods([*methods.values()])
     print(f"saved in {directory}")
     if page is not None:
         print(f"report     {page}")
