@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.nn.grad import conv2d_input, conv2d_weight
 
-from ..util.torch_private import make_subclass, tree_leaves, without_subclass_overrides
+from ..util.torch_private import MAKE_SUBCLASS, tree_leaves, without_subclass_overrides
 from .conv_pool import is_2x2_pooling, try_fused
 
 Step = Callable[[Tensor], Tensor]
@@ -103,7 +103,7 @@ def _new_pending(
         values = call.compute(operands, steps)
     else:  # TorchScript could read it without `__torch_function__`. NaN would make that obvious.
         values = operands[0].new_full((), math.nan).expand(shape)
-    pending = make_subclass(Pending, values)
+    pending: Pending = MAKE_SUBCLASS.of(Tensor)(Pending, values)
     pending.call, pending.operands, pending.steps = call, operands, steps
     return pending
 

@@ -69,6 +69,7 @@ WAS_STEPPED, WRAPPED_BY_SCHEDULER = TORCH.declare(
 GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
     "torch:Tensor", "_backward_hooks", "_post_accumulate_grad_hooks", "_values"
 )
+(MAKE_SUBCLASS,) = TORCH.declare("torch:Tensor", "_make_subclass")
 (LOCAL_TENSOR,) = TORCH.declare("torch.distributed.tensor:DTensor", "_local_tensor")
 (ORIGINAL_MODULE,) = TORCH.declare("torch._dynamo:OptimizedModule", "_orig_mod")
 (COMPILED_CALL,) = TORCH.declare("torch.nn:Module", "_compiled_call_impl")
@@ -96,7 +97,6 @@ tree_map = _find("torch.utils._pytree:tree_map")
 to_kwargs = _find("torch.distributed.utils:_to_kwargs")
 current_autograd_node = _find("torch._C:_current_autograd_node")
 disable_dynamo = _find("torch._compile:_disable_dynamo", torch.compiler.disable)
-make_subclass = _find("torch:Tensor._make_subclass")
 without_subclass_overrides = _find("torch._C:DisableTorchFunctionSubclass")
 fused_sgd = _find("torch:_fused_sgd_", None)
 
