@@ -112,9 +112,7 @@ def study_navigation() -> list[str]:
     items = [f"- [{path.stem}]({site_name(path)})" for path in studies]
     items.append("- Tables and figures")
     for index in sorted(DOCS.glob("studies/results/*/README.md")):
-        names = re.findall(r"\]\(([\w-]+)\.md\)", index.read_text("utf-8"))
-        items += [f"    - {index.parent.name}", f"        - [Overview]({site_name(index)})"]
-        items += [f"        - [{n}]({site_name(index.with_name(f'{n}.md'))})" for n in names]
+        items.append(f"    - [{index.parent.name}]({site_name(index)})")
     return items
 
 
