@@ -237,7 +237,18 @@ claims:
     is: higher
     than: 1
   - {claim: "Without delay, 16 times the batch size more than doubles the largest stable learning rate", measure: gain, of: {<<: *large, delay: 0}, is: higher, than: 1}
-  - {claim: Delay costs a larger batch more of its stable learning rate, measure: cost, of: *large, is: higher, than: {batch_size: min}, negligible: 1}
+  - claim: With momentum SGD, delay costs a larger batch more of its stable learning rate
+    measure: cost
+    of: {<<: *large, arm: SGDM}
+    is: higher
+    than: {batch_size: min}
+    negligible: 1
+  - claim: With Adam, delay costs a larger batch more of its stable learning rate
+    measure: cost
+    of: {<<: *large, arm: Adam}
+    is: higher
+    than: {batch_size: min}
+    negligible: 1
   - quick: omit
     default:
       claim: At delay 8 and equal steps, batch sizes of 512 and 1,024 end over one point below batch size 256, each at its best learning rate
