@@ -88,7 +88,8 @@ def interruptions(out):
 
 
 def test_script_can_save_and_exit_after_a_lost_rank_or_sigterm(tmp_path):
-    assert_fine(run_ranks(interruptions, 2, tmp_path))
+    assert_fine(ended := run_ranks(interruptions, 2, tmp_path))
+    assert [rank.output.count("DiLoCo are untuned defaults") for rank in ended] == [1, 0]
 
 
 def survive(out):

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from ...distributed.model.dtensors import is_dtensor
 from ...distributed.monitoring.monitor import Monitor
+from ...methods.capabilities import untuned_note
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.files import atomic_write
 from ...util.labels import label
@@ -72,6 +73,8 @@ class Reporter:
             else f"worker{plural} of {ranks_per_worker} ranks"
         )
         self.say_once(f"training with {self.name} on {size} {unit}")
+        if note := untuned_note(self._method):
+            self.say_once(note)
         if size == 1 or self._method.replicated:
             return
         if is_framework_training():
