@@ -212,17 +212,13 @@ def test_a_rank_that_stalls_once_per_loader_worker_gets_smaller_batches():
     assert sizes_over_time(bursts, 100, window=8)[-1] == 48
 
 
-@pytest.mark.parametrize(
-    ("when", "expected"),
-    [(60, [(32, 5), (48, 60), (16, 35)]), (5, [(32, 5), (48, 5), (32, 5), (16, 85)])],
-)
-def test_sizes_follow_within_a_few_steps_if_the_ranks_exchange_their_speeds(when, expected):
+def test_sizes_follow_within_a_few_steps_if_the_ranks_exchange_their_speeds():
     def exchanging(step, first, second):
-        if step < when:
+        if step < 60:
             return slow_second_rank(step, first, second)
         return 0.03 * first, 0.01 * second, max(0.03 * first, 0.01 * second)
 
-    assert runs(sizes_over_time(exchanging, 100)) == expected
+    assert runs(sizes_over_time(exchanging, 100)) == [(32, 5), (48, 60), (16, 35)]
 
 
 def test_only_the_memory_of_a_rank_whose_batch_grows_limits_it():

@@ -93,7 +93,7 @@ class Case:
         draw = random.Random(self.number)
         self.sampler = SAMPLERS[self.number % len(SAMPLERS)]
         self.workers, self.window = draw.choice((0, 0, 1)), draw.choice((1, 2, 3))
-        self.drop_last, self.switch = draw.random() < 0.5, draw.randrange(24, 30)
+        self.drop_last, self.switch = draw.random() < 0.5, draw.randrange(36, 42)
         self.data = Data(SIZE * dist.get_world_size() * STEPS + draw.randrange(1, 20))
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))

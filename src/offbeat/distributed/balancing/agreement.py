@@ -126,7 +126,8 @@ class Agreement:
             return 1
         if self.settings.speeds is not None or not self._is_lockstep:
             return MAX_BLOCK  # This also lets a rank with local steps run further ahead.
-        return min(max(MIN_BLOCK, math.ceil(BLOCK_SECONDS / self.plan.step_seconds)), MAX_BLOCK)
+        least = 1 if self.plan.is_on_probation else MIN_BLOCK
+        return min(max(least, math.ceil(BLOCK_SECONDS / self.plan.step_seconds)), MAX_BLOCK)
 
     def status(self) -> Post:
         """Return the part of this rank's next post that does not depend on the epoch."""
@@ -211,11 +212,10 @@ class Agreement:
             return plan
         limits = [post.memory_limit for post in posts]
         revised = revise_plan(plan, paces, self.divider(self.batch_size), limits)
-        if revised.failures > plan.failures:
-            earlier = "equal batches" if revised.speeds is None else "its earlier sizes"
+        if revised.failures > plan.failures and revised.speeds is None:
             self.say_once(
-                f"{self.settings.name()} returns to {earlier} for a while, because the new sizes "
-                "have not made the steps faster"
+                f"{self.settings.name()} returns to equal batches for a while, because the new "
+                "sizes have not made the steps faster"
             )
         return revised
 

@@ -220,10 +220,11 @@ class Balancer:
         if is_training and not (epoch.has_joined or epoch.cursor.has_ended):
             epoch.join()
             self._first_draws = [*self._first_draws[-1:], epoch.cursor.first_draws]
-        if epoch.has_joined:
-            self._leave_if_skipped(epoch)
+        if not epoch.has_joined:
+            return None
+        self._leave_if_skipped(epoch)
         split = epoch.splits.get(batch_number)
-        if split is not None and epoch.has_joined and not epoch.cursor.has_ended:
+        if split is not None and not epoch.cursor.has_ended:
             self.collectives.batch_size = split.own
         return split
 

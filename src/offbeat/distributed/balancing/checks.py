@@ -49,12 +49,12 @@ class Checks:
     def before_backward(self, losses: Sequence[Tensor], split: Split) -> bool:
         """Run the checks that are due. Return whether the batch can have the size of `split`."""
         agreement, inputs, self._inputs = self._agreement, self._inputs, []
-        if not agreement.has_divided and len(agreement.readings) < EQUAL_PASSES:
-            terms = read_terms(losses, split.own)
-            agreement.readings.append(Reading(split.own, terms))
-            self._input_shapes.learn(inputs, split.own)
-            self._term_shapes.learn([term.shape for term in terms], split.own)
         if not agreement.has_divided:
+            if agreement.problem is None and len(agreement.readings) < EQUAL_PASSES:
+                terms = read_terms(losses, split.own)
+                agreement.readings.append(Reading(split.own, terms))
+                self._input_shapes.learn(inputs, split.own)
+                self._term_shapes.learn([term.shape for term in terms], split.own)
             return True
         terms = read_terms(losses, split.own) if self._is_due(split) else None
         fits = self._check_size(inputs, terms or [], split.own)

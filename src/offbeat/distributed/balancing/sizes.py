@@ -38,10 +38,9 @@ class Plan:
         step_seconds: The latest measured time of a whole step.
         earlier_speeds: The speeds before the latest change.
         earlier_seconds: The time of a whole step before that change.
-        earlier_slowest: The rank that was slowest before that change.
         is_on_probation: Whether that change has yet to prove faster.
         failures: The number of consecutive changes that have not.
-        pause: The number of steps until the next change may be tried.
+        pause: The number of steps until the next change, unless the steps get much slower.
         loss: The kind of loss that the first, equal batches suggest. None until all have read it.
         reads_ahead: False if the sampler of any rank must not be read before a batch is due.
         exchanges: The number of complete exchanges so far.
@@ -51,7 +50,6 @@ class Plan:
     step_seconds: float = math.inf
     earlier_speeds: tuple[float, ...] | None = None
     earlier_seconds: float = math.inf
-    earlier_slowest: int = 0
     is_on_probation: bool = False
     failures: int = 0
     pause: int = 0
@@ -111,12 +109,9 @@ def revise_plan(plan: Plan, paces: Sequence[Pace], divider: Divider, limits: Seq
     plan = replace(plan, step_seconds=whole.median)
     if plan.is_on_probation:
         return _judge(plan, whole)
-    busy = [pace.busy for pace in paces]
-    slowest = max(range(len(busy)), key=lambda rank: busy[rank].median)
-    # End a pause if the steps get much slower, or if a change of speeds explains the failure.
-    is_explained = plan.failures == 1 and slowest != plan.earlier_slowest
-    if plan.pause > 0 and whole.low < SHIFT_FACTOR * plan.earlier_seconds and not is_explained:
+    if plan.pause > 0 and whole.low < SHIFT_FACTOR * plan.earlier_seconds:
         return plan
+    busy = [pace.busy for pace in paces]
     sizes = divider.sizes(plan.speeds or (1.0,) * len(paces))
     speeds = _speeds(sizes, busy)
     new_sizes = divider.sizes_within(speeds, limits)
@@ -129,7 +124,6 @@ def revise_plan(plan: Plan, paces: Sequence[Pace], divider: Divider, limits: Seq
         speeds=tuple(new_sizes) if len(set(new_sizes)) > 1 else None,
         earlier_speeds=plan.speeds,
         earlier_seconds=whole.median,
-        earlier_slowest=slowest,
         is_on_probation=True,
     )
 
