@@ -80,6 +80,22 @@ def section(table: Table) -> str:
     return "\n\n".join(filter(None, [*parts, markdown_rows(head, rows) if rows else ""]))
 
 
+def file_link(result: StudyResult, file: str) -> str:
+    """Return a link from a page of tables to a result file."""
+    return f"[`{file}`](../../{FILES}/{result.study.name}/{file})"
+
+
+def tuning_section(result: StudyResult) -> str:
+    """Return a link to the tuning trials, and the searches that ended with a warning."""
+    table = tuning_table(result)
+    warned = [[markdown_text(cell) for cell in row] for row in table.rows if row[-1]]
+    link = f"See the trials with `trial_rank` 1 in {file_link(result, 'tuning.csv')}."
+    parts = [f"## {table.title}", f"{markdown_text(table.note)} {link}"]
+    if warned:
+        parts += ["These searches have a warning:", markdown_rows(table.head, warned)]
+    return "\n\n".join(parts)
+
+
 def tables_page(result: StudyResult) -> str:
     """Return the page with a study's design, figures and short tables."""
     study = result.study
@@ -90,14 +106,14 @@ def tables_page(result: StudyResult) -> str:
         parts.append(f"## {markdown_text(figure.title or name)}")
         parts += [f"![{markdown_text(figure.title or name)}]({name}.png)"]
         parts += [markdown_text(figure.caption)] * bool(figure.caption)
-    tables = [(f"part `{name}`", "results.csv", part_table(result, name)) for name in study.parts]
-    tables += [("the trials", "tuning.csv", tuning_table(result))] * bool(result.searches)
-    for rows, file, table in tables:
+    for name in study.parts:
+        table = part_table(result, name)
         if len(table.rows) <= INLINE_ROWS:
             parts.append(section(table))
         else:
-            link = f"See {rows} in [`{file}`](../../{FILES}/{study.name}/{file})."
+            link = f"See part `{name}` in {file_link(result, 'results.csv')}."
             parts += [f"## {markdown_text(table.title)}", link]
+    parts += [tuning_section(result)] if result.searches else []
     parts += [section(published_table(result, source)) for source in study.published]
     return "\n\n".join(parts) + "\n"
 
