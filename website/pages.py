@@ -16,6 +16,8 @@ from .paths import DOCS, ROOT
 TOP_PAGES = {"README.md": "overview.md", "docs/README.md": "contents.md"}
 # Code is matched first, so that nothing inside it counts as a link.
 LINK = re.compile(r"```.*?```|`[^`\n]*`|\]\((?!\w+:|#)([^)#\s]+)", re.DOTALL)
+STUB_NOTE = re.compile(r"^\*This page is a stub\..*\n\n", re.MULTILINE)
+SITE_ONLY = re.compile(r"^<!-- Only on the site:\n(.*?)^-->$", re.MULTILINE | re.DOTALL)
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 FULL_WIDTH = "---\nhide: [navigation, toc, path, footer]\n---\n\n"
 
@@ -65,6 +67,11 @@ def source_page(path: Path, files: dict[str, str | bytes]) -> str:
     return f"{UNSEARCHED}# `{name}`\n\n{link}````{language}\n{text}\n````\n"
 
 
+def completed(text: str) -> str:
+    """Remove a stub's note, and reveal the directives that it keeps in a comment."""
+    return SITE_ONLY.sub(r"\1", STUB_NOTE.sub("", text))
+
+
 def add(path: Path, files: dict[str, str | bytes]) -> None:
     """Add a file of the repository to `files`, and recursively the files that it links to."""
     name = site_name(path)
@@ -88,7 +95,7 @@ def add(path: Path, files: dict[str, str | bytes]) -> None:
 
     files[name] = ""  # A placeholder, which ends the recursion if pages link to each other.
     text = notebook_page(path, files) if path.suffix == ".ipynb" else path.read_text("utf-8")
-    files[name] = LINK.sub(translate, text)
+    files[name] = LINK.sub(translate, completed(text))
 
 
 def navigation(contents: str, generated: dict[str, list[str]]) -> str:
