@@ -6,6 +6,7 @@ from pathlib import Path
 
 from offbeat import Method
 from offbeat.methods import METHODS, AllReduceSGD
+from offbeat.methods.capabilities import untuned_note
 from offbeat.methods.names import ALIASES
 from offbeat.util.citation import citations
 from offbeat.util.labels import label
@@ -20,7 +21,7 @@ from .timelines import timeline
 REFERENCE = "../reference/methods.md"
 LINKING_PAGES = ("concepts.md", "reference/methods.md", "how-to/which-method.md")
 """In these pages, the name of a method links to its page."""
-GUIDES = ("Federated learning", "Outer warm-up", "Compressed outer gradients")
+GUIDES = ("Federated learning", "Outer settings", "Outer warm-up", "Compressed outer gradients")
 """Sections of docs/reference/methods.md. A method's page links to those that mention it."""
 EXAMPLE = """\
 from functools import partial
@@ -91,7 +92,8 @@ def usage_section(method: Method) -> list[str]:
     ]
     if support.in_launch(method) == "Yes":
         parts.append("Train with [your own DDP script](../how-to/launch.md):")
-        parts.append(fenced(f"offbeat launch --nproc-per-node 4 --method {name} train.py", "sh"))
+        spec = f"'{name}(outer_lr=1.0, outer_momentum=0.7)'" if untuned_note(method) else name
+        parts.append(fenced(f"offbeat launch --nproc-per-node 4 --method {spec} train.py", "sh"))
     return parts
 
 
@@ -141,8 +143,6 @@ def results_section(name: str) -> list[str]:
     ]
     if rows[0][1].endswith("*"):
         parts.append("\\* The edge of the learning rate grid.\n{.note}")
-    if re.search(rf"^\| `{name}\b", results.sections()["Variants"], re.MULTILINE):
-        parts.append(f"There are also results for [other settings]({REFERENCE}#variants).")
     if studies := results.studies_of(name):
         parts.append("These studies run the method over several seeds:")
         parts.append("\n".join(f"- [{literal(q)}](../studies/{s}.md)" for s, q in studies.items()))
