@@ -14,6 +14,8 @@ from ..outcome import TARGET_LOSS_RANGE
 
 CAUTION = 4
 """The next check is due after this fraction (1 / `CAUTION`) of the shortest expected approach."""
+NEAR = 1.1
+"""Within this factor of the target, checks are as frequent as their cost allows."""
 SLOPE_DECAY = 0.9
 """The factor by which each check discounts the steepest change that was seen before."""
 FREE_CHECKS = 100
@@ -63,4 +65,6 @@ class LossChecks:
         # Assume that the loss may fall at its steepest recent slope, and at least like 1 / time.
         distance = math.log(loss / (TARGET_LOSS_RANGE * self.target))
         approach = distance / max(self.slope, 1 / max(1, gradients))
+        if loss < NEAR * self.target:  # A few noisy updates could pass the target, at any slope.
+            approach = min(approach, self.cost)
         self.due = max(gradients + approach / CAUTION, (self.count - FREE_CHECKS) * self.cost)
