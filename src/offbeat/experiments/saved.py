@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -81,7 +81,12 @@ def announce_imports(path: Path, settings: Config) -> None:
     if unknown := [key for key in settings if key not in EXPERIMENT_FIELDS]:
         raise ValueError(f"{path} is not a valid experiment: unknown setting {unknown[0]}")
     if names := dict.fromkeys(_code_in(settings)):
-        say(f"importing {', '.join(names)}, named by {path}")
+        is_cell = path.parent.parent.name == "cells"  # A sweep's runs would all repeat the notice.
+        source, announce = (path.parents[2], _say_once) if is_cell else (path, say)
+        announce(f"importing {', '.join(names)}, named by {source}")
+
+
+_say_once = cache(say)
 
 
 def _code_in(value: Any, key: object = None) -> Iterator[str]:
