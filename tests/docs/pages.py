@@ -26,6 +26,13 @@ def python_blocks(text: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
 
 
+def save_files(text: str) -> None:
+    """Save each Python block that begins with its file name, such as `# model.py`."""
+    for block in python_blocks(text):
+        if name := re.match(r"# (\w+\.py)\n", block):
+            Path(name[1]).write_text(block)
+
+
 def prose(text: str) -> str:
     return re.sub(r"```.*?```", "", text, flags=re.DOTALL)
 

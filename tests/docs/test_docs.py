@@ -11,7 +11,7 @@ import pytest
 
 from offbeat.cli import main
 from offbeat.experiments.config import build, experiment_parser, parse
-from tests.docs.pages import ROOT, anchors, commands, markdown, prose, python_blocks
+from tests.docs.pages import ROOT, anchors, commands, markdown, prose, python_blocks, save_files
 from tests.support.workplace import enter_workplace
 
 DOCS = ROOT / "docs"
@@ -81,8 +81,11 @@ def test_example_config_builds_an_experiment(example: Path):
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if runnable(text)])
 def test_every_command_runs(page: str, workplace: Path):
+    save_files(PAGES[page])
     for command in runnable(PAGES[page]):
         assert main(command[1:]) in (0, None), shlex.join(command)
+    for figure in re.findall(r"^\*`(\S+\.png)`", PAGES[page], re.MULTILINE):
+        assert Path(figure).is_file()
 
 
 @pytest.mark.slow
