@@ -1,5 +1,7 @@
 """`offbeat compare --script`. Most cases replace the launch with a job's synthetic record."""
 
+import contextlib
+import io
 import math
 import re
 import shlex
@@ -20,6 +22,7 @@ from offbeat.experiments.scripts import script_run
 from offbeat.integrations.ddp import failures
 from offbeat.planning.scripts.jobs import Jobs, ScriptFailed
 from offbeat.report.html import write_report
+from offbeat.util.notices import WARNINGS_VARIABLE, Routine, say
 from tests.support.runtime import CannotShare, History, Report, Step, Totals
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
@@ -64,9 +67,11 @@ def launches(tmp_path, monkeypatch):
         history.update(math.inf, ())
         run.stop = "finished"
         history.save()
-        said = ["training with it on 2 ranks", f"{name}: rank 0 took 100 steps", "step 5, 1 s"]
-        said += [f"it shares nothing, as seed {seed} shows"] * (name == "ADPSGD")
-        (folder / "output.txt").write_text("".join(f"offbeat: {line}\n" for line in said))
+        with monkeypatch.context() as job, contextlib.redirect_stderr(io.StringIO()):
+            job.setenv(WARNINGS_VARIABLE, str(folder / "warnings.jsonl"))
+            say(Routine(f"{name}: rank 0 took 100 steps"))
+            if name == "ADPSGD":
+                say(f"it shares nothing, as seed {seed} shows")
 
     monkeypatch.setattr(Jobs, "_launch", launch)
     monkeypatch.setattr("offbeat.report.html.write_report", lambda *args, **kwargs: None)
@@ -238,6 +243,8 @@ def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(tmp_path,
     assert run.metrics[0].loss == pytest.approx(sum(9 / 4**step for step in range(10)) / 10)
     assert pd.read_csv("out/summary.csv")["weight"][0] == pytest.approx(3, abs=1e-4)
     (job,) = project.parent.glob("out/jobs/*/out")
+    assert "offbeat: training with" in job.with_name("output.txt").read_text()
+    assert not job.with_name("warnings.jsonl").exists()
     assert {path.name for path in job.rglob("*")} == {"checkpoint", "data", "model"}
     assert (project / "model").read_text() == "mine"
     assert {path.name for path in project.parent.iterdir()} == {"data", "train.py", "out"}

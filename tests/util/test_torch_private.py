@@ -10,7 +10,7 @@ from torch import nn
 
 import offbeat
 from offbeat.methods import LocalSGD
-from offbeat.tensors.conv_pool import _are_plain
+from offbeat.tensors.conv_pool import are_plain
 from offbeat.util import torch_private
 from offbeat.util.private_names import Library, MissingName
 from offbeat.util.torch_private import TORCH
@@ -52,7 +52,7 @@ def test_distribute_fails_at_start_if_a_required_private_name_is_missing(monkeyp
 def test_missing_private_name_disables_fast_path_or_raises_clear_error(monkeypatch):
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)
     assert not torch_private.has_step_hooks(optimizer)
-    assert _are_plain(torch.ones(1))
+    assert are_plain(torch.ones(1))
     monkeypatch.delattr("torch._C._is_tracing")
     monkeypatch.delattr("torch.distributed.utils._to_kwargs")
     monkeypatch.delattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks")

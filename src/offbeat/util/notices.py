@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import json
+import os
 import sys
 import threading
 from collections.abc import Callable, Collection, Generator
@@ -10,6 +12,12 @@ from contextlib import contextmanager, suppress
 
 NOTICE_SECONDS = 10.0
 """Seconds before the first reminder during a wait, and between reminders."""
+WARNINGS_VARIABLE = "OFFBEAT_WARNINGS_FILE"
+"""Names the file in which `compare --script` collects a job's warnings, as JSON lines."""
+
+
+class Routine(str):
+    """A message of a healthy job, such as its progress. Any other message is a warning."""
 
 
 def say(text: str) -> None:
@@ -17,6 +25,9 @@ def say(text: str) -> None:
     with suppress(OSError):
         # Use a single write, so that the output of several ranks does not interleave.
         print(f"offbeat: {text}\n", end="", file=sys.stderr, flush=True)
+        if not isinstance(text, Routine) and (path := os.environ.get(WARNINGS_VARIABLE)):
+            with open(path, "a", encoding="utf-8") as file:
+                file.write(f"{json.dumps(text)}\n")
 
 
 def format_numbered(unit: str, numbers: Collection[int]) -> str:

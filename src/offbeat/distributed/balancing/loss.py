@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from ...util.notices import Routine
 from .settings import Balance, CannotBalance
 from .terms import Kind, Term, classify
 
@@ -67,8 +68,8 @@ def describe(kind: Kind, settings: Balance) -> str:
             "by its number of samples, while DDP counts all ranks equally"
         )
     if kind is Kind.UNKNOWN:
-        return (
+        return Routine(
             "balancing batches, which assumes that the loss is a mean over the batch; if it is a "
             f"sum, {settings.summed_loss_advice}"
         )
-    return f"balancing batches for a loss that is a {kind.name.lower()} over the samples"
+    return Routine(f"balancing batches for a loss that is a {kind.name.lower()} over the samples")

@@ -38,7 +38,7 @@ from ...experiments.scripts import (
 )
 from ...loggers import SubprocessLogger, open_logger
 from ...textio.csv_output import write_rows
-from ...util.notices import say
+from ...util.notices import Routine, say
 from ..output import ErrorGuard, Output, watch_output
 from .coordinates import Alignment
 from .reports import Report, Totals
@@ -141,7 +141,7 @@ class RunDirectory:
             with suppress(Exception) if self._error_guard.has_failed else self._log_guard:
                 logger.close()
         if run.metrics and not (self._error_guard.has_failed or self._log_guard.has_failed):
-            say(f"recorded the job; see `offbeat report {self._folder}`")
+            say(Routine(f"recorded the job; see `offbeat report {self._folder}`"))
 
     def _note(self, text: str) -> None:
         if text not in self.history.run.notes:

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from ...core.method import Method
 from ...runtime.rendezvous.torchrun import Rank
-from ...util.notices import say
+from ...util.notices import Routine, say
 from ..output import ErrorGuard, Output
 from ..sharing.loop import OPEN_LOOPS
 from ..sharing.speeds import is_sharing_requested
@@ -326,7 +326,7 @@ class Collector:
                 self._directory.update(now, absent, self._status.verdict())
             line = self._status.line(now)
         if line is not None:
-            say(line)
+            say(Routine(line))
 
     def _take_reports(self, now: float) -> None:
         for worker, mailbox in enumerate(self._mailboxes):
@@ -348,6 +348,6 @@ class Collector:
                     self._take_reports(now)
             if error is None and any(totals.steps for totals in self._status.totals):
                 for line in self._status.summary():
-                    say(f"{self._name}: {line}")
+                    say(Routine(f"{self._name}: {line}"))
             if self._directory is not None:
                 self._directory.finish(error, self._status.totals, self._status.verdict())

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from ...util.errors import RunError
-from ...util.notices import NOTICE_SECONDS, say
+from ...util.notices import NOTICE_SECONDS, Routine, say
 
 
 class Wait:
@@ -40,6 +40,6 @@ class Wait:
                     f"{details()}; if the other ranks are just slow, pass a longer timeout to "
                     "distribute()"
                 )
-            say(f"{self._who} has waited {waited:.0f} s for {what}")
+            say(Routine(f"{self._who} has waited {waited:.0f} s for {what}"))
             self._notice = 2 * waited
         return min(self._timeout, self._notice) - waited

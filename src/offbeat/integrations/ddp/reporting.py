@@ -23,7 +23,7 @@ from ...methods.capabilities import untuned_note
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.files import atomic_write
 from ...util.labels import label
-from ...util.notices import say
+from ...util.notices import Routine, say
 from ...util.torch_private import unwrap_compiled
 from .environment import Settings
 from .failures import describe_lost_rank
@@ -61,7 +61,7 @@ class Reporter:
         is_first_on_other_machine = not self._is_rank_zero and os.environ.get("LOCAL_RANK") == "0"
         if self._remote_rank is None and is_first_on_other_machine:
             self._remote_rank = dist.get_rank()
-            say(f"rank {self._remote_rank} has joined the job; rank 0 prints the progress")
+            say(Routine(f"rank {self._remote_rank} has joined the job; rank 0 prints the progress"))
         for module in modules:
             if module not in self._model_numbers:
                 self._model_numbers[module] = next(self._model_counter)
@@ -72,22 +72,23 @@ class Reporter:
             if ranks_per_worker == 1
             else f"worker{plural} of {ranks_per_worker} ranks"
         )
-        self.say_once(f"training with {self.name} on {size} {unit}")
+        self.say_once(Routine(f"training with {self.name} on {size} {unit}"))
         if note := untuned_note(self._method):
             self.say_once(note)
         if size == 1 or self._method.replicated:
             return
         if is_framework_training():
-            self.say_once(
+            text = (
                 "the model that the script evaluates and saves during training is one worker's; "
                 "the final model is the consensus of all ranks"
             )
         else:
-            self.say_once(
+            text = (
                 "the model that the script evaluates and saves on rank 0 is one worker's, not the "
                 "consensus of all ranks; "
                 + (f"that goes to {self._path}" if self._path else "use --save-consensus for that")
             )
+        self.say_once(Routine(text))
 
     def follow(
         self, optimizer: Optimizer, job: Rank, worker: int, workers: int, has_resumed: bool
@@ -142,7 +143,7 @@ class Reporter:
     def finished(self) -> None:
         """Report the end of a successful script, and warn if it trained no DDP model."""
         if self._remote_rank is not None:
-            say(f"rank {self._remote_rank} has finished training")
+            say(Routine(f"rank {self._remote_rank} has finished training"))
             self._remote_rank = None
         if self._has_trained_nothing:
             # Warn only in the first call. In a later one, without a process group, all ranks would.

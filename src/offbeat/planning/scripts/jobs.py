@@ -28,17 +28,13 @@ from ...experiments.scripts import RESUMED_NOTE
 from ...util.files import atomic_write
 from ...util.formats import format_entry, pop_format_version
 from ...util.labels import file_name
+from ...util.notices import WARNINGS_VARIABLE
 from ..results import BALANCED_SUFFIX
 from .workspace import absolute_parent_path, working_copy
 
 MANIFEST = "script.json"
 """The file that records a comparison's settings, so that resuming with other ones is an error."""
-_ROUTINE = re.compile(
-    r"training with |the model that the script evaluates |balancing batches |recorded the job"
-    r"|step [\d,]+\b|\w+: (rank|worker|no|batch sizes) "
-    r"|rank \d+ (has (waited|joined|finished)|took) |the outer settings of "
-)
-"""Matches the start of a job's routine log messages, which are not warnings."""
+_WARNINGS = "warnings.jsonl"
 _WARM_START = "it starts near another job's final loss; if it loads checkpoints, put them in {out}"
 
 
@@ -63,10 +59,9 @@ def final_value(run: Run, metric: str = "loss") -> float:
     return next((value for value in values if metric == "loss" or not math.isnan(value)), math.nan)
 
 
-def _warnings(log: Path) -> dict[str, str]:
-    """Return offbeat's warnings in a log, keyed without their numbers to merge repetitions."""
-    output = log.read_text(errors="replace") if log.exists() else ""
-    texts = (text for text in re.findall("offbeat: (.*)", output) if not _ROUTINE.match(text))
+def _warnings(path: Path) -> dict[str, str]:
+    """Return a job's warnings, keyed without their numbers to merge repetitions."""
+    texts = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
     return {re.sub(r"[\d.,]+", "", text): text for text in texts}
 
 
@@ -161,7 +156,7 @@ class Jobs:
             )
         (folder / "finished").touch()
         run.metrics = smooth_losses(run.metrics)
-        self.warnings.setdefault(method, {}).update(_warnings(folder / "output.txt"))
+        self.warnings.setdefault(method, {}).update(_warnings(folder / _WARNINGS))
         if self._starts_warm(run):
             self.warnings[method][_WARM_START] = _WARM_START
         self.finished.append(run)
@@ -194,7 +189,8 @@ class Jobs:
                 words = [absolute_parent_path(word) for word in words]
             command = [sys.executable, "-m", "offbeat", "launch", *options, *words]
             output = stack.enter_context(log.open("w"))
-            process = subprocess.Popen(command, cwd=cwd, stdout=output, stderr=output)
+            env = os.environ | {WARNINGS_VARIABLE: str(folder / _WARNINGS)}
+            process = subprocess.Popen(command, cwd=cwd, env=env, stdout=output, stderr=output)
             stack.enter_context(process)
             stack.callback(process.terminate)  # Unlike a kill, this also ends the ranks.
             process.wait()
