@@ -169,6 +169,19 @@ def test_thread_count_does_not_affect_the_result(monkeypatch):
     assert fingerprint(ReplicaSimulation(experiments).run_all()[0]) == fingerprint(healthy)
 
 
+def test_another_worker_may_step_between_a_forward_and_its_backward_pass(monkeypatch):
+    monkeypatch.setattr(gradients, "BATCH_BYTES", 1)
+    simulation = ReplicaSimulation(cells(rates=(0.1, 0.2), problem=IMAGES, evaluator="pool"))
+    backward = gradients.gradients
+
+    def interrupted(loss, parameters):
+        torch.autograd.graph.increment_version(simulation.matrix)
+        return backward(loss, parameters)
+
+    monkeypatch.setattr(gradients, "gradients", interrupted)
+    assert [run.stop for run in simulation.run_all()] == ["samples", "samples"]
+
+
 def test_each_replica_diverges_at_its_own_time():
     runs = assert_replicas_match(cells(rates=(1e200, 0.05, 1e60, 50.0), problem=Quadratic()))
     assert [run.stop for run in runs] == ["error", "samples", "error", "error"]

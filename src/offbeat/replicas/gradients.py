@@ -92,7 +92,9 @@ class ReplicaEvaluator(Evaluator):
         """Compute several jobs at once. Parameters have shape (jobs, running replicas, ...)."""
         count, layout = len(jobs), self._stack.layout
         snapshots = torch.stack([j.snapshot for j in jobs]) if count > 1 else jobs[0].snapshot[None]
-        parts = snapshots.split_with_sizes(layout.sizes, dim=1)
+        # A snapshot may be a row of all workers' matrix. With `data`, autograd does not take an
+        # update of another row for a modification of this one.
+        parts = snapshots.data.split_with_sizes(layout.sizes, dim=1)
         tensors = [p.view(count, *shape) for p, shape in zip(parts, layout.shapes, strict=True)]
         selected = None
         if len(running) < self._stack.replicas:
