@@ -114,7 +114,7 @@ def wide():
 def test_evaluation_batches_shrink_as_the_activations_grow():
     for data in PAIRS, Doubled(X, Y), Split(X, Y):
         assert evaluation_size(experiment(data)) == 512
-        assert evaluation_size(experiment(data, wide)) == 32
+        assert evaluation_size(experiment(data, wide)) == 128
 
 
 def rare_recall(outputs, targets):

@@ -17,10 +17,12 @@ from ...problems import DatasetSplit, Problem, Samples, Split, call_model
 from ...problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
 from .thread_checks import is_compiled
 
-ACTIVATION_BYTES = 2 << 20
+ACTIVATION_BYTES = 8 << 20
 """The size that the largest tensor of a forward pass should have."""
-MIN_BATCH = 16
+MIN_BATCH = 64
 """Smaller batches would use each weight too rarely to repay loading it."""
+CHECKED_BATCH = 16
+"""The size of the batches that test whether the metrics depend on the size."""
 TOLERANCE = 1e-5
 """The relative change of a metric that counts as rounding."""
 
@@ -67,7 +69,7 @@ def _ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples) -
     for parameter in module.parameters():
         if parameter.requires_grad and not parameter.any():
             parameter.normal_(std=0.1)  # A last layer of zeros would hide any dependence.
-    size = min(problem.batch_size, MIN_BATCH)
+    size = min(problem.batch_size, CHECKED_BATCH)
     few = samples.sample(3 * size)
     whole, parts = (mean_metrics(problem, module, few, each) for each in (3 * size, size))
     # A dataset's metrics are means over its batches. Others than these may agree by chance, as the

@@ -18,7 +18,17 @@ from torch import Tensor, nn
 from ...core.method import Holder
 from ...core.node import LocalData, Node, Runtime, Shard, SharedParameters, mean_recorded
 from ...core.suspensions import GradientRequest
-from ...problems import IID, Batches, ByGroup, Partition, Split, StreamSplit, shard, top_up
+from ...problems import (
+    IID,
+    Batches,
+    ByGroup,
+    Partition,
+    Split,
+    StreamSplit,
+    Supervised,
+    shard,
+    top_up,
+)
 from ...problems.batch import Batch
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
@@ -334,7 +344,9 @@ class ExperimentSetup:
             raise ValueError(f"evaluator vmap cannot be used: {untraceable}; use serial or auto")
         if name == "auto":
             # Choose by the model's layers, and then adjust for its data, behavior and size.
-            name = choose_evaluator(self.module, len(self.workers), draws=draws)
+            kind, workers = type(self.problem), len(self.workers)
+            is_built_in = kind.__module__.startswith("offbeat.") and kind is not Supervised
+            name = choose_evaluator(self.module, workers, draws=draws, is_built_in=is_built_in)
             if name == "serial" or not is_one_tensor or (name == "vmap" and untraceable):
                 name = "pool" if self._pool_replaces_serial else "serial"
             if name == "pool" and self._is_too_large_for_pool:

@@ -328,6 +328,10 @@ class PoolEvaluator(Evaluator):
 
 SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
 """Layers that `vmap` cannot batch, and loops over instead."""
+MAX_BATCHED_PARAMETERS = 64_000
+"""On CPU, batching larger models costs more in memory traffic than it saves in overhead."""
+MAX_BATCHED_BUILT_IN = 200_000
+"""The limit for the built-in problems, which keep the backend of their published results."""
 
 
 def has_sparse_gradients(module: nn.Module) -> bool:
@@ -353,7 +357,7 @@ def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool
 
 
 def choose_evaluator(
-    module: nn.Module, jobs_in_flight: int, *, draws: bool = False
+    module: nn.Module, jobs_in_flight: int, *, draws: bool = False, is_built_in: bool = False
 ) -> EvaluatorName:
     """Select a gradient backend from the module and the number of concurrent gradients.
 
@@ -368,5 +372,6 @@ def choose_evaluator(
     if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
         return "pool" if on_cpu else "serial"
     convolutional = any(isinstance(m, Convolution) for m in layers)
-    large = sum(p.numel() for p in module.parameters()) > 200_000
+    limit = MAX_BATCHED_BUILT_IN if is_built_in else MAX_BATCHED_PARAMETERS
+    large = sum(p.numel() for p in module.parameters()) > limit
     return "pool" if on_cpu and (convolutional or large) else "vmap"
