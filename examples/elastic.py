@@ -27,8 +27,9 @@ model = nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.steps)
 
+method = DiLoCo(outer_lr=1.0, outer_momentum=0.7, min_workers=args.min_workers)
 try:
-    optimizer = offbeat.distribute(model, optimizer, method=DiLoCo(min_workers=args.min_workers))
+    optimizer = offbeat.distribute(model, optimizer, method=method)
 except offbeat.TrainingFinished:
     sys.exit(0)  # the other ranks finished while this one was restarting
 

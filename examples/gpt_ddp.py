@@ -1,7 +1,7 @@
 """A character-level GPT for plain DistributedDataParallel. It does not import offbeat.
 
 torchrun --nproc-per-node 2 examples/gpt_ddp.py --text input.txt
-offbeat launch --nproc-per-node 2 --method DiLoCo examples/gpt_ddp.py --text input.txt
+offbeat launch --nproc-per-node 2 --method LocalSGD examples/gpt_ddp.py --text input.txt
 
 With --checkpoint, rank 0 saves at each evaluation, and a later run with more --steps resumes.
 """

@@ -61,7 +61,7 @@ def main() -> None:
         arguments,
         train_dataset=data[:-held_out],
         eval_dataset=data[-held_out:],
-        method=DiLoCo(local_steps=options.local_steps),
+        method=DiLoCo(local_steps=options.local_steps, outer_lr=1.0, outer_momentum=0.7),
     )
     before = trainer.evaluate()["eval_loss"]
     trainer.train(resume_from_checkpoint=options.resume)
