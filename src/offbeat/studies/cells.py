@@ -126,7 +126,13 @@ class Planner:
         layers.append(self._only_settings(name, tuned))
         if trial is not None:
             layers += [part.tune.settings, runner.validation]
-        overrides = self._only_settings(name, study.overrides)
+        # An axis keeps its own value of a setting; see `validation._check_overrides`.
+        by_axis = {canonical_name(key) for layer in point_layers[1:] for key in layer}
+        overrides = {
+            key: value
+            for key, value in self._only_settings(name, study.overrides).items()
+            if canonical_name(key) not in by_axis
+        }
         variables = self._variables(seed, point_layers, reused | point | tuned)
         settings, dependent = self._merge_layers([*layers, overrides], variables, [*point, *tuned])
         # These settings depend on the point or on tuning.

@@ -15,6 +15,7 @@ from jinja2.sandbox import SandboxedEnvironment
 from .schema import StudyError, unknown
 
 _PLACEHOLDER = re.compile(r"\{\{(.+?)\}\}")
+_VARIABLE = re.compile(r"\{\{\s*(\w+)\s*\}\}")
 _JINJA = SandboxedEnvironment(undefined=StrictUndefined)
 
 
@@ -55,6 +56,12 @@ def _compile(expression: str) -> tuple[Callable[..., Any], set[str]]:
 def names_in(expression: str) -> set[str]:
     """Return the variables and functions that an expression needs."""
     return _compile(expression)[1]
+
+
+def variable_of(template: object) -> str:
+    """Return the name in a setting that is just `{{ name }}`, or "" for any other value."""
+    match = _VARIABLE.fullmatch(template) if isinstance(template, str) else None
+    return match[1] if match else ""
 
 
 def evaluate(expression: str, lookup: Callable[[str], Any]) -> Any:

@@ -9,7 +9,7 @@ from ..grid.search import FIRST_TUNING_SEED
 from ..util.userfile import unload_edited_modules
 from .cells import Cell, Planner, canonical_name
 from .claims import comparisons
-from .expressions import names_in, substitute
+from .expressions import names_in, substitute, variable_of
 from .grid import NoMatch, describe_point, require_axis, select, select_one, short_name
 from .runners import runner_named
 from .schema import Settings, Study, StudyError, unknown
@@ -125,9 +125,14 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
 
 
 def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
-    """Reject overriding a setting that an axis sets, or that uses a variable that varies."""
+    """Reject overriding a setting that an axis sets, or that uses a variable that varies.
+
+    An override that sets a variable is allowed, as an axis can derive its values from that.
+    """
     planner = Planner(study)
     for key in study.overrides:
+        if variable_of(study.settings.get(canonical_name(key))) in study.variables:
+            continue
         set_by_axis, variables = False, set[str]()
         for cell in cells:
             for depth, layer in enumerate([study.settings, *planner.layers(name, cell.point)]):

@@ -7,16 +7,15 @@ that of the study, a part, an arm or a labelled axis value.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator
 from typing import Any
 
 from ..cells import canonical_name, mapping_in
+from ..expressions import variable_of
 from ..grid import short_name
 from ..runners import runner_named
 from ..schema import Settings, Study, StudyError, unknown
 
-_VARIABLE = re.compile(r"\{\{\s*(\w+)\s*\}\}")
 _LIMITS = {"budget.samples", "budget.epochs", "budget.seconds"}
 
 
@@ -76,9 +75,9 @@ def _add_implied_variables(
     """Add to `chosen` each variable that is the whole value, `{{ name }}`, of an overridden key."""
     for layer in _shared_layers(study):
         for key, template in layer.items():
-            match = _VARIABLE.fullmatch(template) if isinstance(template, str) else None
-            if match and match[1] in defaults and canonical_name(key) in overrides:
-                name, override = match[1], overrides[canonical_name(key)]
+            name = variable_of(template)
+            if name in defaults and canonical_name(key) in overrides:
+                override = overrides[canonical_name(key)]
                 if override in (None, "null"):
                     continue
                 value = _parse_value(name, override, defaults[name])
