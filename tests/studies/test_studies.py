@@ -10,9 +10,11 @@ from offbeat.experiments.runs import load_run
 from offbeat.grid.executor import Execution
 from offbeat.grid.search import run_searches
 from offbeat.studies import StudyError, Verdict, check_study, load_study, run_study, study_names
+from offbeat.studies.cells import Planner
 from offbeat.studies.schema import Tuning
 from offbeat.studies.store import open_store
 from offbeat.studies.tuning import Search
+from offbeat.studies.validation import example_cells
 from tests.docs.pages import ROOT
 
 STUDY = """
@@ -234,3 +236,13 @@ def test_documented_example_is_valid(write):
     page = (ROOT / "docs/reference/studies.md").read_text(encoding="utf-8")
     text = "".join(re.findall(r"```yaml\n(.*?)```", page, re.DOTALL))
     assert check_study(load_study(write(text))) == {"main": (6, 12)}
+
+
+def test_arms_derive_their_workers_from_an_override_that_sets_a_variable():
+    planner = Planner(load_study("stragglers", overrides={"workers": 8}))
+    workers = {
+        cell.point["arm"]: cell.settings["workers"] for cell in example_cells(planner, "main")
+    }
+    assert workers["All-reduce"] == 8
+    assert workers["Fast workers only"] == 7
+    assert workers["One worker"] == 1
