@@ -5,8 +5,9 @@ description: >-
   one worker with twice the steps.
 notes:
   - >-
-    Every arm tunes its learning rate with full-length trials on one seed. The outer settings of DiLoCo, Streaming DiLoCo
-    and SparseLoCo are fixed. They were tuned for the same model and budget{% if built_in %} on Tiny Shakespeare, which
+    Every arm tunes its learning rate with full-length trials on one seed, and Streaming DiLoCo also its mixing weight. The
+    outer settings of DiLoCo, Streaming DiLoCo and SparseLoCo are fixed. They were tuned for the same model and
+    budget{% if built_in %} on Tiny Shakespeare, which
     that budget repeats about 12 times{% else %}
     of the built-in problem{% endif %}.
   - >-
@@ -84,20 +85,22 @@ parts:
     title: Loss after the same number of steps
     settings:
       optimizer: &inner "{{ Muon if inner == 'Muon' else AdamW }}"
-    arms: &arms
-      All-reduce: {method: AllReduceSGD}
-      Local SGD: {method: LocalSGD, method.local_steps: &period "{{ local_steps }}"}
-      DiLoCo:
+    arms:
+      All-reduce: &all_reduce {method: AllReduceSGD}
+      Local SGD: &local {method: LocalSGD, method.local_steps: &period "{{ local_steps }}"}
+      DiLoCo: &diloco
         method: DiLoCo(outer_momentum=0.7)
         method.outer_lr: "{{ 0.8 if inner == 'Muon' else 1.0 }}"
         method.local_steps: *period
         method.outer_warmup: &warmup "{{ outer_warmup }}"
-      Default DiLoCo: {method: DiLoCo, method.local_steps: *period}
+      Default DiLoCo: &default {method: DiLoCo, method.local_steps: *period}
       Streaming DiLoCo:
-        method: StreamingDiLoCo(fragments=4, overlap=1, compressor=E3M0, reduce_scatter=true, outer_lr=0.8, outer_momentum=0.8)
-        method.local_steps: *period
-        method.outer_warmup: *warmup
-      SparseLoCo:
+        <<: &streaming
+          method: StreamingDiLoCo(fragments=4, overlap=1, compressor=E3M0, reduce_scatter=true, outer_lr=0.8, outer_momentum=0.8)
+          method.local_steps: *period
+          method.outer_warmup: *warmup
+        tune: {method.mixing: {smoke: [0.0], default: [0.0, 0.1, 0.25, 0.5, 0.75]}}
+      SparseLoCo: &sparse
         method: SparseLoCo(outer_lr=1.0, error_decay=0.9)
         method.local_steps: *period
         method.outer_warmup: *warmup
@@ -169,7 +172,7 @@ parts:
       cluster.bandwidth: "{{ gbits * 125e6 }}"
       cluster.parameters: 150M
       cluster.backward: 0.67
-    arms: *arms
+    arms: {All-reduce: *all_reduce, Local SGD: *local, DiLoCo: *diloco, Default DiLoCo: *default, Streaming DiLoCo: *streaming, SparseLoCo: *sparse}
     over:
       gbits: [0.1, 1, 25]
     measures:
