@@ -177,10 +177,11 @@ figures:
     y: [normalized, eigenvalue, ball, sensitivity, parameter_norm, accuracy]
   coordinates:
     title: How fast the gradient changes per standardized coordinate
-    kind: bar
+    kind: paired
     of: {part: coordinates}
     x: arm
     y: [first, last, largest]
+    log: y
   staleness:
     title: The effect of staleness alone
     caption: One worker is serial SGD.
@@ -189,10 +190,10 @@ figures:
     y: [eigenvalue, normalized, accuracy]
   rates:
     smoke: omit
-    default: {title: Sharpness against the learning rate, of: {part: rates}, x: lr, y: [eigenvalue, stability, normalized, sensitivity], log: x}
+    default: {title: Sharpness against the learning rate, of: {part: rates}, x: lr, y: [eigenvalue, stability, normalized], log: x}
   adaptive:
     smoke: omit
-    default: {title: Adam and AdaGrad by learning rate, of: {part: adaptive}, x: lr, y: [eigenvalue, normalized, sensitivity], log: x}
+    default: {title: Adam and AdaGrad by learning rate, of: {part: adaptive}, x: lr, y: [eigenvalue, normalized], log: x}
   isotropy:
     smoke: omit
     default: {title: Where a mean over a ball is valid, of: {part: isotropy}, x: condition, y: top_ratio, log: x}
