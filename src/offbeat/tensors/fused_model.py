@@ -82,6 +82,7 @@ def worth_deferring(model: nn.Module, run: Callable[[nn.Module], Any]) -> list[s
 
 
 def _defer(conv: nn.Module, usage: Usage, *, adapts: bool) -> None:
+    assert isinstance(conv, nn.Conv2d)
     replace(conv, "forward", partial(_forward, conv, usage, adapts), "Defer the convolution")
     replace(conv, "__prepare_scriptable__", partial(_restore, conv), "Undo that for TorchScript")
 
