@@ -3,7 +3,8 @@
 torchrun --nproc-per-node 4 examples/digits_ddp.py
 offbeat launch --nproc-per-node 4 --balance-batches examples/digits_ddp.py
 
-It sleeps for each sample to imitate a larger model, and the last rank is four times slower.
+It sleeps for each sample to imitate a larger model, and half of the ranks are twice as slow.
+Leaving those out gains nothing, as `torchrun --nproc-per-node 2` with `--slowdown 1` shows.
 """
 
 import argparse
@@ -21,11 +22,12 @@ parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
 parser.add_argument("--epochs", type=int, default=10)
 parser.add_argument("--lr", type=float, default=3e-3)
 parser.add_argument("--step-seconds", type=float, default=0.025, help="of the fast ranks")
+parser.add_argument("--slowdown", type=float, default=2, help="of the second half of the ranks")
 args = parser.parse_args()
 
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
-step_seconds = args.step_seconds * (4 if rank == size - 1 else 1)
+step_seconds = args.step_seconds * (args.slowdown if rank >= size // 2 else 1)
 
 torch.manual_seed(0)
 images, labels = load_digits(return_X_y=True)

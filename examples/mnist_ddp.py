@@ -3,7 +3,7 @@
 torchrun --nproc-per-node 4 examples/mnist_ddp.py --data-dir mnist
 offbeat launch --nproc-per-node 4 --balance-batches examples/mnist_ddp.py --data-dir mnist
 
-Add `--step-seconds 0.05 0.05 0.05 0.2` to imitate a cluster with one slow machine, which balanced
+Add `--step-seconds 0.05 0.05 0.1 0.1` to imitate a cluster with two slower machines, which balanced
 batches help. With `--step-seconds 0.05 0.05 0.05 0.05 --stall-seconds 0.5`, equal machines stall
 at random; for those, launch with `--method AsyncSGD --share-batches`.
 """

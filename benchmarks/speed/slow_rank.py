@@ -2,9 +2,13 @@
 
     python -m benchmarks.speed.slow_rank --data-dir mnist
 
-It trains examples/mnist_ddp.py in three settings. In `slow`, one of four ranks is four times
-slower, and in `stalls`, four equal ranks stall at random. Both sleep for each sample, so that four
-ranks fit on two cores. `busy` does not sleep: one of two ranks shares its core with a busy process.
+It trains examples/mnist_ddp.py in four settings. In `half`, two of four ranks are twice as slow. In
+`slow`, one of four is four times slower, and in `stalls`, four equal ranks stall at random. These
+sleep for each sample, so that four ranks fit on two cores. `busy` does not sleep: one of two ranks
+shares its core with a busy process.
+
+The baselines are DDP on all ranks, and DDP on the fast ranks alone with the same batch size per
+rank. With stalls, the latter is a single rank, which waits for no other.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ import torch
 import torch.nn.functional as F
 
 import offbeat
-from benchmarks.common import options
+from benchmarks.common import mnist, options
 from offbeat import methods
 from offbeat.cluster import Stalling
 from offbeat.problems import Supervised
@@ -35,24 +39,39 @@ from offbeat.schedule import Cosine
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "mnist_ddp.py"
 EPOCHS = 2
-DDP, BALANCED, SHARED = "DDP", "Balanced DDP", "Shared AsyncSGD"
-JOBS = {DDP: (), BALANCED: ("--balance-batches",), SHARED: ("--method=AsyncSGD", "--share-batches")}
+DDP, FAST, BALANCED, SHARED = "DDP", "DDP on the fast ranks", "Balanced DDP", "Shared AsyncSGD"
+JOBS = {
+    DDP: (),
+    FAST: (),
+    BALANCED: ("--balance-batches",),
+    SHARED: ("--method=AsyncSGD", "--share-batches"),
+}
 """The options of `offbeat launch`. Without any, the script runs on its own."""
 
 
 @dataclass(frozen=True)
 class Setting:
-    """Each rank's seconds per full batch, or None for no sleep, and the length of a stall."""
+    """A cluster, whose first `fast` ranks are those that the job `FAST` uses.
+
+    Args:
+        seconds: each rank's seconds per full batch, or None for no sleep.
+        stall: the length of a stall in seconds.
+    """
 
     seconds: Sequence[float] | None
+    fast: int
     stall: float = 0.0
     jobs: Sequence[str] = tuple(JOBS)
 
+    def ranks(self, job: str) -> int:
+        return self.fast if job == FAST else len(self.seconds) if self.seconds else 2
+
 
 SETTINGS = {
-    "slow": Setting((0.05, 0.05, 0.05, 0.2)),
-    "stalls": Setting((0.05, 0.05, 0.05, 0.05), stall=0.5),
-    "busy": Setting(None, jobs=(DDP, BALANCED)),
+    "half": Setting((0.05, 0.05, 0.1, 0.1), fast=2),
+    "slow": Setting((0.05, 0.05, 0.05, 0.2), fast=3),
+    "stalls": Setting((0.05, 0.05, 0.05, 0.05), fast=1, stall=0.5),
+    "busy": Setting(None, fast=1, jobs=(DDP, FAST, BALANCED)),
 }
 
 
@@ -65,7 +84,7 @@ def measured(job: str, setting: Setting, folder: Path, limit: int, seed: int) ->
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         variables = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
-    size, cores = len(setting.seconds or "01"), sorted(os.sched_getaffinity(0))
+    size, cores = setting.ranks(job), sorted(os.sched_getaffinity(0))
     variables |= {"WORLD_SIZE": str(size), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     with contextlib.ExitStack() as stack:
         log = stack.enter_context(tempfile.TemporaryFile("w+"))
@@ -105,7 +124,7 @@ def simulated(job: str, setting: Setting, folder: Path, limit: int, seed: int) -
         batch_size=script["BATCH_SIZE"],
     )
     chance, computes = script["STALL_PROBABILITY"], {}
-    for rank, seconds in enumerate(setting.seconds):
+    for rank, seconds in enumerate(setting.seconds[: setting.ranks(job)]):
         mean, factor = seconds + chance * setting.stall, 1 + setting.stall / seconds
         computes[rank] = Stalling(seconds=mean, sigma=0, probability=chance, factor=factor)
     run = offbeat.simulate(
@@ -138,7 +157,7 @@ def row(setting: str, job: str, runs: dict[str, list[list[float]]], ddp: list[li
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = options.parser(__doc__)
-    parser.add_argument("--data-dir", type=Path, required=True, help="has MNIST's four .gz files")
+    parser.add_argument("--data-dir", type=Path, required=True, help=mnist.HELP)
     parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))
     asked = parser.parse_args(arguments)
     limit, seeds = (1024, range(1)) if asked.quick else (60_000, range(3))
