@@ -80,6 +80,7 @@ def test_example_config_builds_an_experiment(example: Path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if runnable(text)])
+@pytest.mark.timeout(600)  # A page can have a dozen commands that train.
 def test_every_command_runs(page: str, workplace: Path):
     save_files(PAGES[page])
     for command in runnable(PAGES[page]):

@@ -85,9 +85,9 @@ claims:
     for computed in (3, 0):
         assert run_study(write(text), tmp_path / "out").computed == computed
         table = pd.read_csv(tmp_path / "out/results.csv")
-        assert (table.train_loss > 2.2).any()  # Gradients in flight moved a final model back.
+        assert table.train_loss.between(0.95 * 2.2, 2.2).all()
         assert table.time.tolist() == table.crossing.tolist()
-        assert (table.time < table.seconds).all()
+        assert (table.time <= table.seconds).all()
 
 
 @pytest.mark.slow

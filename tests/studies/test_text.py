@@ -20,6 +20,7 @@ COINCIDENCES = {
     "local": r"8 workers|8 channels instead of 64|64 local steps|16\u00d716",
     "one-pass": "64 units",
     "preemption": "min_workers to 2",
+    "stragglers": "one of 16 gradients",
     "regularization": "40 samples|1,000 MNIST",
     "topology": "about 4 ms",
     "transformer": "width 48",

@@ -1,5 +1,6 @@
 """A directory in which the commands of README.md and docs/ run unchanged, but faster."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -41,4 +42,7 @@ def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ConstrainedLayoutEngine, "execute", lambda self, figure: None)
     # Use one core: worker processes take seconds to start and give the same results.
     monkeypatch.setattr("os.sched_getaffinity", lambda process: {0})
+    # Several pages define a model.py. Forget that module before and after each.
+    monkeypatch.setitem(sys.modules, "model", sys)
+    del sys.modules["model"]
     monkeypatch.chdir(folder)

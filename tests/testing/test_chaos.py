@@ -274,7 +274,8 @@ def test_run_that_never_reaches_its_kill_point_passes_all_checks(whole: KilledRu
         ({"vector": torch.zeros(2410)}, ["the replay produced a different model"]),
         ({"metrics": "backwards"}, ["the loss went from "]),
         ({"experiment": experiment("AsyncSGD", 1280)}, ["40 of 80 gradients were computed"]),
-        ({"experiment": experiment("SyncSGD", 64)}, ["of 1 gradients", "the replay failed: "]),
+        # This replay fails, or gives another model if the workers happened to take turns.
+        ({"experiment": experiment("SyncSGD", 64)}, ["of 1 gradients", "the replay "]),
     ],
 )
 def test_checks_report_each_defect_of_a_finished_run(
