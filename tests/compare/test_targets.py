@@ -82,6 +82,9 @@ def test_automatic_target_is_reached_by_every_run_that_improved():
     failed = dataclasses.replace(with_losses(run, [9, 8]), error="diverged")
     assert Target.parse("loss").resolve([*runs, failed]).value == 2.001
     assert math.isnan(Target.parse("loss").resolve([failed]).value)
+    stuck, slow = with_losses(run, [9, 8.9, 8.9]), with_losses(run, [9, 8, 8])
+    assert Target.parse("loss").resolve([*runs, stuck]).value == 2.001
+    assert Target.parse("loss").resolve([*runs, slow]).value == 8
 
 
 def test_a_brief_dip_reaches_the_loss_target_only_at_the_end_of_a_successful_run():

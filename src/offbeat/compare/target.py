@@ -6,6 +6,7 @@ import dataclasses
 import decimal
 import math
 import re
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -19,6 +20,9 @@ Mode = Literal["min", "max"]
 
 DEFAULT_TARGET = 0.93
 """The accuracy to reach if no target is given."""
+
+LEAST_IMPROVEMENT = 0.1
+"""The share of the median run's improvement that a run needs to count for an automatic target."""
 
 METRIC_MODES: dict[str, Mode] = {
     "accuracy": "max",
@@ -126,19 +130,22 @@ class Target:
     def resolve(self, runs: Sequence[Run]) -> Target:
         """Return the target, replacing a NaN value with the best one that every run reaches.
 
-        Runs that failed, were interrupted or never improved do not count.
+        Runs that failed, were interrupted or barely improved do not count. Otherwise, one run that
+        learned nothing would lower the target to chance level.
         """
         if not math.isnan(self.value):
             return self
-        best_scores: list[float] = []
+        improved: list[tuple[float, float]] = []  # Each run's best score and its improvement.
         for run in runs:
             _, scores = self._scores(run)
             # Count a score only if the run holds it for as long as `first` requires.
             held_scores = list(filter(math.isfinite, sustained_scores(scores)))
             if held_scores and max(held_scores) > scores[0] and not incomplete(run):
-                best_scores.append(max(held_scores))
-        if not best_scores:
+                improved.append((max(held_scores), max(held_scores) - scores[0]))
+        if not improved:
             return self
+        least = LEAST_IMPROVEMENT * statistics.median(gain for _, gain in improved)
+        best_scores = [score for score, gain in improved if gain >= least]
         # Round down to four digits, so that the worst run still reaches the rounded target.
         round_down = decimal.Context(prec=4, rounding=decimal.ROUND_FLOOR)
         value = self.sign * float(round_down.create_decimal(str(min(best_scores))))

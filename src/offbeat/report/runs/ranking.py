@@ -31,7 +31,7 @@ from ...experiments.runs import Run
 from .sources import NamedRun, Sources, named_runs
 
 CHOSEN_TARGET_NOTE = (
-    "The target is the best value that every run reaches, excluding runs that failed or never "
+    "The target is the best value that every run reaches, excluding runs that failed or barely "
     "improved."
 )
 MISSED_TARGET_NOTE = "No run reached the default target"
