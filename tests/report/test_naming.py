@@ -223,7 +223,7 @@ def test_a_sweep_shows_default_learning_rates_missed_targets_and_any_metric(caps
     assert "Untuned default learning rate: 0.001 for LAMB. Add" in said
     assert "\ntraining loss\n" in said
     rates = "Learning rate: 1 for LARS, 0.001 for LAMB."
-    assert "runs that fell short: missed the target" in said
+    assert "runs that did not end as planned: missed the target" in said
     rows = rows_of("out/sweep.csv")
     assert rows[0]["stop"] == "sample budget reached before the target"
     exhibits = saved_exhibits([Path("out")], ["parameter_norm"])

@@ -59,9 +59,9 @@ class Rows(list[Row]):
 
     @property
     def shortfall(self) -> str:
-        """A sentence that counts the runs that fell short, as by missing the target, or ""."""
+        """A sentence that counts the runs that fell short or ended off the target, or ""."""
         counts = Group(rows=self).shortfall
-        return f"The results include runs that fell short: {counts}." if counts else ""
+        return f"The results include runs that did not end as planned: {counts}." if counts else ""
 
     def to_dataframe(self, *, numeric: bool = False) -> DataFrame:
         """Return one row per cell, with the columns of sweep.csv.

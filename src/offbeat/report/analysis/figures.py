@@ -28,7 +28,8 @@ def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
     parts = [results.setup, f"Measured on the {results.settings.split} split.", results.seeds_note]
     misses = summarize_labels([results.member(name).shortfall for name in results.analyses])
-    caption = " ".join(filter(None, [*parts, misses and f"Runs that fell short: {misses}."]))
+    parts.append(misses and f"Runs that did not end as planned: {misses}.")
+    caption = " ".join(filter(None, parts))
     charts: dict[str, Chart] = {}
     for k, chart in enumerate((c for each in sections(results).values() for c in each), 1):
         name = re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60]
