@@ -260,9 +260,10 @@ def under(context):
     return run
 
 
+NEEDS_JIT = pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="TorchScript was removed")
 TRANSFORMS = {
-    "script": lambda model, x: torch.jit.script(model)(x),
-    "trace": lambda model, x: torch.jit.trace(model, x)(x),
+    "script": pytest.param(lambda model, x: torch.jit.script(model)(x), marks=NEEDS_JIT),
+    "trace": pytest.param(lambda model, x: torch.jit.trace(model, x)(x), marks=NEEDS_JIT),
     "fx": lambda model, x: torch.fx.symbolic_trace(model)(x),
     "vmap": lambda model, x: torch.vmap(model)(x[None]),
     "unbatched": lambda model, x: model(x[0]),
