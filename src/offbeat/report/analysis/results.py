@@ -30,7 +30,7 @@ from ...util.files import atomic_write
 from ...util.formats import FormatError, format_entry, pop_format_version
 
 TITLES = {
-    "loss": "loss on the sample",
+    "loss": "loss",
     "parameter_norm": "parameter norm",
     "top_eigenvalue": "top Hessian eigenvalue",
     "trace": "Hessian trace",
@@ -144,7 +144,7 @@ class Results:
             for runs in self.groups.values()
         ]
         if any(short):
-            table["did not end as planned"] = [text or "-" for text in short]
+            table["runs that fell short"] = [text or "-" for text in short]
         return table
 
     def save(self, directory: Path) -> None:
