@@ -27,9 +27,11 @@ def results(tmp_path):
 @pytest.mark.parametrize("name", study_names())
 def test_the_catalog_has_every_released_design(name):
     assert DESIGNS
-    for scale, released in (item for each in DESIGNS for item in each.get(name, {}).items()):
+    released = [each.get(name, {}) for each in DESIGNS]
+    for scale in sorted(set().union(*released)):
         study = load_study(name, scale)
-        assert released in map(_design, [study, *earlier_designs(study)]), scale
+        known = set(map(_design, [study, *earlier_designs(study)]))
+        assert {digests[scale] for digests in released if scale in digests} <= known, scale
 
 
 @pytest.mark.parametrize("name", ["communication", "hogwild", "stragglers"])
