@@ -5,8 +5,10 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from offbeat.cli import main
-from offbeat.cli.commands.doctor import EXTENSIONS
+from offbeat.cli.commands.doctor import EXTENSIONS, PRIVATE_NAMES
 from offbeat.methods import LocalSGD
 from offbeat.testing.jobs import backend_for
 from offbeat.util.torch_private import JOINABLES
@@ -22,6 +24,21 @@ class Unrepeatable(LocalSGD):
         return super().model(nodes) + 0.01 * next(RUNS)
 
 
+@pytest.fixture
+def without_optional_libraries(monkeypatch):
+    """Skip the checks of optional libraries, whose imports take most of the command's time."""
+    required = {"jsonargparse": PRIVATE_NAMES["jsonargparse"]}
+    monkeypatch.setattr("offbeat.cli.commands.doctor.PRIVATE_NAMES", required)
+
+
+@pytest.mark.slow
+def test_doctor_finds_the_private_names_of_every_installed_library(monkeypatch, capsys):
+    monkeypatch.setattr("offbeat.cli.commands.doctor.METHODS", {})
+    assert main(["doctor"]) == 0
+    assert "private names ok" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.usefixtures("without_optional_libraries")
 def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
     monkeypatch, capsys
 ):
@@ -39,6 +56,7 @@ def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
     assert "Unrepeatable: the parameters on cpu differ from the CPU's by" in output
 
 
+@pytest.mark.usefixtures("without_optional_libraries")
 def test_doctor_reports_its_launch_and_distribute_checks_and_rejects_a_single_rank(
     monkeypatch, capsys
 ):
