@@ -86,6 +86,7 @@ def experiment(data=PAIRS, model=linear, loss=F.cross_entropy, **settings):
         cluster=offbeat.Cluster(workers=4),
         optimizer=partial(torch.optim.SGD, lr=0.1),
         budget=offbeat.Budget(samples=160),
+        evaluate_every=80,
     )
 
 
