@@ -243,6 +243,7 @@ def test_baselines_leave_out_slow_machines_and_keep_the_global_batch(settings, e
         assert row.prediction.throughput == pytest.approx(4 / found[row.machines])
 
 
+@pytest.mark.slow
 def test_one_machine_is_advised_first_if_it_wins_and_fits():
     cluster = replace(HOMES, parameters="150M")
     planned = functools.partial(plan, cluster=cluster, step_seconds=0.5, utilization=None)
@@ -262,6 +263,7 @@ def test_one_machine_is_advised_first_if_it_wins_and_fits():
     assert "does not fit on one machine: 2.5 GB per GPU" in result.notes[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slowdown", "is_advised"), [(4, False), (8, True)])
 def test_leaving_out_a_machine_is_advised_if_it_is_within_five_percent(slowdown, is_advised):
     # Balanced batches take 4 / (3 + 1 / slowdown) seconds, against 4 / 3 without the machine.
