@@ -122,6 +122,8 @@ class Experiment:
         clip_norm: Clip each worker's gradient to this L2 norm.
         clip_mean: If the method averages gradients at every step, clip their mean instead, as a
             DDP script does. Other methods still clip each worker's gradient.
+        plain: Use plain PyTorch: compute one gradient at a time with the unchanged model, and
+            evaluate at the training batch size.
     """
 
     method: Method
@@ -146,6 +148,7 @@ class Experiment:
     data_version: DataVersion | None = field(default=None, metadata=OMIT_DEFAULT)
     clip_norm: float | None = field(default=None, metadata=OMIT_DEFAULT)
     clip_mean: bool = field(default=False, metadata=OMIT_DEFAULT)
+    plain: bool = field(default=False, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
         if isinstance(self.cluster, str):
@@ -175,6 +178,12 @@ class Experiment:
                 "set it to a fraction such as 0.1"
             )
         self._check_clipping()
+        object.__setattr__(self, "device", str(self.device))  # Accept a `torch.device`.
+        if self.plain and self.evaluator in ("vmap", "pool"):
+            raise ValueError(
+                f"plain computes one gradient at a time, but evaluator is {self.evaluator}; "
+                "remove one of them"
+            )
         if self.threads < 1:
             raise ValueError(f"threads is {self.threads}; it must be at least 1")
         if self.evaluate_every is not None and self.evaluate_every < 1:
