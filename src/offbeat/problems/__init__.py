@@ -10,8 +10,10 @@ from offbeat.problems.images import crop_and_flip
 from offbeat.problems.least_squares import LeastSquares
 from offbeat.problems.libsvm import LIBSVM
 from offbeat.problems.mnist import MNIST, FashionMNIST
+from offbeat.problems.objective import Objective
 from offbeat.problems.partition import (
     IID,
+    AllData,
     Batches,
     ByGroup,
     ByLabel,
@@ -58,6 +60,7 @@ __all__ = [
     "LIBSVM",
     "MNIST",
     "PROBLEMS",
+    "AllData",
     "Batches",
     "ByGroup",
     "ByLabel",
@@ -72,6 +75,7 @@ __all__ = [
     "FashionMNIST",
     "ImageFolder",
     "LeastSquares",
+    "Objective",
     "Partition",
     "Problem",
     "Samples",

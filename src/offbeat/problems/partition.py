@@ -46,6 +46,17 @@ class IID(Partition):
 
 
 @dataclass(frozen=True, kw_only=True)
+class AllData(Partition):
+    """Gives every worker all samples, which it shuffles independently of the others.
+
+    An epoch is still as many samples as the training set has, counted over all workers.
+    """
+
+    def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
+        return [torch.arange(len(targets))] * workers
+
+
+@dataclass(frozen=True, kw_only=True)
 class Dirichlet(Partition):
     """Divides each class over the workers in proportions from Dirichlet(alpha, ..., alpha).
 

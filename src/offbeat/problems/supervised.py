@@ -1,9 +1,10 @@
 """A problem made from your own model and data."""
 
 import copy
+import inspect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache, partial
 from numbers import Real
 from typing import Any
 
@@ -17,12 +18,15 @@ from offbeat.problems.datasets import Collate, as_samples
 from offbeat.problems.evaluation import as_number, device_of
 from offbeat.problems.holdout import are_class_indices, check_fraction, hold_out_indices
 from offbeat.problems.means import LossObserver
+from offbeat.problems.optimum import as_finite_tensor
 from offbeat.problems.partition import group_numbers
 from offbeat.problems.problem import Accumulator, Data, Problem
-from offbeat.problems.samples import Samples
-from offbeat.util.fields import OMIT_DEFAULT
+from offbeat.problems.samples import Samples, Split
+from offbeat.util.errors import user_code_location
+from offbeat.util.fields import OMIT_DEFAULT, OVERRIDABLE, is_overridden, overridable_argument
 
 Source = Samples | Dataset[Any] | Sequence[Any]
+Penalty = Callable[[nn.Module], Tensor]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,13 +43,17 @@ class Supervised(Problem):
         loss_function: maps (outputs, targets) to the mean loss, such as `F.cross_entropy`. By
             default the model returns its own loss: as a scalar, as `loss`, or within a tuple.
         batch_size: batch size per worker.
-        validation: the validation data, or the fraction of `train` to hold out for it.
+        validation: the validation data, or the fraction of `train` to hold out for it. With 0, all
+            samples are used for training, and tuning is not possible.
         collate_fn: merges a list of samples from a dataset into a batch, as in `DataLoader`.
         num_workers: processes that prefetch training batches from a dataset. Default: none.
         augment: maps the (inputs, targets) of each training batch to new ones.
         metrics: additional metrics by name. Each is a function from (outputs, targets) to the
             batch mean, or an object with `update(outputs, targets)` and `compute()`.
         groups: a number or string for each sample of `train`, such as its user; see `ByGroup`.
+        optimum: the parameters that minimize the training loss, as a flat tensor, an array or a
+            state dict. Runs then record `suboptimality` and `distance_to_optimum`.
+        penalty: maps the model to a scalar tensor that is added to the training loss.
 
     Raises:
         ValueError: if an argument is out of range or has an unsupported type.
@@ -62,9 +70,19 @@ class Supervised(Problem):
     augment: Callable[[Any, Any], Batch] | None = field(default=None, metadata=OMIT_DEFAULT)
     metrics: Mapping[str, Any] | None = field(default=None, hash=False, metadata=OMIT_DEFAULT)
     groups: Tensor | Sequence[Any] | None = field(default=None, metadata=OMIT_DEFAULT)
+    optimum: Any = field(default=None, metadata=OVERRIDABLE)
+    penalty: Penalty | None = field(default=None, metadata=OVERRIDABLE)
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        # `__init__` assigns every field, which a subclass's read-only property would reject.
+        for name in ("optimum", "penalty"):
+            if isinstance(own := getattr(cls, name), property):
+                setattr(cls, name, own.setter(lambda self, value: None))
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._check_overridable()
         if isinstance(self.model_factory, nn.Module):
             raise ValueError(
                 "model_factory is a model; pass a function that creates one, "
@@ -77,7 +95,8 @@ class Supervised(Problem):
         for name in ("train", "validation", "test"):
             source = getattr(self, name)
             if name == "validation" and isinstance(source, Real):
-                check_fraction(float(source))
+                if source != 0:
+                    check_fraction(float(source))
             else:
                 wrapped = as_samples(name, source, self.collate_fn, self.num_workers)
                 object.__setattr__(self, name, wrapped)
@@ -89,6 +108,28 @@ class Supervised(Problem):
                     f"metric {name!r} must be a function or have update() and compute(), "
                     f"got {type(metric).__name__}"
                 )
+
+    def _check_overridable(self) -> None:
+        """Check the arguments `optimum` and `penalty`, or uncover a subclass's own attributes."""
+        for name in (each.name for each in fields(self) if is_overridden(self, each)):
+            given = vars(self).pop(name, None)
+            # `dataclasses.replace` passes the original's bound method.
+            is_argument = given is not None and not inspect.ismethod(given)
+            if is_argument and inspect.isfunction(inspect.getattr_static(self, name)):
+                raise ValueError(
+                    f"{type(self).__name__} defines {name}(); rename it or omit the argument {name}"
+                )
+        optimum = overridable_argument(self, "optimum")
+        if optimum is not None and not isinstance(optimum, Mapping):
+            object.__setattr__(self, "optimum", as_finite_tensor("optimum", optimum))
+        penalty = overridable_argument(self, "penalty")
+        if penalty is not None and not callable(penalty):
+            raise ValueError(
+                f"penalty is {penalty!r}; pass a function of the model, such as "
+                "`lambda model: 1e-4 * model.weight.square().sum()`"
+            )
+        # A value that a subclass assigns to `penalty` later is its own, and is not applied.
+        object.__setattr__(self, "_penalty_argument", penalty)
 
     def model(self) -> nn.Module:
         return self.model_factory()
@@ -141,6 +182,26 @@ class Supervised(Problem):
         return copies
 
 
+def penalty_of(problem: Problem) -> Penalty | None:
+    """Return the function that gives the term to add to a model's training loss, if there is one.
+
+    It raises ValueError if the user's penalty fails or is not a scalar tensor.
+    """
+    penalty = getattr(problem, "_penalty_argument", None)
+    return None if penalty is None else partial(_checked_penalty, penalty)
+
+
+def _checked_penalty(penalty: Callable[[nn.Module], object], model: nn.Module) -> Tensor:
+    try:
+        value = penalty(model)
+    except Exception as error:
+        raise ValueError(f"penalty(model) failed: {error}{user_code_location(error)}") from error
+    if not isinstance(value, Tensor) or value.ndim:
+        got = f"shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+        raise ValueError(f"penalty must return a scalar tensor, got {got}")
+    return value
+
+
 def _on_device_of(outputs: Any, function: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Return `function`, or a moved copy if it is a module with tensors on another device."""
     if not isinstance(function, nn.Module):
@@ -179,5 +240,7 @@ def _make_splits(train: Samples, test: Samples, validation: float | Samples) -> 
     """Return the three splits. If `validation` is a fraction, hold it out from `train`."""
     if isinstance(validation, Samples):
         return Data(train, validation, test)
+    if validation == 0:
+        return Data(train, Split(torch.empty(0), torch.empty(0)), test)
     kept, held = hold_out_indices(train, validation)
     return Data(train.take(kept), train.take(held), test, indices=kept)
