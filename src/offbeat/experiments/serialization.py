@@ -151,6 +151,8 @@ def _serialize_fields(value: Any) -> dict[str, Any]:
         field_value = getattr(value, field.name)
         if field.metadata.get("omit_default") and field_value == field.default:
             continue
+        if isinstance(value, Experiment) and field.name == "_evaluations":
+            continue
         # Omit a default that the experiment may adapt, and the version it saves as `data_version`.
         if isinstance(field_value, Default) or (
             isinstance(value, UserData) and field.name == "_version"
