@@ -42,7 +42,7 @@ def simulate(
     evaluate_on: Literal["validation", "test"] = "test",
     evaluator: Literal["auto", "serial", "vmap", "pool"] = "auto",
     threads: int = 1,
-    device: str = "cpu",
+    device: str | torch.device = "cpu",
     evaluate_train: int | None = None,
     full_batch: bool = False,
     delay: int = 0,
@@ -50,6 +50,7 @@ def simulate(
     fuse_conv: bool = True,
     clip_norm: float | None = None,
     clip_mean: bool = False,
+    plain: bool = False,
     progress: Progress | bool | None = None,
     directory: Path | str | None = None,
     checkpoint: float | None = None,
@@ -80,6 +81,8 @@ def simulate(
         fuse_conv: On CPU, run Conv2d, ReLU and 2x2 max pooling as one faster operation.
         clip_norm: Clip each worker's gradient to this L2 norm.
         clip_mean: If the method averages gradients at every step, clip their mean instead.
+        plain: Use plain PyTorch: compute one gradient at a time with the unchanged model, and
+            evaluate at the training batch size.
         progress: True for a progress bar with the time remaining, or a callback that receives
             the metrics of each evaluation.
         directory: If given, the run is saved here.
@@ -107,7 +110,7 @@ def simulate(
         evaluate_on=evaluate_on,
         evaluator=evaluator,
         threads=threads,
-        device=device,
+        device=str(device),
         evaluate_train=evaluate_train,
         full_batch=full_batch,
         delay=delay,
@@ -115,6 +118,7 @@ def simulate(
         fuse_conv=fuse_conv,
         clip_norm=clip_norm,
         clip_mean=clip_mean,
+        plain=plain,
     )
     if optimizer is None:
         experiment = with_stable_learning_rate(experiment)
@@ -136,7 +140,7 @@ def run(
     evaluate_every: int | None = None,
     evaluate_on: Literal["validation", "test"] = "test",
     threads: int = 1,
-    device: str = "cpu",
+    device: str | torch.device = "cpu",
     evaluate_train: int | None = None,
     full_batch: bool = False,
     delay: int = 0,
@@ -144,6 +148,7 @@ def run(
     fuse_conv: bool = True,
     clip_norm: float | None = None,
     clip_mean: bool = False,
+    plain: bool = False,
     inject: bool = False,
     progress: Progress | bool | None = None,
     directory: Path | str | None = None,
@@ -176,7 +181,7 @@ def run(
         evaluate_every=evaluate_every,
         evaluate_on=evaluate_on,
         threads=threads,
-        device=device,
+        device=str(device),
         evaluate_train=evaluate_train,
         full_batch=full_batch,
         delay=delay,
@@ -184,6 +189,7 @@ def run(
         fuse_conv=fuse_conv,
         clip_norm=clip_norm,
         clip_mean=clip_mean,
+        plain=plain,
         inject=inject,
     )
     return run_experiment(experiment, progress, directory)
