@@ -6,11 +6,13 @@ run. If the user's code or data has changed, they differ, and the saved work is 
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import dis
 import functools
 import os
 import pickle
+import re
 import sys
 import zlib
 from collections import defaultdict
@@ -25,7 +27,7 @@ import numpy as np
 import torch
 
 from ..util.file_cache import checksum
-from ..util.user_code import is_user_file, user_sources
+from ..util.user_code import is_user_file, source_checksum, user_sources
 
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
 _MAIN_NAMES = ("__main__", "__mp_main__")
@@ -162,14 +164,17 @@ class Digester:
             if not (is_special or name in _CLASS_METADATA or _is_cache(name, member)):
                 yield name, self.digest(member, files=False)
 
-    def _code_components(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
-        """Yield the bytecode, the constants and the checksums of the globals that code reads."""
+    def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
         yield code.co_code, code.co_names
         for constant in code.co_consts:
             if isinstance(constant, CodeType):
                 yield from self._code_components(constant, namespace)
             else:
                 yield self.digest(constant, files=False)
+
+    def _code_components(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+        """Yield the bytecode, the constants and the checksums of the globals that code reads."""
+        yield from self._bytecode(code, namespace)
         for instruction in dis.get_instructions(code):
             name = instruction.argval
             if instruction.opname == "IMPORT_NAME":
@@ -210,9 +215,79 @@ class Digester:
             if module not in _MAIN_NAMES and file and is_user_file(file):
                 sources[module] = file
             for source in sources.values():
-                self.named[os.path.basename(source)].add(checksum(source))
+                self.named[os.path.basename(source)].add(self._source_checksum(source))
             self._user_modules[module] = module in sources
         return self._user_modules[module]
+
+    def _source_checksum(self, file: str) -> int:
+        return checksum(file)
+
+
+class PortableDigester(Digester):
+    """Ignores comments, docstrings, formatting and the directory that a project is in.
+
+    `Digester` cannot, because its checksums must stay equal to those that earlier releases stored.
+    """
+
+    def digest(self, value: Any, *, files: bool = True) -> int:
+        is_path = isinstance(value, str | PurePath) and os.path.isabs(value)
+        if is_path and not (files and is_file(str(value))) and os.path.exists(value):
+            return crc(os.path.basename(value)) if is_file(str(value)) else 0
+        return super().digest(value, files=files)
+
+    def _source_checksum(self, file: str) -> int:
+        return source_checksum(file)
+
+    def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+        for operation, argument in _operations(code):
+            if isinstance(argument, CodeType):
+                yield from self._code_components(argument, namespace)
+            else:
+                yield operation, self.digest(argument, files=False)
+
+
+class CodeDigester(PortableDigester):
+    """Reads no data: it hashes definitions, and the numbers that they use other than seeds."""
+
+    def digest(self, value: Any, *, files: bool = True) -> int:
+        return super().digest(value, files=False)
+
+    def _state_components(self, value: Any, files: bool) -> Iterable[object]:
+        return ()
+
+    def _components(self, value: Any, files: bool) -> Iterable[object]:
+        # Code may fill a mutable container as it runs, so follow only the definitions in it.
+        if type(value) in (list, dict, set):
+            value = tuple(filter(callable, value.values() if type(value) is dict else value))
+        return super()._components(value, files)
+
+    def _digest_global(self, name: str, namespace: Mapping[str, Any]) -> int:
+        value = namespace[name]
+        is_setting = isinstance(value, int | float) and "seed" not in name.lower()
+        is_code = callable(value) or isinstance(value, ModuleType)
+        return super()._digest_global(name, namespace) if is_setting or is_code else 0
+
+
+def _operations(code: CodeType) -> list[tuple[str, Any]]:
+    """Return instructions and their arguments, without what depends on the layout of the source."""
+    kept: list[tuple[dis.Instruction, str, Any]] = []
+    for instruction in dis.get_instructions(code):
+        name, argument = instruction.opname, instruction.argval
+        if instruction.opcode in dis.hasconst:  # Python 3.11 does not look up keyword names.
+            argument = code.co_consts[instruction.arg or 0]
+        if name == "STORE_NAME" and argument in ("__doc__", "__firstlineno__"):
+            kept.pop()
+        elif "_FAST" in name:  # Python 3.13 merges two of these if they are on one line.
+            variables = argument if isinstance(argument, tuple) else (argument,)
+            pairs = zip(re.findall("LOAD|STORE|DELETE", name), variables, strict=False)
+            kept += [(instruction, *pair) for pair in pairs]
+        elif name not in ("NOP", "EXTENDED_ARG"):
+            kept.append((instruction, name, argument))
+    offsets = [instruction.offset for instruction, _, _ in kept]
+    return [
+        (name, bisect.bisect_left(offsets, argument) if each.opcode in dis.hasjrel else argument)
+        for each, name, argument in kept
+    ]
 
 
 def is_file(text: str) -> bool:

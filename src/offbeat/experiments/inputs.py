@@ -34,28 +34,38 @@ _PART_NAMES = {field.name for field in dataclasses.fields(Experiment)}
 _log = logging.getLogger(__name__)
 
 
-def inputs_of(parts: Iterable[Experiment | Mapping[str, Any]]) -> Inputs:
+def inputs_of(
+    parts: Iterable[Experiment | Mapping[str, Any]], kind: type[Digester] = Digester
+) -> Inputs:
     """Return the inputs of experiments, or of mappings from names to parts of experiments.
 
     These are the files that they name, the user's code with the modules and globals that it uses,
     and the data and initial model of the user's own problems. Built-in parts have no other inputs.
     """
     by_name = defaultdict[str, set[int]](set)
-    for name, part in _distinct_parts(parts):
+    for name, part in distinct_parts(parts):
         for path in paths_of(part):
             by_name[os.path.basename(os.path.normpath(path))].add(checksum(path))
-        digester = Digester()
-        digests = [digester.digest(part)]
-        if isinstance(part, Problem):
-            digests += [digester.digest(source) for source in _factories(part)]
-            if isinstance(part, Supervised) or not type(part).__module__.startswith("offbeat."):
-                digests.append(_data_and_model_checksum(part, digester))
+        digester = kind()
+        digests = [digester.digest(source) for source in (part, *factories_of(part))]
+        if is_own_problem(part):
+            digests.append(_data_and_model_checksum(part, digester))
         if not digester.is_plain:  # Otherwise the part's settings already describe it fully.
             by_name[name].add(crc(*digests))
         for key, checksums in digester.named.items():
             by_name[key] |= checksums
-    # Keep a name's only checksum, or combine several, as when experiments use different problems.
+    return combine_checksums(by_name)
+
+
+def combine_checksums(by_name: Mapping[str, set[int]]) -> Inputs:
+    """Keep a name's only checksum, or combine several, as for experiments with two problems."""
     return {name: min(s) if len(s) == 1 else crc(*sorted(s)) for name, s in sorted(by_name.items())}
+
+
+def is_own_problem(part: object) -> bool:
+    """Return whether a part is a problem with the user's own model or data."""
+    is_built_in = type(part).__module__.startswith("offbeat.") and not isinstance(part, Supervised)
+    return isinstance(part, Problem) and not is_built_in
 
 
 def paths_of(part: Any) -> Iterator[str]:
@@ -99,7 +109,7 @@ def _exists(path: str) -> bool:
     return os.path.exists(os.path.expanduser(path))
 
 
-def _distinct_parts(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
+def distinct_parts(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Yield each distinct part once, since the cells of a grid share most of their parts."""
     seen: dict[object, object] = {}
     for group in parts:
@@ -116,9 +126,10 @@ def _distinct_parts(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator
                 yield name, part
 
 
-def _factories(problem: Problem) -> Iterator[object]:
+def factories_of(part: object) -> Iterator[object]:
     """Yield the functions that made a problem, and the definitions among their arguments."""
-    for value in settings({"problem": problem.made_by}).values():
+    made_by = part.made_by if isinstance(part, Problem) else None
+    for value in settings({"problem": made_by}).values():
         if isinstance(value, str) and is_reference(value):
             yield pkgutil.resolve_name(import_path(value))
 

@@ -11,12 +11,13 @@ import importlib.util
 import os
 import sys
 import sysconfig
+import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
-from .file_cache import file_cache
+from .file_cache import checksum, file_cache
 
 _STDLIB_DIRECTORY = os.path.join(sysconfig.get_path("stdlib"), "")
 _OFFBEAT_DIRECTORY = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
@@ -47,6 +48,21 @@ def user_sources(module: str) -> dict[str, str]:
                 sources[spec.name] = spec.origin
                 pending += _imported_names(spec.origin, spec.parent)
     return sources
+
+
+@file_cache(lambda file: [file], maxsize=1024)
+def source_checksum(file: str) -> int:
+    """Return a checksum of a Python file that ignores comments, docstrings and formatting."""
+    try:
+        tree = ast.parse(Path(file).read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return checksum(file)
+    return zlib.crc32(ast.unparse(_WithoutDocstrings().visit(tree)).encode())
+
+
+class _WithoutDocstrings(ast.NodeTransformer):
+    def visit_Expr(self, node: ast.Expr) -> ast.Expr | None:
+        return None if isinstance(node.value, ast.Constant) else node
 
 
 def _user_specs(module: str) -> Iterator[ModuleSpec]:

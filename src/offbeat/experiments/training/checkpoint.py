@@ -91,7 +91,7 @@ class Checkpoint:
         states: Node states, by rank, that override those in the directory.
         history: The part of a simulation's history file that holds its trace and evaluations so
             far. None for a real run.
-        inputs: Checksums of a simulation's files, code and data.
+        inputs: The record of a simulation's files, code and data; see `input_record`.
         simulator_format: The version of a simulation's own files.
     """
 
@@ -108,7 +108,7 @@ class Checkpoint:
     path: Path | None = None
     states: Mapping[int, bytes] = field(default_factory=_States)
     history: Extent | None = None
-    inputs: Mapping[str, int] = field(default_factory=dict[str, int])
+    inputs: Mapping[str, Any] = field(default_factory=dict[str, Any])
     simulator_format: int = SIMULATOR_FORMAT
 
     def node(self, rank: int) -> bytes:
