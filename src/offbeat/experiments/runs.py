@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import shutil
+import tempfile
 import zlib
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -34,6 +35,7 @@ from ..util.formats import format_entry, pop_format_version
 from ..util.version import __version__
 from .curves import PROGRESS_COLUMNS, main_metric, metric_label, plot_curves, recorded_columns
 from .description import Description, describe, describe_saved
+from .input_record import InputRecord, is_record
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
 from .outcome import EXTERNAL_STOP_LABELS, Shortfall, off_target_note, shortfall_of
@@ -69,6 +71,8 @@ class Run:
         fused_conv: whether the model ran with fused convolutions, which round differently.
         summary: which workers were slow and how long the others waited. Set only for a script's
             job, which is a run recorded by `distribute` or `offbeat launch`.
+        inputs: checksums of the user's code and data, or None if they are unknown. Runs whose
+            inputs differ are not averaged as seeds.
     """
 
     experiment: LazyExperiment = LazyExperiment()
@@ -85,6 +89,7 @@ class Run:
     resolved: dict[str, Any] = field(default_factory=dict[str, Any])
     fused_conv: bool = False
     summary: str = ""
+    inputs: InputRecord | None = None
 
     def __post_init__(self) -> None:
         # Give every row the same extra metrics, with NaN where one was not recorded.
@@ -226,23 +231,34 @@ class Run:
         """Write experiment.yaml, metrics.csv, trace.npz, model.safetensors and run.json.
 
         Each file is written atomically. run.json is written last and marks a complete directory.
+        An earlier run in the directory is kept until all the new files have been written.
         A script's job has no model. It saves repeatedly, and its directory stays readable.
         """
-        directory, is_script = Path(directory), self.description.is_script
+        directory = Path(directory)
         directory.mkdir(parents=True, exist_ok=True)
-        if not is_script:
+        if self.description.is_script or not (directory / "run.json").exists():
+            self._write(directory)
+            return
+        with tempfile.TemporaryDirectory(prefix=PARTIAL_PREFIX, dir=directory) as draft:
+            self._write(Path(draft))
             (directory / "run.json").unlink(missing_ok=True)
+            for name in (*RUN_FILES, "run.json"):
+                os.replace(Path(draft, name), directory / name)
+
+    def _write(self, directory: Path) -> None:
+        is_script = self.description.is_script
         with atomic_write(directory / "experiment.yaml") as path:
             config = self.description.config | self.resolved
             path.write_text(yaml12.dump(config), encoding="utf-8")
         _write_metrics(directory / "metrics.csv", self.metrics)
-        with atomic_write(directory / "trace.npz") as path:
-            self.trace.save(path)
         if not is_script:
             with atomic_write(directory / "model.safetensors") as path:
                 _save_tensors(self.state_dict, path)
                 # safetensors makes the file private to its owner. Give it the other files' mode.
                 shutil.copymode(directory / "experiment.yaml", path)
+        # The trace comes after the model, which matters more if the disk fills up.
+        with atomic_write(directory / "trace.npz") as path:
+            self.trace.save(path)
         record = {
             **format_entry("run"),
             "mode": self.mode,
@@ -255,6 +271,7 @@ class Run:
             "fused_conv": self.fused_conv,
             "layout": {"names": self.layout.names, "shapes": self.layout.shapes},
             "evaluations": len(self.metrics),
+            "inputs": self.inputs,
         }
         # `load_run` detects truncation from "evaluations" (rows) and "bytes" (each file's size).
         if is_script:
@@ -318,6 +335,7 @@ def load_run(directory: Path | str) -> Run:
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
         sizes = record["bytes"]  # The size of each file when saved, or None for a script's job.
         outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
+        outcome["inputs"] = record["inputs"] if is_record(record.get("inputs") or {}) else None
     with _reading(folder / "experiment.yaml", sizes) as path:
         description = describe_saved(read_settings(path), record.get("description"))
         experiment = SavedExperiment(path, description)
@@ -372,7 +390,7 @@ def _load_model(
             vector = torch.empty(0, dtype=dtype)
     else:
         with _reading(model_path, sizes) as path:
-            state = load_file(path)
+            state = _load_tensors(path)
             if is_script:  # Earlier versions stored the dtype as an empty tensor.
                 vector = state.pop("none")
             else:
@@ -425,12 +443,37 @@ def load_parameters(directory: Path, layout: Layout) -> Tensor:
 
 
 def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
+    """Write a safetensors file. A sparse tensor becomes its indices, values and shape."""
+    dense: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        if tensor.layout == torch.strided:
+            dense[name] = tensor
+        else:
+            coo = tensor.to_sparse_coo().coalesce()
+            dense[f"{name}:indices"], dense[f"{name}:values"] = coo.indices(), coo.values()
+            dense[f"{name}:{tensor.layout}"] = torch.tensor(tensor.shape)
     try:
-        save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, path)
+        save_file({name: tensor.contiguous() for name, tensor in dense.items()}, path)
     except SafetensorError as error:
         if code := re.search(r"os error (\d+)", str(error)):  # Such as a full disk.
             raise OSError(int(code[1]), os.strerror(int(code[1]))) from error
         raise
+
+
+def _load_tensors(path: Path) -> dict[str, Tensor]:
+    """Read what `_save_tensors` wrote. Block-sparse tensors are returned in COO layout."""
+    tensors = load_file(path)
+    for key in [key for key in tensors if ":torch.sparse_" in key]:
+        name, _, layout = key.rpartition(":torch.")
+        indices, values = tensors.pop(f"{name}:indices"), tensors.pop(f"{name}:values")
+        shape = tensors.pop(key).tolist()
+        try:
+            coo = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
+        except RuntimeError as error:
+            raise ValueError(f"{name}: {error}") from error
+        is_compressed = layout in ("sparse_csr", "sparse_csc")
+        tensors[name] = coo.to_sparse(layout=getattr(torch, layout)) if is_compressed else coo
+    return tensors
 
 
 def read_metrics(path: Path) -> list[Metrics]:

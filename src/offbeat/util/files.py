@@ -24,7 +24,8 @@ Content = bytes | memoryview
 @contextmanager
 def atomic_write(path: Path) -> Generator[Path]:
     """Yield a temporary path that atomically replaces `path` if the `with` block succeeds."""
-    part = path.with_name(f"{PARTIAL_PREFIX}{path.name}")
+    # Each writer has its own file. The name ends like `path`, since libraries read the suffix.
+    part = path.with_name(f"{PARTIAL_PREFIX}{os.urandom(4).hex()}-{path.name}")
     try:
         yield part
         os.replace(part, path)
