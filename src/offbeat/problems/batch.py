@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from offbeat.util.torch_private import tree_map
 
+from ..util.devices import is_out_of_memory
 from ..util.torch_private import unwrap_compiled
 
 Batch = tuple[Any, Any]
@@ -52,7 +53,7 @@ def call_model(model: nn.Module, inputs: Any) -> Any:
     try:
         return _forward(model, inputs)
     except RuntimeError as error:
-        if torch.is_grad_enabled() or isinstance(error, torch.OutOfMemoryError):
+        if torch.is_grad_enabled() or is_out_of_memory(error):
             raise
     with torch.enable_grad():
         outputs = _forward(model, inputs)

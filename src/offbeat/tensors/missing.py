@@ -26,6 +26,11 @@ _BIT_READERS = {
 """By element size, a function that reads the bits at an address, and the bits of -0.0."""
 
 
+def mark_missing(values: Tensor) -> Tensor:
+    """Fill a tensor with -0.0 in place. On MPS, some versions of `fill_` would drop the sign."""
+    return values.fill_(MISSING) if values.is_cpu else values.zero_().neg_()
+
+
 def is_marked(values: Tensor) -> Tensor:
     """Return a mask of the elements that are -0.0."""
     return values.eq(0) & values.real.signbit()
@@ -70,7 +75,7 @@ def missing_parameters(gradient: Dense, layout: Layout) -> list[int]:
 def to_dense(gradient: Tensor) -> Tensor:
     """Convert a sparse COO gradient, marking the entries that it omits."""
     gradient = gradient.coalesce()
-    dense = gradient.values().new_full(gradient.shape, MISSING)
+    dense = mark_missing(gradient.values().new_empty(gradient.shape))
     dense[tuple(gradient.indices())] = gradient.values() + 0.0  # Turns -0.0 into 0.0.
     return dense
 
@@ -91,7 +96,7 @@ def marked_gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequen
 def _marked(gradient: Tensor | None, parameter: Tensor) -> Tensor:
     """Mark a gradient that is None. In a dense one, add 0.0 to turn a computed -0.0 into 0.0."""
     if gradient is None:
-        return torch.full_like(parameter, MISSING)
+        return mark_missing(torch.empty_like(parameter))
     if gradient.is_sparse:
         return gradient
     return gradient.add_(0.0) if gradient.is_contiguous() else gradient + 0.0

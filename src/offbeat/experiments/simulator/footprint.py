@@ -11,6 +11,7 @@ import torch
 from ...system.capacity import memory_available
 from ...tensors.flat_optimizer import ParameterOptimizer
 from ...tensors.vectors import LARGE
+from ...util.devices import is_out_of_memory
 from ...util.errors import RunError
 from ...util.notices import say
 from ..training.experiment_setup import ExperimentSetup
@@ -80,13 +81,17 @@ def _measure_states_per_parameter(setup: ExperimentSetup) -> float:
 
 
 @contextmanager
-def explain_out_of_memory() -> Generator[None]:
+def explain_out_of_memory(backend: str = "serial") -> Generator[None]:
     """Replace an allocator's error with advice, for a run that needs more than its estimate."""
     try:
         yield
     except (MemoryError, RuntimeError, RunError) as error:
-        memory_errors = MemoryError | torch.OutOfMemoryError
-        is_memory = isinstance(error, memory_errors) or isinstance(error.__cause__, memory_errors)
-        if not (is_memory or "can't allocate memory" in str(error)):
+        if not (is_out_of_memory(error) or is_out_of_memory(error.__cause__)):
             raise
-        raise RunError(f"the simulation ran out of memory; {_ADVICE}") from error
+        advice = _ADVICE
+        if backend != "serial":
+            advice += (
+                f", or pass --evaluator serial, because the {backend} backend computes several "
+                "gradients at once"
+            )
+        raise RunError(f"the simulation ran out of memory; {advice}") from error

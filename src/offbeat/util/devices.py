@@ -1,0 +1,27 @@
+"""Checks that hide the differences between PyTorch's devices."""
+
+import torch
+
+_OUT_OF_MEMORY_TEXTS = (
+    "can't allocate memory",  # CPU
+    "DefaultCPUAllocator: not enough memory",  # CPU on Windows
+    "MPS backend out of memory",
+    "Invalid buffer size",  # MPS, for a single tensor
+)
+"""The messages of allocators that raise a plain RuntimeError."""
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether an exception reports a failed allocation."""
+    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return True
+    return any(text in str(error) for text in _OUT_OF_MEMORY_TEXTS)
+
+
+def require_cpu_as_default() -> None:
+    """Raise ValueError unless new tensors are on the CPU, where sample indices must be."""
+    if (device := torch.empty(0).device).type != "cpu":
+        raise ValueError(
+            f"the default device is {device}, which offbeat does not support; call "
+            f"torch.set_default_device(None), and pass device='{device}' to offbeat instead"
+        )
