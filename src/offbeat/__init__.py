@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from .distributed.step.gradient_log import replay_loop
     from .experiments.experiment import Budget, Experiment
     from .experiments.runs import Run, load_run
+    from .experiments.tracked import TrainingState
     from .methods.elastic import ElasticMethod
     from .planning import plan
     from .plotting import plot
@@ -74,6 +75,7 @@ _LOCATIONS = {
     "RunError": "util.errors",
     "ServerMethod": "core.method",
     "TrainingFinished": "util.errors",
+    "TrainingState": "experiments.tracked",
     "charge": "core.costs",
     "compare_methods": "compare:compare",
     "compare_runs": "compare",
@@ -114,6 +116,7 @@ __all__ = [
     "RunError",
     "ServerMethod",
     "TrainingFinished",
+    "TrainingState",
     "analysis",
     "charge",
     "cluster",

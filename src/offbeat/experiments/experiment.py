@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -17,7 +17,7 @@ from ..cluster.speeds import batch_shares
 from ..core.method import Method
 from ..methods.elastic import supports_min_workers
 from ..optim import Delayed
-from ..problems import IID, Partition, Problem
+from ..problems import IID, AllData, Objective, Partition, Problem
 from ..problems.tasks.common import note
 from ..problems.tasks.user_data import DataVersion, UserData
 from ..schedule import Constant, Schedule
@@ -26,6 +26,7 @@ from ..util.arguments import require_instance
 from ..util.fields import OMIT_DEFAULT, Default
 from ..util.labels import optimizer_class
 from .metrics import Metrics
+from .tracked import Tracked, resolve_tracked
 
 OptimizerClass = Callable[[Iterable[Any]], Optimizer]
 """A `torch.optim` class with its settings bound: `functools.partial(torch.optim.SGD, lr=0.1)`.
@@ -102,7 +103,8 @@ class Experiment:
         budget: When to stop.
         partition: How the training data is partitioned among workers.
         seed: Seed for model initialization, data order and all other random choices.
-        evaluate_every: Samples between evaluations. Default: 1/30 of the budget.
+        evaluate_every: Samples between evaluations. Default: 1/30 of the budget, or up to 1/5 if
+            your own model is costly to evaluate.
         evaluate_on: The data split to evaluate on.
         evaluate_train: Training samples used for train_loss and train_accuracy; 0 disables them.
             Default: the size of the evaluated split, up to 1024.
@@ -124,6 +126,8 @@ class Experiment:
             DDP script does. Other methods still clip each worker's gradient.
         plain: Use plain PyTorch: compute one gradient at a time with the unchanged model, and
             evaluate at the training batch size.
+        track: What to add to every evaluation: workers (the metrics of the workers' own models),
+            gradient_norm, or a function such as my_file.py:name that returns a dict of numbers.
     """
 
     method: Method
@@ -149,6 +153,11 @@ class Experiment:
     clip_norm: float | None = field(default=None, metadata=OMIT_DEFAULT)
     clip_mean: bool = field(default=False, metadata=OMIT_DEFAULT)
     plain: bool = field(default=False, metadata=OMIT_DEFAULT)
+    track: Sequence[Tracked] = field(default=(), metadata=OMIT_DEFAULT)
+    # Sweeps, comparisons and studies set this on their runs. It is not saved.
+    _evaluations: Literal["auto", "all", "legacy"] = field(
+        default="auto", repr=False, compare=False, metadata=OMIT_DEFAULT
+    )
 
     def __post_init__(self) -> None:
         if isinstance(self.cluster, str):
@@ -156,6 +165,7 @@ class Experiment:
         for part, (kind, example) in _PARTS.items():
             require_instance(part, getattr(self, part), kind, example)
         self._apply_data_version()
+        object.__setattr__(self, "track", resolve_tracked(self.track))
         if isinstance(self.optimizer, Optimizer):
             class_name = type(self.optimizer).__name__
             raise ValueError(
@@ -177,6 +187,7 @@ class Experiment:
                 "problem.validation is 0, so there is no validation split to evaluate or tune on; "
                 "set it to a fraction such as 0.1"
             )
+        self._check_partition()
         self._check_clipping()
         object.__setattr__(self, "device", str(self.device))  # Accept a `torch.device`.
         if self.plain and self.evaluator in ("vmap", "pool"):
@@ -229,6 +240,19 @@ class Experiment:
                     "or use a method that tolerates node failure (`offbeat methods`)"
                 )
 
+    def _check_partition(self) -> None:
+        if isinstance(self.problem, Objective):
+            if self.full_batch:
+                raise ValueError("full_batch needs data; for an Objective, set noise=0 instead")
+            if type(self.partition) not in (IID, AllData):
+                name = type(self.partition).__name__
+                raise ValueError(f"an Objective has no data to split; remove partition {name}")
+        if self.full_batch and isinstance(self.partition, AllData):
+            raise ValueError(
+                "full_batch cannot be used with partition AllData, since every worker would "
+                "compute the same gradient; use partition IID, or minibatches"
+            )
+
     def _check_clipping(self) -> None:
         if self.clip_norm is not None and not 0 < self.clip_norm < math.inf:
             raise ValueError(f"clip_norm is {self.clip_norm:g}; it must be positive and finite")
@@ -257,6 +281,14 @@ class Experiment:
         is_newer = (self.data_version or 1) > (saved or 1)
         return replace(self, data_version=saved or 1) if is_newer else self
 
+    def with_all_evaluations(self) -> Experiment:
+        """Return the experiment with 30 evaluations by default, however costly they are."""
+        return replace(self, _evaluations="all") if self._evaluations == "auto" else self
+
+    def with_legacy_evaluation(self) -> Experiment:
+        """Return the experiment with the evaluations and loss checks of offbeat 0.6.0."""
+        return replace(self, _evaluations="legacy")
+
     def check_budget(self) -> None:
         """Raise ValueError if a worker would compute no gradient. May load the data."""
         if self.quota == 0:
@@ -284,7 +316,7 @@ class Experiment:
             return self.epoch_size // self.cluster.workers
         size, workers = self.problem.batch_size, self.cluster.workers
         if isinstance(size, Default):  # The user did not set it, so it may shrink to fit a shard.
-            shard_size = self.epoch_size // workers
+            shard_size = self.epoch_size // (1 if isinstance(self.partition, AllData) else workers)
             if 0 < shard_size < size:
                 note(
                     f"using batch size {shard_size} instead of {size}, since {workers} workers "
@@ -332,7 +364,7 @@ class Experiment:
 
     @property
     def evaluation_interval(self) -> int:
-        """Samples between evaluations."""
+        """Samples between evaluations, unless `EvaluationSchedule` adapts them to their cost."""
         if self.evaluate_every is not None:
             return self.evaluate_every
         # With only a time limit, space the evaluations as if each worker took 100 steps.

@@ -118,6 +118,8 @@ class _CountedHogwild(Hogwild):
 def _add_run(result: ModelCollisions, experiment: Experiment, progress: bool) -> None:
     counter = WriteCounter(ExperimentSetup(experiment).layout)
     counted = replace(experiment, method=_CountedHogwild(counter=counter))
+    if experiment.evaluate_every is None and experiment.budget.accuracy is None:
+        counted = replace(counted, evaluate_every=1 << 61)  # Only the final evaluation is used.
     run = with_progress(
         lambda report: Simulation(counted, report).run(), experiment, progress, transient=True
     )

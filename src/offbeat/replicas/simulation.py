@@ -24,13 +24,14 @@ from ..core.trace import Trace
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints.schema import declare
+from ..experiments.simulator.evaluation_schedule import next_evaluation
 from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation, _evaluation_key
 from ..experiments.training.divergence import (
     Diverged,
     divergence_error,
     require_finite,
-    rising_loss_notes,
 )
+from ..experiments.training.evaluation import Evaluation
 from ..experiments.training.gradient_backends import PendingGradient
 from ..experiments.training.shared_parameters import CommonParameters
 from ..runtime.engine.clock import SECOND
@@ -112,7 +113,7 @@ class ReplicaSimulation(Simulation):
         return {**super().series(), **histories, "losses": self._losses}
 
     @property
-    def evaluation(self) -> object:
+    def evaluation(self) -> Evaluation:
         return self._stacked._replica_evaluation
 
     def shared_state(self) -> Any:
@@ -139,9 +140,9 @@ class ReplicaSimulation(Simulation):
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
         """Evaluate the running replicas when `Simulation` asks, and apply the stop rule."""
         for replica in self._measure(self._running, now, final=final):
-            self._next_evaluation = self.computed * self._batch + self._interval
-            rule = self._should_stop
-            if not final and rule is not None and rule(replica, self._histories[replica]):
+            rule, rows = self._should_stop, self._histories[replica]
+            self._next_evaluation = next_evaluation(self.experiment, self.evaluation, rows)
+            if not final and rule is not None and rule(replica, rows):
                 self._finish(replica, "early", None)
         if not self._running:
             raise _AllEnded
@@ -213,7 +214,7 @@ class ReplicaSimulation(Simulation):
             "seconds": self.last_gradient / SECOND,
             "stop": stop,
             "error": error,
-            "notes": [*self._notes(stop), *rising_loss_notes(self._histories[replica])],
+            "notes": self._notes(stop, self._histories[replica]),
         }
 
     def _run_of(

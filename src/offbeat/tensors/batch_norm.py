@@ -123,15 +123,16 @@ def set_synchronizer(model: nn.Module, synchronizer: Synchronizer | None) -> Non
     _SYNCHRONIZERS.update(dict.fromkeys(filter(is_batch_norm, model.modules()), synchronizer))
 
 
-def estimation_batches(inputs: Tensor) -> list[Tensor]:
+def estimation_batches(inputs: Tensor, size: int = MAX_ESTIMATION_BATCH_SIZE) -> list[Tensor]:
     """Return the minibatches of the training inputs (N, ...) used to estimate statistics.
 
     Evenly spaced samples are assigned round-robin to minibatches of about equal size, so that data
-    sorted by class does not give single-class minibatches.
+    sorted by class does not give single-class minibatches. They have at most `size` samples, unless
+    that would leave one with a single sample.
     """
     count = min(MAX_ESTIMATION_SAMPLES, len(inputs))
     chosen = torch.arange(count, device=inputs.device) * len(inputs) // count
-    batches = math.ceil(count / MAX_ESTIMATION_BATCH_SIZE)
+    batches = min(math.ceil(count / size), max(1, count // 2))
     return [inputs[chosen[first::batches]] for first in range(batches)]
 
 

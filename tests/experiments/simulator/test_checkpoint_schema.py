@@ -19,7 +19,7 @@ from tests.support.simulator_checkpoints import SIMULATIONS, Saved, SavingOnce, 
 NOT_STORED = {
     "simulation": "experiment method setup matrix gradients inputs on_departure scheduler trace "
     "clock metrics costs post meetings fault_schedule replicas _shared _all_reduce _progress "
-    "_initial _is_large _allowed _priced _interval _experiments _should_stop _stacked _running "
+    "_initial _is_large _allowed _priced _tracker _experiments _should_stop _stacked _running "
     "_histories _losses _reductions _on_demand",
     "scheduler": "executor method _ready _current _draining",
     "clock": "_tie_break",
@@ -110,7 +110,7 @@ def test_a_checkpoint_resumes_after_attributes_are_renamed(tmp_path, monkeypatch
 
 def test_a_newer_format_is_refused(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 4)
+        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 5)
         save(SIMULATIONS["shared"](), tmp_path)
-    with pytest.raises(checkpoint.CheckpointError, match="format version 4; expected 3"):
+    with pytest.raises(checkpoint.CheckpointError, match="format version 5; expected 4"):
         resumed("shared", tmp_path)

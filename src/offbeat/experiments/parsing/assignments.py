@@ -35,6 +35,8 @@ def expand_value(name: str, value: Any) -> Any:
     # Match `method`, and wrapped methods such as `method.inner`.
     if re.fullmatch(r"method(\.init_args|\.inner)*(\.class_path)?", name):
         value = with_class_names(value)
+    if name == "track":  # Split `workers,my_file.py:name`, which would pass for one reference.
+        value = validate_setting(value, list, name)
     if isinstance(value, np.generic | PurePath):
         return value.item() if isinstance(value, np.generic) else str(value)
     if not isinstance(value, str):

@@ -23,7 +23,7 @@ from .classes import SettingError
 from .config_file import Config, read_config_option
 from .options import read_options, similar_options
 
-EXPERIMENT_FIELDS = tuple(field.name for field in dataclasses.fields(Experiment))
+EXPERIMENT_FIELDS = tuple(f.name for f in dataclasses.fields(Experiment) if f.name[0] != "_")
 
 COMMAND_DEFAULTS: Config = {
     **dict.fromkeys(("out", "log", "join", "slots", "secret", "tls", "nodes")),

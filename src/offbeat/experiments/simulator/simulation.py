@@ -37,9 +37,12 @@ from ..outcome import TARGET_STOPS
 from ..runs import Metrics, Run
 from ..training.determinism import deterministic_kernels
 from ..training.divergence import divergence_error, require_finite, rising_loss_notes
+from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
 from ..training.shared_parameters import CommonParameters
+from ..training.tracking import Tracker
 from .delivery import Post
+from .evaluation_schedule import next_evaluation, schedule_notes
 from .fault_schedule import FaultSchedule
 from .footprint import explain_out_of_memory, require_memory
 from .gradients import Gradients
@@ -145,8 +148,8 @@ class Simulation(Executor):
         self.fault_schedule = FaultSchedule(self, cluster, experiment.quota)
         if self.fault_schedule.coordinator is not None:
             self._allowed = float("inf")  # The quota applies; a rejoining worker may repeat steps.
-        self._interval = experiment.evaluation_interval
-        self._next_evaluation = self._interval
+        self._next_evaluation = experiment.evaluation_interval
+        self._tracker = Tracker(self.setup, on_demand=self._on_demand)
         self._loss_checks = self._make_loss_checks()
         self.gradients = Gradients(self.setup)
         if self._is_large:
@@ -235,7 +238,7 @@ class Simulation(Executor):
         return {**self.trace.rows, "metrics": self.metrics}
 
     @property
-    def evaluation(self) -> object:
+    def evaluation(self) -> Evaluation:
         """The object that computes metrics."""
         return self.setup.evaluation
 
@@ -289,7 +292,7 @@ class Simulation(Executor):
     def _process_events(self, drive: Callable[[Simulation], None] | None) -> str | None:
         """Process all events. Return the error message if the run fails, and otherwise None."""
         try:
-            with explain_out_of_memory():
+            with explain_out_of_memory(self.gradients.evaluator):
                 if drive is None:
                     self.begin()
                 else:
@@ -397,7 +400,8 @@ class Simulation(Executor):
         return [rank for rank in self.scheduler.nodes if rank in self.setup.workers]
 
     def _is_budget_spent(self) -> bool:
-        return self._granted >= self._allowed
+        used = self.computed if self.method.restarts_gradients else self._granted
+        return used >= self._allowed
 
     def _result(self, error: str | None) -> Run:
         """Evaluate the final model, check it for divergence and return the run."""
@@ -423,12 +427,12 @@ class Simulation(Executor):
             seconds=self.last_gradient / SECOND,
             stop=self.stop or "finished",
             error=error,
-            notes=[*self._notes(self.stop), *rising_loss_notes(self.metrics)],
+            notes=self._notes(self.stop, self.metrics),
             resolved={"evaluator": self.gradients.evaluator},
             fused_conv=self.setup.fused_conv,
         )
 
-    def _notes(self, stop: str | None) -> list[str]:
+    def _notes(self, stop: str | None, rows: list[Metrics]) -> list[str]:
         departed = sorted(self.departed)
         notes = [f"node {rank} departed; the remaining nodes continued" for rank in departed]
         if self.fault_schedule.coordinator is not None:
@@ -448,7 +452,8 @@ class Simulation(Executor):
                 f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
             )
-        return self.setup.notes + notes
+        notes += schedule_notes(self.experiment, self.evaluation, rows, self._tracker.samples)
+        return self.setup.notes + notes + rising_loss_notes(rows)
 
     @property
     def _batch(self) -> int:
@@ -471,18 +476,19 @@ class Simulation(Executor):
         samples = self.computed * self._batch
         unbuilt = len(self.post.hosts) - len(nodes) if self._on_demand else 0
         try:
-            row, self._last_model = self.setup.measure(
+            row, model = self.setup.measure(
                 nodes, seconds, samples, self.steps, self.bytes_sent, unbuilt
             )
         except ModelLost:
             return
+        self._last_model = model
         cluster, target = self.experiment.cluster, self.experiment.budget.target_reached(row)
         if self._is_large and not (final or target or cluster.faults or cluster.outages):
             self._last_model = None  # Free it: without faults, the final evaluation replaces it.
         if self.metrics and _evaluation_key(self.metrics[-1]) == _evaluation_key(row):
             return
-        self.metrics.append(row)
-        self._next_evaluation = samples + self._interval
+        self.metrics.append(row := self._tracker.extend(row, model, nodes))
+        self._next_evaluation = next_evaluation(self.experiment, self.evaluation, self.metrics)
         if self._progress is not None:
             self._progress(row)
         if target:
@@ -632,6 +638,8 @@ class Simulation(Executor):
         task, request, number, began = asked  # `number` counts the gradients begun before it.
         if task.waiting is not request or self.stop == "seconds":
             return
+        if self.computed >= self._allowed and self.method.restarts_gradients:
+            return  # Other workers have completed the budget since this gradient began.
         if self.computed * self._batch >= self._next_evaluation:
             # Evaluate only now: applying the previous gradients may have required messages and
             # steps on other nodes.

@@ -2,30 +2,38 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import cached_property
 from itertools import islice
 
 import torch
 from torch import Tensor, nn
+from torch.backends import cudnn
 
-from ...problems import Data, DatasetSplit, Samples, Split, call_model
+from ...problems import Data, DatasetSplit, Objective, Samples, Split, Supervised, call_model
 from ...problems.batch import Batch
 from ...problems.evaluation import evaluate_model, mean_metrics
+from ...problems.means import batch_mean
+from ...problems.optimum import optimum_of
 from ...problems.seeding import GlobalRandomState
+from ...problems.supervised import penalty_of
 from ...tensors.batch_norm import (
+    MAX_ESTIMATION_BATCH_SIZE,
     MAX_ESTIMATION_SAMPLES,
     average_statistics,
     estimation_batches,
     updated_layers,
 )
+from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
 from ..metrics import COLUMNS
 from .determinism import fork_generators
 from .evaluation_size import fastest_batch_size
+from .forward_cost import ForwardCost
 from .gradient_backends import EvaluationBuffer, seed_generators
+from .models import Models
 from .validation import require_evaluable
 
 MAX_TRAIN_SAMPLES = 1024
@@ -35,6 +43,8 @@ CHECKED_EVALUATIONS = 2
 
 One is not enough: the initial model may give every sample the same loss, which hides wrong weights.
 """
+SMALL_ACTIVATION_BYTES = 64 << 20
+"""Up to this size, activations may be larger than those of training."""
 _NORM_BLOCK_ELEMENTS = 1 << 18
 
 
@@ -53,6 +63,9 @@ class Evaluation:
         notes: list[str],
     ) -> None:
         self._problem = problem = experiment.problem
+        self.is_legacy = experiment._evaluations == "legacy"
+        """Whether to evaluate like offbeat 0.6.0, in order to continue what it began."""
+        self._penalty = penalty_of(problem)
         self._seed = experiment.seed
         self._initial = initial
         self._train = data.train
@@ -67,38 +80,62 @@ class Evaluation:
         self._buffer = EvaluationBuffer(module)
         self._notes = notes
         self._checks_left = CHECKED_EVALUATIONS
-        # The training loss is computed on a fixed sample of `count` training examples.
-        count = experiment.evaluate_train
-        if count is None:
-            count = len(self._split)
-            if self._split is not data.train:
-                count = max(min(count, MAX_TRAIN_SAMPLES), problem.batch_size)
-        self._train_sample = data.train.sample(count) if count else None
-        # A problem may give its optimal parameters, as a tensor or a method without arguments.
-        optimum = getattr(problem, "optimum", None)
-        if callable(optimum) and not inspect.signature(optimum).parameters:
-            optimum = optimum()
-        self._optimum = None
-        if isinstance(optimum, Tensor) and optimum.numel() == initial.numel():
-            self._optimum = optimum.flatten().to(initial.device)
+        self._train_sample = training_sample(experiment, data)
+        self._optimum = optimum_of(problem, module, notes)
+        has_statistics = bool(updated_layers(module))
+        self.estimation_samples = min(MAX_ESTIMATION_SAMPLES, len(data.train)) * has_statistics
+        """The number of samples from which batch norm statistics are estimated."""
+        self.held_out_samples = self.estimation_samples + len(self._split)
+        """The number of samples that `held_out` passes through the model."""
+
+    @property
+    def adapts_to_model(self) -> bool:
+        """Whether the model's cost decides how it is evaluated. Never for built-in problems."""
+        kind = type(self._problem)
+        is_own = kind in (Supervised, Objective) or not kind.__module__.startswith("offbeat.")
+        return is_own and not self.is_legacy
+
+    @property
+    def samples(self) -> int:
+        """The number of samples that `columns` passes through the model."""
+        sample, train = self._train_sample, self._train
+        samples = self.held_out_samples + (0 if sample is self._split else self.train_samples)
+        return samples + (0 if self._optimum is None or sample is train else len(train))
+
+    def exceeds(self, samples: int, work: float) -> bool:
+        """Return whether this many samples take more than `work` multiplications."""
+        # The first test avoids building more copies of a large model.
+        return samples * len(self._initial) > work or samples * self._cost.work > work
+
+    @cached_property
+    def _cost(self) -> ForwardCost:
+        with self._seeded_without_grad():
+            module = Models(self._problem, self._seed, self._initial.device).make()
+            with _eval_mode(module):
+                return ForwardCost(module, self._train, self._problem.batch_size)
 
     def held_out(self, vector: Tensor) -> dict[str, float]:
         """Return the problem's metrics on the evaluated split."""
         with self._model_with(vector) as module, _eval_mode(module):
             return evaluate_model(self._problem, module, self._split, self._batch_size)
 
-    def columns(self, vector: Tensor) -> dict[str, float]:
-        """Return every column of a metrics row that depends only on the parameters (d,)."""
+    def columns(self, vector: Tensor, *, check: bool = True) -> dict[str, float]:
+        """Return every column of a metrics row that depends only on the parameters (d,).
+
+        Without `check`, this does not count among the `CHECKED_EVALUATIONS`.
+        """
         problem, sample = self._problem, self._train_sample
         # Passing a list of notes turns on the check for dependence on the batch size.
-        new_notes = list[str]() if self._checks_left else None
+        new_notes = list[str]() if check and self._checks_left else None
         with self._model_with(vector) as module, _eval_mode(module):
-            held_out = evaluate_model(
-                problem, module, self._split, self._batch_size, notes=new_notes
-            )
-            train = held_out if sample is self._split else {}  # Do not evaluate it twice.
-            if sample is not None and not train:
-                train = self._train_means(module, new_notes)
+            with self._restoring_generators():
+                held_out = evaluate_model(
+                    problem, module, self._split, self._batch_size, notes=new_notes
+                )
+            if sample is self._split:  # Do not evaluate it twice.
+                train = self._with_penalty(module, held_out)
+            else:
+                train = {} if sample is None else self._train_means(module, sample, new_notes)
         if new_notes is not None:
             self._notes += new_notes[:1]
             self._checks_left = 0 if new_notes else self._checks_left - 1
@@ -108,10 +145,14 @@ class Evaluation:
             "train_accuracy": train.get("accuracy", math.nan),
             "loss": held_out.pop("loss"),
             "accuracy": held_out.pop("accuracy", math.nan),
-            "parameter_norm": _distance(vector, vector.new_zeros(()).expand_as(vector)),
+            "parameter_norm": _norm(vector),
             "distance_from_start": _distance(vector, self._initial),
             "distance_to_optimum": math.nan if optimum is None else _distance(vector, optimum),
         }
+        if optimum is not None and not self.is_legacy:
+            loss = train["loss"] if sample is self._train else self._loss_on(self._train, vector)
+            # A problem's own metric of this name keeps its column.
+            columns["suboptimality"] = loss - self._optimal_loss
         return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in held_out.items()}
 
     @property
@@ -121,20 +162,62 @@ class Evaluation:
 
     def train_loss(self, vector: Tensor) -> float:
         """Return the column `train_loss` alone."""
-        with self._model_with(vector) as module, _eval_mode(module):
-            return self._train_means(module)["loss"]
+        assert self._train_sample is not None
+        return self._loss_on(self._train_sample, vector)
 
-    def _train_means(self, module: nn.Module, notes: list[str] | None = None) -> dict[str, float]:
-        problem, sample = self._problem, self._train_sample
-        assert sample is not None
+    def gradient_norm(self, vector: Tensor) -> float:
+        """Return the norm of the gradient of the loss on the whole training set, in eval mode."""
+        train, fitting = self._train, int(SMALL_ACTIVATION_BYTES / self._cost.total_bytes)
+        size = max(self._problem.batch_size, min(self._batch_size_for(train), fitting))
+        dtype = torch.promote_types(vector.dtype, torch.float32)
+        gradient, weight = torch.zeros_like(self._initial, dtype=dtype), 0.0
+        with self._model_with(vector) as module, _eval_mode(module), _differentiable(module):
+            for index, (inputs, targets) in enumerate(train.batches(size)):
+                count = min(size, len(train) - index * size)
+                loss = batch_mean(self._problem.loss, call_model(module, inputs), targets, count)
+                if loss is not None and loss.weight:
+                    weight += loss.weight
+                    gradient.lerp_(self._gradient_of(loss.value).to(dtype), loss.weight / weight)
+            if self._penalty is not None:
+                gradient += self._gradient_of(self._penalty(module))
+        return _norm(gradient)
+
+    def _gradient_of(self, loss: Tensor) -> Tensor:
+        if not loss.requires_grad:
+            return torch.zeros_like(self._initial)
+        parts = torch.autograd.grad(loss, self._buffer.parameters, materialize_grads=True)
+        return torch.cat([part.to_dense().flatten() for part in parts])
+
+    @cached_property
+    def _optimal_loss(self) -> float:
+        assert self._optimum is not None
+        return self._loss_on(self._train, self._optimum)
+
+    def _loss_on(self, sample: Samples, vector: Tensor) -> float:
+        with self._model_with(vector) as module, _eval_mode(module):
+            return self._train_means(module, sample)["loss"]
+
+    def _train_means(
+        self, module: nn.Module, sample: Samples, notes: list[str] | None = None
+    ) -> dict[str, float]:
+        size = self._batch_size_for(sample)
+        means = mean_metrics(self._problem, module, sample, size, notes=notes)
+        return self._with_penalty(module, means)
+
+    def _with_penalty(self, module: nn.Module, means: dict[str, float]) -> dict[str, float]:
+        if self._penalty is None:
+            return means
+        return means | {"loss": means["loss"] + self._penalty(module).item()}
+
+    def _batch_size_for(self, sample: Samples) -> int:
+        problem = self._problem
         # The size was chosen for the evaluated split, whose samples may be read in another way.
         is_alike = isinstance(sample, Split) or (
             isinstance(sample, DatasetSplit)
             and isinstance(self._split, DatasetSplit)
             and sample.is_uniform(problem.batch_size)
         )
-        size = self._batch_size if is_alike else problem.batch_size
-        return mean_metrics(problem, module, sample, size, notes=notes)
+        return self._batch_size if is_alike else problem.batch_size
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the state_dict entries other than the trainable parameters."""
@@ -155,6 +238,15 @@ class Evaluation:
             yield
 
     @contextmanager
+    def _restoring_generators(self) -> Generator[None]:
+        """Undo the block's random draws, so that `columns` and `train_loss` make the same ones."""
+        if self.adapts_to_model:
+            with fork_generators(self._initial.device), keeping_random_state():
+                yield
+        else:
+            yield
+
+    @contextmanager
     def _model_with(self, vector: Tensor) -> Generator[nn.Module]:
         """Yield the model in training mode with these parameters and re-estimated batch norm."""
         module = self._buffer.module
@@ -167,15 +259,34 @@ class Evaluation:
             yield module
         self._buffer.release()
 
+    def _estimation_batch_size(self) -> int:
+        """Return the largest usual size whose activations take about the memory of training."""
+        if not self.adapts_to_model:
+            return MAX_ESTIMATION_BATCH_SIZE
+        # Training keeps all activations, and a pass without gradients only a few at a time.
+        limit = max(SMALL_ACTIVATION_BYTES, self._problem.batch_size * self._cost.total_bytes)
+        return min(MAX_ESTIMATION_BATCH_SIZE, int(limit / self._cost.largest_bytes))
+
     def _statistics_batches(self) -> Iterator[Batch]:
         """Return the training batches from which batch norm statistics are re-estimated."""
         train, size = self._train, self._problem.batch_size
         if isinstance(train, Split):
-            return map(train.batch, estimation_batches(torch.arange(len(train))))
+            indices = torch.arange(len(train))
+            return map(train.batch, estimation_batches(indices, self._estimation_batch_size()))
         count = max(1, min(MAX_ESTIMATION_SAMPLES, len(train)) // size)
         if train.sequential:
             return islice(train.batches(size), count)
         return map(train.batch, torch.randperm(len(train))[: count * size].split(size))
+
+
+def training_sample(experiment: Experiment, data: Data) -> Samples | None:
+    """Return the fixed samples on which the training loss is computed, if there are any."""
+    count, split = experiment.evaluate_train, getattr(data, experiment.evaluate_on)
+    if count is None:
+        count = len(split)
+        if split is not data.train:
+            count = max(min(count, MAX_TRAIN_SAMPLES), experiment.problem.batch_size)
+    return data.train.sample(count) if count else None
 
 
 @contextmanager
@@ -186,6 +297,18 @@ def _eval_mode(module: nn.Module) -> Generator[None]:
         yield
     finally:
         module.train()
+
+
+@contextmanager
+def _differentiable(module: nn.Module) -> Generator[None]:
+    """Enable gradients. cuDNN cannot differentiate a recurrent layer in eval mode, so avoid it."""
+    is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
+    with torch.enable_grad(), cudnn.flags(enabled=False) if is_recurrent else nullcontext():
+        yield
+
+
+def _norm(vector: Tensor) -> float:
+    return _distance(vector, vector.new_zeros(()).expand_as(vector))
 
 
 def _distance(one: Tensor, other: Tensor) -> float:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from ...api import run_experiment, simulate_experiment
-from ...experiments.config import Arguments, build, experiment_parser, resolve
+from ...experiments.config import EXPERIMENT_FIELDS, Arguments, build, experiment_parser, resolve
 from ...experiments.digest import Digester
 from ...experiments.experiment import Experiment
 from ...experiments.metrics import COLUMNS
@@ -83,7 +83,7 @@ def record_of(run: Run) -> Record:
 class SimulationRunner(Runner):
     """Trains in the simulator."""
 
-    fields = ("workers", *(field.name for field in dataclasses.fields(Experiment)))
+    fields = ("workers", *EXPERIMENT_FIELDS)
     validation: ClassVar[Settings] = {"evaluate_on": "validation"}
 
     def __init__(self) -> None:
@@ -93,6 +93,7 @@ class SimulationRunner(Runner):
 
     def parse(self, settings: Sequence[Assignment]) -> Experiment:
         experiment = build(self._parser, resolve(self._parser, Arguments(options=settings)))
+        experiment = experiment.with_all_evaluations()  # Claims read the curves.
         # `made_by` is set if the problem came from the user's function or named object.
         if (recipe := experiment.problem.made_by) is None:
             return experiment

@@ -14,6 +14,7 @@ from ....runtime.engine.status import Snapshot, Status
 from ...runs import Metrics
 from ...training.checkpoint import Checkpoint
 from ...training.experiment_setup import ExperimentSetup, Progress
+from ...training.tracking import Tracker
 from ..worker import control
 from .member import Member
 
@@ -51,6 +52,7 @@ class Evaluations:
         self._base_counts = (0, 0, 0)
         """Samples, steps and bytes that are not included in the live processes' counters."""
         self._setup = setup
+        self._tracker = Tracker(setup)
         self._progress = progress
         self._interval_samples = setup.experiment.evaluation_interval
         self._batch_size = setup.batch_size
@@ -107,7 +109,7 @@ class Evaluations:
     ) -> Tensor:
         row, self._evaluated_model = self._setup.measure(nodes, seconds, *counts)
         self._restored_checkpoint = None
-        self.metrics.append(row)
+        self.metrics.append(row := self._tracker.extend(row, self._evaluated_model, nodes))
         if self._progress is not None:
             self._progress(row)
         return self._evaluated_model

@@ -1,0 +1,98 @@
+"""When a simulation evaluates its model.
+
+By default that is 30 times after the start. If the user's own model is costly to evaluate, it is
+less often. A run that stops at a training loss also evaluates early, since it may use little of its
+budget.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from ..experiment import Experiment
+from ..metrics import Metrics
+from ..training.evaluation import Evaluation
+
+MAX_RATIO = 3
+"""The most evaluated samples per trained sample. A gradient costs about three forward passes."""
+MIN_COUNT, USUAL_COUNT = 5, 30
+"""The least and the usual number of evaluations after the start."""
+SMALL_WORK = 1.5e11
+"""The multiplications that one core performs in about two seconds."""
+
+
+def next_evaluation(experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics]) -> int:
+    """Return the sample count at which the evaluation after `rows` is due."""
+    budget, samples, cost = experiment.budget, rows[-1].samples, evaluation.samples
+    due = samples + experiment.evaluation_interval
+    if not _is_adaptive(experiment, evaluation):
+        return due
+    if (count := _reduced_count(experiment, evaluation, rows[-1])) is not None:
+        remaining = _expected_samples(experiment, rows[-1]) - samples
+        due = max(due, samples + remaining / max(1, count + 1 - len(rows)))
+    if budget.train_loss is not None:
+        first = 2 * experiment.batch_size * experiment.cluster.workers
+        if not _is_small(evaluation):  # Make the least number last until more are affordable.
+            first = max(first, (MIN_COUNT + 2) * cost / MAX_RATIO / 2 ** (MIN_COUNT - 1))
+        due = min(due, max(first, 2 * samples))
+    may_end_anytime = budget.train_loss is not None or budget.seconds is not None
+    if may_end_anytime and len(rows) >= MIN_COUNT and not _is_small(evaluation):
+        due = max(due, (len(rows) + 2) * cost / MAX_RATIO)  # The next and the final one must fit.
+    return math.ceil(due)
+
+
+def schedule_notes(
+    experiment: Experiment, evaluation: Evaluation, rows: Sequence[Metrics], tracked: int = 0
+) -> list[str]:
+    """Return a note if a run has fewer evaluations than usual, or mostly evaluated.
+
+    `tracked` is the number of samples that tracking adds to each evaluation.
+    """
+    if not rows or evaluation.is_legacy:
+        return []
+    count, trained, cost = len(rows) - 1, rows[-1].samples, evaluation.samples + tracked
+    has_fewer = count < min(USUAL_COUNT, trained // experiment.evaluation_interval)
+    if (
+        has_fewer
+        and _is_adaptive(experiment, evaluation)
+        and _reduced_count(experiment, evaluation, rows[-1])
+    ):
+        return [
+            f"evaluation: the curve has only {len(rows)} points, because each takes {cost:,} "
+            "samples; set --evaluate_every for more"
+        ]
+    evaluated = len(rows) * cost
+    if count > 1 and evaluated > MAX_RATIO * trained and evaluation.exceeds(evaluated, SMALL_WORK):
+        return [
+            f"evaluation: the run evaluated {evaluated:,} samples and trained on {trained:,}; "
+            "raise --evaluate_every to save time"
+        ]
+    return []
+
+
+def _is_adaptive(experiment: Experiment, evaluation: Evaluation) -> bool:
+    is_default = experiment.evaluate_every is None and experiment._evaluations == "auto"
+    return is_default and experiment.budget.accuracy is None and evaluation.adapts_to_model
+
+
+def _is_small(evaluation: Evaluation) -> bool:
+    return not evaluation.exceeds(USUAL_COUNT * evaluation.samples, SMALL_WORK)
+
+
+def _reduced_count(experiment: Experiment, evaluation: Evaluation, last: Metrics) -> int | None:
+    """Return the number of evaluations after the start, or None if the usual are affordable."""
+    total = _expected_samples(experiment, last)
+    # Set aside one evaluation for the start, and one for the checks and the final statistics.
+    count = max(MIN_COUNT, int(MAX_RATIO * total / evaluation.samples) - 2)
+    is_usual = count >= total // experiment.evaluation_interval or _is_small(evaluation)
+    return None if is_usual else count
+
+
+def _expected_samples(experiment: Experiment, last: Metrics) -> float:
+    """Return the samples of the whole budget. A time limit is extrapolated, and starts at 0."""
+    total, seconds = experiment.gradients * experiment.batch_size, experiment.budget.seconds
+    if seconds is None:
+        return total
+    total = min(total, last.samples * seconds / last.seconds) if last.seconds else 0
+    return total if math.isfinite(total) else 0

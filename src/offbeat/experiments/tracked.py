@@ -1,0 +1,62 @@
+"""The entries of `Experiment.track`, and the argument of a tracked function."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from ..util.userfile import import_path, is_reference
+from .metrics import Metrics
+
+Tracked = str | Callable[..., Any]
+"""One of `TRACKED_NAMES`, or a function from a `TrainingState` to a dict of numbers."""
+TRACKED_NAMES = ("workers", "gradient_norm")
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class TrainingState:
+    """What a function in `track` receives at each evaluation. Its tensors are copies.
+
+    Args:
+        parameters: the evaluated parameters (d,).
+        workers: the parameters (d,) of each live worker; x / w under push-sum.
+        ranks: the ranks of those workers, in ascending order.
+        metrics: this evaluation, including the progress, such as `metrics.seconds`.
+        evaluate: maps any parameters (d,) to a dict of "loss", "train_loss" and other metrics.
+    """
+
+    parameters: Tensor
+    workers: list[Tensor]
+    ranks: list[int]
+    metrics: Metrics
+    evaluate: Callable[[Tensor], dict[str, float]]
+
+
+def resolve_tracked(entries: object) -> tuple[Tracked, ...]:
+    """Validate a list of entries or a single one, and import the functions that they name."""
+    if isinstance(entries, str) or not isinstance(entries, Sequence):
+        entries = [] if entries is None else [entries]
+    resolved = [_resolve(entry) for entry in entries]
+    return tuple(entry for i, entry in enumerate(resolved) if entry not in resolved[:i])
+
+
+def _resolve(entry: object) -> Tracked:
+    function = entry
+    if isinstance(entry, str):
+        if entry in TRACKED_NAMES:
+            return entry
+        name = import_path(entry) if is_reference(entry) else entry
+        if "." in name:
+            with suppress(ImportError, AttributeError, ValueError):
+                function = pkgutil.resolve_name(name)
+    if not callable(function):
+        raise ValueError(
+            f"cannot track {entry!r}; choose {', '.join(TRACKED_NAMES)} or a function, such as "
+            "my_file.py:name"
+        )
+    return function

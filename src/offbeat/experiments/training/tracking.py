@@ -1,0 +1,135 @@
+"""Add the columns of `Experiment.track` to an evaluation."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ...core.method import Holder
+from ...problems.evaluation import as_number
+from ...problems.seeding import GlobalRandomState
+from ...util.errors import user_code_location
+from ..metrics import Metrics
+from ..tracked import TrainingState
+from .determinism import fork_generators
+from .experiment_setup import ExperimentSetup
+
+MAX_WORKERS = 32
+"""The most workers whose own models are evaluated."""
+
+
+class Tracker:
+    """Computes the tracked columns, without affecting training.
+
+    With `on_demand`, a worker without a node has not been built yet, and holds the initial model.
+    """
+
+    def __init__(self, setup: ExperimentSetup, *, on_demand: bool = False) -> None:
+        self._setup = setup
+        self._entries = setup.experiment.track
+        self._on_demand = on_demand
+
+    @property
+    def samples(self) -> int:
+        """The most forward passes that the built-in entries add to an evaluation."""
+        setup, samples = self._setup, 0
+        if "workers" in self._entries:
+            samples += min(MAX_WORKERS, len(setup.workers)) * setup.evaluation.held_out_samples
+        if "gradient_norm" in self._entries:
+            samples += len(setup.data.train)
+        return samples
+
+    def extend(self, row: Metrics, model: Tensor, nodes: Sequence[Holder]) -> Metrics:
+        """Return the evaluation `row` of `model` (d,) with the tracked columns.
+
+        Raises:
+            ValueError: if a function fails before training. A later failure only adds a note.
+        """
+        for entry in self._entries:
+            if not isinstance(entry, str):
+                columns = self._call(entry, self._state(row, model, self._workers(nodes)))
+            elif entry == "workers":
+                columns = self._worker_columns(row, model, self._workers(nodes))
+            else:
+                columns = {"gradient_norm": self._setup.evaluation.gradient_norm(model)}
+            for name, value in columns.items():
+                while name in row:
+                    name = f"track_{name}"
+                row = replace(row, extra={**row.extra, name: value})
+        return row
+
+    def _workers(self, nodes: Sequence[Holder]) -> dict[int, Tensor]:
+        """Return the model (d,) of each live worker, by rank."""
+        setup, method = self._setup, self._setup.experiment.method
+        unbuilt = dict.fromkeys(setup.workers if self._on_demand else (), setup.initial)
+        return unbuilt | {n.rank: method.worker_model(n) for n in nodes if not n.is_server}
+
+    @cached_property
+    def _sample_order(self) -> list[int]:
+        """All ranks in a fixed random order. The first live ones are evaluated."""
+        return random.Random(0).sample(self._setup.workers, len(self._setup.workers))
+
+    def _worker_columns(
+        self, row: Metrics, model: Tensor, workers: Mapping[int, Tensor]
+    ) -> dict[str, float]:
+        live = (workers[rank] for rank in self._sample_order if rank in workers)
+        results = [
+            row.as_dict() if torch.equal(vector, model) else self._setup.evaluate(vector)
+            for vector in islice(live, MAX_WORKERS)
+        ]
+        if not results:
+            return {}
+        columns = {"worker_loss": sum(each["loss"] for each in results) / len(results)}
+        if not np.isnan(row.accuracy):
+            accuracies = np.array([each.get("accuracy", np.nan) for each in results])
+            columns["worker_accuracy"] = float(accuracies.mean())
+            columns["worst_worker_accuracy"] = float(accuracies.min())
+        return columns
+
+    def _state(self, row: Metrics, model: Tensor, workers: Mapping[int, Tensor]) -> TrainingState:
+        initial, ranks = self._setup.initial, sorted(workers)
+        unbuilt = initial.clone() if self._on_demand else initial  # One copy serves all of them.
+        return TrainingState(
+            parameters=model.clone(),
+            workers=[unbuilt if workers[r] is initial else workers[r].clone() for r in ranks],
+            ranks=ranks,
+            metrics=row,
+            evaluate=self._evaluate,
+        )
+
+    def _evaluate(self, vector: Tensor) -> dict[str, float]:
+        vector, initial = torch.as_tensor(vector).detach(), self._setup.initial
+        if vector.shape != initial.shape:
+            raise ValueError(
+                f"evaluate needs a vector of shape ({len(initial)},), got {tuple(vector.shape)}"
+            )
+        return self._setup.evaluation.columns(vector.to(initial), check=False)
+
+    def _call(self, function: Callable[..., Any], state: TrainingState) -> dict[str, float]:
+        setup, samples = self._setup, state.metrics.samples
+        generators = GlobalRandomState(setup.experiment.seed, samples)
+        try:
+            with fork_generators(setup.initial.device), generators.active(advance=False):
+                return _as_columns(function(state))
+        except Exception as error:
+            subject = f"track: {getattr(function, '__name__', type(function).__name__)} failed"
+            reason = f"{type(error).__name__}: {error}{user_code_location(error)}"
+            if not samples:
+                raise ValueError(f"{subject}: {reason}") from error
+            if not any(note.startswith(subject) for note in setup.notes):
+                setup.notes.append(f"{subject} at {samples:,} samples and gave NaN: {reason}")
+            return {}
+
+
+def _as_columns(result: object) -> dict[str, float]:
+    if not isinstance(result, Mapping | None):
+        raise TypeError(f"it must return a dict of numbers or None, got {type(result).__name__}")
+    return {str(name): as_number(name, value) for name, value in (result or {}).items()}
