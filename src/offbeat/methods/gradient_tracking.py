@@ -11,6 +11,7 @@ from torch import Tensor
 from ..core.invariants import Ledger
 from ..core.messages import message
 from ..core.node import Node
+from ..tensors.missing import mark_missing
 from .d_psgd import DPSGD
 
 
@@ -72,7 +73,7 @@ class GradientTracking(DPSGD):
         state = node.state(Tracking)
         if state.tracker is None or state.gradient is None:
             # Start y at -0.0, which marks a parameter as unused (see `tensors.missing`).
-            state.tracker = torch.full_like(node.parameters, -0.0)
+            state.tracker = mark_missing(torch.empty_like(node.parameters))
             state.gradient = torch.zeros_like(node.parameters)
         peers = node.peers(self.topology)
         for peer, weight in peers.out.items():

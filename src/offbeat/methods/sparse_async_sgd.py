@@ -12,6 +12,7 @@ from ..compression.timed import index_bytes
 from ..core.costs import timed_model
 from ..core.messages import message
 from ..core.node import Node
+from ..tensors.missing import mark_missing
 from .async_sgd import AsyncSGD, Pull
 
 INT32 = torch.iinfo(torch.int32)
@@ -37,8 +38,7 @@ def part_of(indices: Tensor, values: Tensor, span: slice) -> tuple[Tensor, Tenso
 
 def dense(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
     """Return a vector shaped like `like`, with `values` at `indices` and zeros elsewhere."""
-    # Fill with -0.0, which marks a missing gradient (see `tensors.missing`).
-    return torch.full_like(like, -0.0).index_copy_(0, indices.long(), values)
+    return mark_missing(torch.empty_like(like)).index_copy_(0, indices.long(), values)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from offbeat.problems.samples import Samples
+from offbeat.util.devices import require_cpu_as_default
 
 S = TypeVar("S", bound=Samples)
 
@@ -35,6 +36,7 @@ def hold_out_indices(
 ) -> tuple[Tensor, Tensor]:
     """Return the indices of the samples that `hold_out` keeps and holds out."""
     check_fraction(fraction)
+    require_cpu_as_default()
     samples = len(split)
     if samples < 2:
         raise ValueError(f"a hold-out split needs at least two samples, got {samples}")
