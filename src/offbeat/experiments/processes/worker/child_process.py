@@ -249,9 +249,11 @@ class Child:
         """Answer gradient requests until the host ends. Each gradient takes a budget token."""
         evaluator = self.setup.serial_evaluator(self.host.buffer)
         host, delays, inject = self.host, self.delays, self.experiment.inject
+        unused_tokens: dict[object, int] = {}  # By task, so that none survives a rollback.
         while (served := host.serve_request()) is not None:
             task, request = served
-            if (token := self.tokens.take()) is None:
+            token = unused_tokens.pop(task) if task in unused_tokens else self.tokens.take()
+            if token is None:
                 host.park(task)  # The budget is spent, so leave the request unanswered.
                 continue
             began_ns, rank = host.elapsed, task.node.rank
@@ -266,7 +268,11 @@ class Child:
                 return
             if inject or delays.slowdown != 1.0:
                 delays.pad(rank, host.elapsed - began_ns, injected)
-            host.fulfil(task, request, self.setup.gradient_of(job), job.loss, began_ns, token)
+            is_used = host.fulfil(
+                task, request, self.setup.gradient_of(job), job.loss, began_ns, token
+            )
+            if not is_used and self.experiment.method.restarts_gradients:
+                unused_tokens[task] = token
 
     def _report_failure(self, error: BaseException) -> None:
         self.delays.end()
