@@ -189,6 +189,11 @@ class Method(ABC):
         return False
 
     @property
+    def restarts_gradients(self) -> bool:
+        """Whether workers repeat cancelled gradients, so that the budget counts only the others."""
+        return False
+
+    @property
     def can_share_batches(self) -> bool:
         """Whether a fast worker can take many more steps than a slow one."""
         return not (self.synchronous or self.keeps_pace)

@@ -87,6 +87,11 @@ def why_not_in_script(method: Method) -> str | None:
             "chooses the samples for each gradient, but with distribute() your loop loads the "
             "data; use another method or run it with offbeat.run"
         )
+    if method.restarts_gradients:
+        return (
+            "stops gradients in progress, but with distribute() your loop computes them; turn off "
+            "stop_outdated or run it with offbeat.run"
+        )
     if method.unequal_rounds:
         return (
             "lets slow workers run fewer rounds than fast ones, but distribute() runs the same "

@@ -88,13 +88,16 @@ class GatheringSGD(AsyncSGD):
             node.drop(self.gradients_of_push)
         else:
             gathered.add(push.gradient, weight, [push.taken_at] * self.gradients_of_push)
-        if gathered.pushes == self.gathers(workers):
+        if is_complete := gathered.pushes == self.gathers(workers):
             gradient, weight, taken_at = gathered.take()
             if weight != 1.0 and node.optimizer.step_scales_with_gradient:
                 # With SGD, scale the gradient instead of the learning rate. Otherwise the momentum
                 # would keep a stale gradient at full weight.
                 gradient, weight = gradient.mul_(weight), 1.0
             node.apply(self.reduced(gradient, len(taken_at)), taken_at, lr_scale=weight)
+        self._reply(node, worker, has_stepped=is_complete)
+
+    def _reply(self, node: Node, worker: int, *, has_stepped: bool) -> None:
         node.send(worker, Pull(node.parameters, node.version))
 
     def reduced(self, mean: Tensor, count: int) -> Tensor:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from .gathering import GatheringSGD
+from .restarting import RestartingSGD
 from .staleness import DropBeyond, StalenessRule
 
 
 @dataclass(frozen=True, kw_only=True)
-class RennalaSGD(GatheringSGD):
+class RennalaSGD(RestartingSGD):
     """Rennala SGD: each step uses the first S gradients computed at the current parameters.
 
         Server: x_{k+1} = x_k - (lr / S) sum_{s=1}^S g_s(x_k)
@@ -22,14 +22,16 @@ class RennalaSGD(GatheringSGD):
     With S = n equally fast workers, each step is a synchronous minibatch step, but only the first
     uses the same minibatches as SyncSGD. All workers except the last to finish have already started
     another gradient, which is dropped. A step can therefore take twice as long and include two
-    gradients from one worker.
+    gradients from one worker, unless `stop_outdated` is set.
 
     Args:
         gradients: S, the number of gradients per step. Defaults to the number of workers. The
             theory uses max(1, ceil(sigma^2 / eps)) for noise variance sigma^2 and a target of |grad
             f|^2 = eps.
+        stop_outdated: after each step, stop every gradient in progress, and restart its
+            worker from the current x. Stopped gradients do not count against the budget.
 
-    Roles: worker, server. Messages: Push, Pull.
+    Roles: worker, server. Messages: Push, Pull, StopGradient.
     Reference: Tyurin and Richtárik, "Optimal Time Complexities of Parallel Stochastic Optimization
     Methods Under a Fixed Computation Model", NeurIPS 2023.
     Differences: with multiple servers, each drops and counts gradients for its shard independently.

@@ -5,27 +5,29 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from .gathering import GatheringSGD
+from .restarting import RestartingSGD
 from .staleness import ConstantWeight, DropBeyond, StalenessRule
 
 
 @dataclass(frozen=True, kw_only=True)
-class RingmasterSGD(GatheringSGD):
+class RingmasterSGD(RestartingSGD):
     """Ringmaster ASGD: asynchronous SGD that drops gradients whose delay is R or more.
 
         Server, if tau < R: x_{k+1} = x_k - lr * g_i(x_{k-tau})
 
-    A worker finishes its gradient even if the delay reaches R, and then receives the current x. A
-    dropped gradient causes no step, so it does not add to the delay of other gradients.
+    By default, a worker finishes its gradient even if the delay reaches R, and then receives the
+    current x. A dropped gradient causes no step, so it does not add to the delay of others.
 
     Args:
         delay_threshold: R, in steps. 1 accepts only fresh gradients; None recovers asynchronous
             SGD. The theory uses max(1, ceil(sigma^2 / eps)) for noise variance sigma^2 and a target
             of |grad f|^2 = eps.
+        stop_outdated: stop a gradient as soon as its delay reaches R, and restart its
+            worker from the current x. Stopped gradients do not count against the budget.
 
-    Roles: worker, server. Messages: Push, Pull.
+    Roles: worker, server. Messages: Push, Pull, StopGradient.
     Reference: Maranjyan, Tyurin and Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with
-    Optimal Time Complexity", ICML 2025, algorithm 4, without calculation stops.
+    Optimal Time Complexity", ICML 2025, algorithm 4, or 5 with `stop_outdated`.
     """
 
     delay_threshold: int | None = 16

@@ -39,6 +39,7 @@ from ...integrations import ddp
 from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, Settings
 from ...loggers import require_installed
 from ...methods import AllReduceSGD
+from ...methods.capabilities import runs_in_script
 from ...methods.elastic import min_workers_of
 from ...runtime.rendezvous.access import Access
 from ...runtime.rendezvous.launchers import torchrun_variables
@@ -201,7 +202,7 @@ def _parse_settings(parsed: argparse.Namespace) -> Settings:
             "min_workers is not supported, because an unchanged script cannot continue from a "
             "peer's step; call offbeat.distribute() in the script"
         )
-    if method.chooses_samples or method.unequal_rounds or method.shares_parameters:
+    if not runs_in_script(method):
         raise UsageError(f"{type(method).__name__} cannot run in a script; use `offbeat run`")
     names = ("all_reduce", "seed", "timeout", "patience", "ranks_per_worker", "offload_outer")
     values = {name: getattr(parsed, name) for name in names}

@@ -518,8 +518,10 @@ class Host:
         loss: float,
         began: int = 0,
         number: int = -1,
-    ) -> None:
+    ) -> bool:
         """Deliver a gradient to the role that requested it, and step all runnable roles.
+
+        Returns False if the request was cancelled or discarded in the meantime.
 
         Args:
             began: The value of `elapsed` when the gradient began, for the trace.
@@ -528,12 +530,13 @@ class Host:
         with self.lock:
             self._computing = False
             if task.waiting is not request:
-                return  # The request was cancelled or discarded in the meantime.
+                return False
             self.records.gradient(task.node.rank, began, loss)
             task.node.catch_up(number)
             gradient = Gradient(vector, request.versions, loss)
             self.scheduler.resume(task, gradient, cause=Cause(Kind.GRADIENT, sequence=number))
             self.drain()
+            return True
 
     def park(self, task: Task) -> None:
         """Leave a task's gradient request unanswered because the budget is exhausted."""
