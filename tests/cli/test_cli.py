@@ -673,8 +673,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         (["simulate", "--method", "1.py:Mine"], "invalid module name; rename it to my_1.py"),
         (
             ["simulate", "--method", "SGD", "--problem", "my_file.py:untyped"],
-            "problem: my_file.untyped is not a subclass of Problem; specify a subclass, or a "
-            "function with the return annotation `-> Problem`",
+            "which is not a Problem",
         ),
         ([*SIMULATE, "--config", "none.yaml"], "config file none.yaml does not exist"),
         (

@@ -47,8 +47,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(_INTERRUPT_MESSAGE, file=sys.stderr, flush=True)
         return INTERRUPTED
     except SystemExit as done:
-        # The parser exits after --help and --print_config.
-        return int(done.code or 0)
+        # The parser exits after --help and --print_config, and the user's code may exit too.
+        if isinstance(done.code, int | None):
+            return int(done.code or 0)
+        print(done.code, file=sys.stderr, flush=True)
+        return 1
     finally:
         if argv is None:
             _ignore_interrupts()

@@ -168,7 +168,11 @@ def _import(path: Path) -> ModuleType:
     try:
         module = importlib.import_module(path.stem)
     except Exception as error:
+        from .errors import user_code_location  # It imports torch, which `--help` does not need.
+
         text = " ".join(str(error).split())
+        if not isinstance(error, SyntaxError):  # Its text includes the line.
+            text += user_code_location(error)
         raise ValueError(f"cannot import {path}: {type(error).__name__}: {text}") from error
     imported_file = getattr(module, "__file__", None)
     if imported_file is None or Path(imported_file).resolve() != path:

@@ -92,6 +92,10 @@ def find_class(name: str, base: type, setting: str) -> tuple[str, Any]:
     is_accepted = inspect.isfunction(imported) if base is Optimizer else isinstance(imported, base)
     if is_accepted:
         return name, imported
+    function = imported.func if isinstance(imported, functools.partial) else imported
+    if base is Problem and inspect.isfunction(function):
+        # jsonargparse requires the annotation. `config.build` checks what the function returns.
+        function.__annotations__.setdefault("return", Problem)
     built = imported if isinstance(imported, type) else _type_hints(imported).get("return", object)
     if isinstance(built, type) and built is not Any and not issubclass(built, base):
         raise SettingError(
