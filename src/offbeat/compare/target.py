@@ -32,6 +32,11 @@ METRIC_MODES: dict[str, Mode] = {
     "train_loss": "min",
     "perplexity": "min",
     "distance_to_optimum": "min",
+    "suboptimality": "min",
+    "gradient_norm": "min",
+    "worker_loss": "min",
+    "worker_accuracy": "max",
+    "worst_worker_accuracy": "max",
 }
 """The metrics whose direction of improvement is known."""
 

@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 PROGRESS_COLUMNS = ("seconds", "samples", "epoch", "steps", "bytes")
 """Columns that measure the progress of a run rather than its model."""
 
-PERCENT_METRICS = ("accuracy", "train_accuracy")
+PERCENT_METRICS = ("accuracy", "train_accuracy", "worker_accuracy", "worst_worker_accuracy")
 """Metrics between 0 and 1, displayed as percentages."""
+
+LOG_METRICS = ("suboptimality",)
+"""Metrics that are plotted on a log scale, although rounding can make them zero or negative."""
 
 DIAGNOSTIC_METRICS = (
     "worker_loss",
@@ -74,10 +77,15 @@ def main_metric(rows: Iterable[Metrics]) -> str:
     return next((name for name in order if name in names), "loss")
 
 
-def extra_metric_names(rows: Iterable[Metrics]) -> list[str]:
-    """Return the names of the metrics that the problem or the method added."""
+def diagnostic_metrics(split: str) -> list[str]:
+    """Return the metrics to show only on request. Outside scripts, `track` requests worker_loss."""
+    return [name for name in DIAGNOSTIC_METRICS if name != "worker_loss" or split == SCRIPT_SPLIT]
+
+
+def extra_metric_names(rows: Iterable[Metrics], split: str = "") -> list[str]:
+    """Return the names of the metrics that the problem, the method or `track` added."""
     names = (name for row in rows for name, value in row.extra.items() if not math.isnan(value))
-    return [name for name in dict.fromkeys(names) if name not in DIAGNOSTIC_METRICS]
+    return [name for name in dict.fromkeys(names) if name not in diagnostic_metrics(split)]
 
 
 def metric_label(metric: str, split: str = "") -> str:
@@ -202,6 +210,8 @@ def _y_scale(
     zero = 1e-5 if "consensus" in names else 0  # A smaller consensus distance is rounding error.
     is_minimized = not any(map(higher_is_better, names))
     log = is_minimized and high > _LOG_Y_RATIO * low and min(all_values) > zero
+    if high > 0 and all(name in LOG_METRICS for name in names):
+        log, low = True, min(value for value in healthy if value > 0)
     if high == low or max(all_values) < high + (high - low):
         return log, None
     # A failed run rose far above the others. Limit the axis to their range, with a margin.
@@ -237,7 +247,7 @@ def plot_curves(
     ax: Axes | None,
     targets: Mapping[str, float],
 ) -> Axes:
-    """Draw curves on one pair of linear axes, by default those of a new pyplot figure."""
+    """Draw curves on one pair of axes, by default those of a new pyplot figure."""
     # Imported here: training does not need Matplotlib.
     from matplotlib import pyplot
 
@@ -246,5 +256,6 @@ def plot_curves(
     names = [metrics] if isinstance(metrics, str) else list(metrics)
     chart = curve_chart(groups, names, x, overlay=True, targets=targets)
     ax = ax or pyplot.figure(layout="constrained").add_subplot()
-    draw_on(ax, Look(xscale="linear", yscale="linear").apply(chart))
+    yscale = None if all(name in LOG_METRICS for name in names) else "linear"
+    draw_on(ax, Look(xscale="linear", yscale=yscale).apply(chart))
     return ax

@@ -15,9 +15,9 @@ from ...charts.interactive import plotly_figure
 from ...charts.model import Mark, Series
 from ...core.trace import FAULT_KINDS
 from ...experiments.curves import (
-    DIAGNOSTIC_METRICS,
     PROGRESS_COLUMNS,
     curve_chart,
+    diagnostic_metrics,
     metric_label,
     recorded_columns,
 )
@@ -30,7 +30,6 @@ DIAGNOSTICS = (
     "parameter_norm",
     "distance_from_start",
     "distance_to_optimum",
-    *DIAGNOSTIC_METRICS,
 )
 """The metrics that are hidden until selected."""
 
@@ -43,8 +42,9 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
     # Hide the consensus distance if it is only rounding error, as with identical parameters.
     if not any(row.consensus > 1e-5 for row in rows):
         names = [name for name in names if name != "consensus"]
+    hidden = {*DIAGNOSTICS, *diagnostic_metrics(ranking.table.split)}
     metrics = sorted(
-        (n for n in names if n not in PROGRESS_COLUMNS), key=lambda n: (n != main, n in DIAGNOSTICS)
+        (n for n in names if n not in PROGRESS_COLUMNS), key=lambda n: (n != main, n in hidden)
     )
     titles = {name: metric_label(name, ranking.table.split) for name in metrics}
     return {
@@ -57,7 +57,7 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
             {
                 "name": name,
                 "title": title[0].upper() + title[1:],
-                "shown": name == main or name not in DIAGNOSTICS,
+                "shown": name == main or name not in hidden,
             }
             for name, title in titles.items()
         ],

@@ -1,0 +1,40 @@
+"""Tracked columns and suboptimality in targets, tuning, tables and plots."""
+
+import pytest
+import torch
+from matplotlib.figure import Figure
+
+import offbeat
+from offbeat.compare import compare
+from offbeat.compare.target import Target
+from offbeat.methods import AllReduceSGD
+from offbeat.problems import Objective
+
+
+@pytest.mark.parametrize(
+    ("metric", "mode", "threshold"),
+    [
+        ("gradient_norm", "min", "0.5"),
+        ("worker_loss", "min", "0.5"),
+        ("worker_accuracy", "max", "50%"),
+        ("worst_worker_accuracy", "max", "50%"),
+    ],
+)
+def test_direction_and_unit(metric, mode, threshold):
+    target = Target.parse(f"{metric}=0.5")
+    assert (target.mode, target.threshold) == (mode, threshold)
+
+
+def test_suboptimality_is_minimized_and_plots_on_a_log_scale_even_if_it_reaches_zero():
+    experiment = offbeat.Experiment(
+        method=AllReduceSGD(),
+        problem=Objective(function=lambda x: x @ x, start=torch.ones(2), noise=0, optimum=[0, 0]),
+        cluster=offbeat.Cluster(workers=2),
+        optimizer=torch.optim.SGD,
+        budget=offbeat.Budget(samples=4),
+        track=["workers"],
+    )
+    result = compare([AllReduceSGD()], experiment, rates=[0.1, 0.5], target="suboptimality")
+    assert result.entries[0].runs[0].metrics[-1]["suboptimality"] == 0
+    assert "worker loss" in str(result)
+    assert result.plot(ax=Figure().add_subplot()).get_yscale() == "log"
