@@ -7,21 +7,27 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import torch
 from jsonargparse import ArgumentParser
+from torch.utils.data import Subset, TensorDataset
 
 from ..experiments.config import build, resolve
 from ..experiments.experiment import Experiment
 from ..experiments.parsing.assignments import with_overrides
 from ..experiments.parsing.command_options import Arguments
 from ..methods.names import with_class_names
+from ..problems import Problem, Split, Supervised
 from ..sweep.cells import Cell, cell_name, check_cells, check_swept_values
 from ..sweep.results import SEED
 from ..util.call_syntax import call_to_config, did_you_mean, is_call, setting_name
 from .errors import UsageError
 from .parsers import split_name_and_values
+
+PROBLEM_FIELDS = ("problem", "data_version")
+"""The fields of an experiment that determine its problem."""
 
 
 def field_name(option: str) -> str:
@@ -70,6 +76,7 @@ def build_cells(
     fields = [name.partition(".")[0] for name in over]
     groups = [field if field in ("optimizer", SEED) else "other" for field in fields]
     built: dict[tuple[str, ...], Experiment] = {}
+    problems: dict[tuple[str, ...], Problem] = {}
     for combination in itertools.product(*over.values()):
         values = dict(zip(over, combination, strict=True))
         # One key per group, such as ("other", "4"), ("optimizer", "0.1") and ("seed", "0").
@@ -80,7 +87,13 @@ def build_cells(
         if missing := [key for key in keys if key not in built]:
             options = with_overrides(arguments.options, values)
             parsed = resolve(parser, Arguments(arguments.files, options), ignored=ignored)
-            built |= dict.fromkeys(missing, build(parser, parsed, **given))
+            # Each call of the user's function loads the data, so build each problem only once.
+            chosen = tuple(v for name, v in values.items() if name.startswith(PROBLEM_FIELDS))
+            known = {"problem": problems[chosen]} if chosen in problems else {}
+            experiment = build(parser, parsed, **given | known)
+            problems[chosen] = experiment.problem
+            _share_equal_data(experiment.problem, next(iter(problems.values())))
+            built |= dict.fromkeys(missing, experiment)
             _require_no_conflict(values, dict(arguments.options), option)
         base, for_optimizer, for_seed = (built[key] for key in keys)
         experiment = dataclasses.replace(
@@ -88,6 +101,27 @@ def build_cells(
         )
         cells.append(Cell(name=cell_name(values), values=values, experiment=experiment))
     return check_cells(cells)
+
+
+def _share_equal_data(problem: Problem, first: Problem) -> None:
+    """Free a problem's tensors that equal those of the first, as when only the model varies."""
+    for ours, theirs in zip(_data_tensors(problem), _data_tensors(first), strict=False):
+        kinds = {(tensor.dtype, tensor.device, tensor.stride()) for tensor in (ours, theirs)}
+        if len(kinds) == 1 and ours is not theirs and torch.equal(ours, theirs):
+            ours.data = theirs.data
+
+
+def _data_tensors(problem: Problem) -> Iterator[torch.Tensor]:
+    """Yield the tensors of a problem's datasets, except those that the user's code may modify."""
+    if isinstance(problem, Supervised):
+        for split in (problem.train, problem.validation, problem.test):
+            dataset: Any = getattr(split, "dataset", None)
+            while type(dataset) is Subset:
+                dataset = dataset.dataset
+            values = dataset.tensors if type(dataset) is TensorDataset else ()
+            for value in (split.inputs, split.targets) if type(split) is Split else values:
+                if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+                    yield value
 
 
 def _require_no_conflict(

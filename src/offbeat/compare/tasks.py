@@ -162,8 +162,11 @@ class FinalRun(_RequiresMetric, Task[Run | str]):
         return run
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Run | str:
-        if outcome.run is None:
+        if (run := outcome.run) is None:
             return str(outcome.error)
+        # A pool's process cannot return device memory, and a loaded run is on the CPU too.
+        run.vector = run.vector.cpu()
+        run.buffers = {name: buffer.cpu() for name, buffer in run.buffers.items()}
         if folder is not None:
-            outcome.run.save(folder)
-        return outcome.run
+            run.save(folder)
+        return run

@@ -223,6 +223,8 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
     """Build an experiment from parsed options; `given` supplies fields the parser skips."""
     without_optimizer = parsed.clone()
     without_optimizer.pop("optimizer")
+    if "problem" in given:  # Building it again would load its data again.
+        without_optimizer.pop("problem")
     fields = instantiate(parser, without_optimizer)
     values = {name: fields[name] for name in EXPERIMENT_FIELDS if name in fields} | given
     values["optimizer"] = _optimizer_partial(parsed.optimizer)

@@ -5,6 +5,7 @@ A `Batch` is a group of cells that share one simulation. A backend provides a `S
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -18,6 +19,8 @@ import torch
 
 from ..system.cores import available_cores
 from ..system.parallel import ParallelMap, parallel_map
+from ..util.notices import say
+from .imported_code import Code, code_of, differing_definition
 from .tasks import Batch
 
 Finished = Iterator[tuple[Batch, list[Any]]]
@@ -77,9 +80,9 @@ def host_and_port(address: str) -> tuple[str, int]:
     )
 
 
-def run_here(batches: Sequence[Batch]) -> Finished:
-    """Run batches one after another in this process."""
-    return ((batch, batch.run()) for batch in batches)
+def run_here(batches: Sequence[Batch], progress: Callable[[float], None] | None = None) -> Finished:
+    """Run batches one after another in this process. See `Batch.run` for `progress`."""
+    return ((batch, batch.run(progress=progress)) for batch in batches)
 
 
 def default_jobs(device: str) -> int:
@@ -100,21 +103,36 @@ def _environment_per_gpu(batches: Sequence[Batch]) -> list[dict[str, str]]:
 
 
 @contextmanager
-def local_pool(jobs: int) -> Generator[Submit]:
+def local_pool(jobs: int, progress: Callable[[float], None] | None = None) -> Generator[Submit]:
     """Run batches on up to `jobs` processes, which start when there is parallel work."""
     pool_map: ParallelMap | None = None
+    say_once = functools.cache(say)
     with ExitStack() as stack:
 
         def submit(batches: Sequence[Batch]) -> Finished:
             nonlocal pool_map
+            experiments = [experiment for batch in batches for experiment in batch.experiments]
             if pool_map is None:
-                if len(batches) == 1:
-                    return run_here(batches)
-                problems = (e.problem for batch in batches for e in batch.experiments)
-                imports = {module for problem in problems for module in problem.imports}
+                if jobs == 1 or len(batches) == 1:
+                    yield from run_here(batches, progress)
+                    return
+                imports = {module for each in experiments for module in each.problem.imports}
                 imports |= {type(batch.tasks[0]).__module__ for batch in batches}
                 environments = _environment_per_gpu(batches)
                 pool_map = stack.enter_context(parallel_map(jobs, imports, environments))
-            return zip(batches, pool_map(Batch.run, batches), strict=True)
+            run = functools.partial(_run_if_same_code, code_of(experiments))
+            for batch, results in zip(batches, pool_map(run, batches), strict=True):
+                if isinstance(results, str):
+                    say_once(
+                        f"using one job, because {results} differs in a new process: its file, or "
+                        "a global variable that it reads, has changed since it was imported"
+                    )
+                    results = batch.run(progress=progress)
+                yield batch, results
 
         yield submit
+
+
+def _run_if_same_code(code: Code, batch: Batch) -> list[Any] | str:
+    """Return a batch's results, or else the name of a definition that differs in this process."""
+    return differing_definition(code) or batch.run()

@@ -17,6 +17,7 @@ from ..experiments.inputs import paths_of
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
 from ..util.file_cache import checksum
+from ..util.progress import Counter
 from .backends import Backend, Ray, Submit, local_pool, run_here
 from .early_stopping import EarlyStopping
 from .storage import drop_partial
@@ -141,7 +142,8 @@ class Executor:
     def _submit(self) -> Submit:
         jobs, backend = self.execution.jobs, self.execution.backend
         if backend == "local":
-            return self._stack.enter_context(local_pool(jobs))
+            partly = self._progress.partly if isinstance(self._progress, Counter) else None
+            return self._stack.enter_context(local_pool(jobs, partly))
         from .ray_backend import ray_pool
 
         return self._stack.enter_context(ray_pool(Ray() if backend == "ray" else backend, jobs))

@@ -98,12 +98,17 @@ class Batch:
     def experiments(self) -> list[Experiment]:
         return [task.experiment for task in self.tasks if task.experiment is not None]
 
-    def run(self, save: Callable[[Path], AbstractContextManager[Path]] | None = None) -> list[Any]:
+    def run(
+        self,
+        save: Callable[[Path], AbstractContextManager[Path]] | None = None,
+        progress: Callable[[float], None] | None = None,
+    ) -> list[Any]:
         """Return the results of the missing tasks.
 
         Args:
             save: replaces `atomic_folder` on a machine that cannot access the cells' folders. It
                 also disables checkpoints.
+            progress: called during training with the fractional number of tasks that are done.
         """
         for path, expected in self.files.items():
             if os.path.exists(os.path.expanduser(path)) and checksum(path) != expected:
@@ -112,7 +117,7 @@ class Batch:
                     "or choose another directory"
                 )
         checkpoints = None if save else self._checkpoint_folder()
-        outcomes = self._simulate(checkpoints) if self.experiments else {}
+        outcomes = self._simulate(checkpoints, progress) if self.experiments else {}
         save = save or atomic_folder
         results: list[Any] = []
         for task in self.missing:
@@ -132,12 +137,15 @@ class Batch:
         digest = hashlib.sha256(without_addresses((names, optimizers)).encode())
         return folder.with_name(f"{CHECKPOINTS_PREFIX}{digest.hexdigest()[:16]}")
 
-    def _simulate(self, checkpoints: Path | None) -> dict[Task[Any], Outcome]:
+    def _simulate(
+        self, checkpoints: Path | None, progress: Callable[[float], None] | None
+    ) -> dict[Task[Any], Outcome]:
         start = time.process_time()
         runs = simulate_group(
             self.experiments,
             should_stop=lambda k, rows: self.tasks[k].should_stop(rows),
             checkpoints=checkpoints,
+            progress=progress and (lambda fraction: progress(fraction * len(self.missing))),
         )
         seconds_each = (time.process_time() - start) / len(runs)
         outcomes: dict[Task[Any], Outcome] = {}

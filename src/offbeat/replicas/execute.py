@@ -7,17 +7,23 @@ simulation, with their parameters stacked into one vector, which is faster than 
 from __future__ import annotations
 
 import logging
+import math
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from ..core.node import Node
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints import with_checkpoints
 from ..experiments.simulator.simulation import Simulation
+from ..runtime.engine.clock import SECOND
+from ..util.errors import user_code_location
 from .grouping import can_share
 from .simulation import ReplicaSimulation, StopRule
 
+_EXCEPTION = re.compile(r"^(?!diverged)\w+(:| \(|$)| raised \w+:|ran out of memory")
 _log = logging.getLogger(__name__)
 
 
@@ -26,6 +32,7 @@ def simulate_group(
     *,
     should_stop: StopRule | None = None,
     checkpoints: Path | None = None,
+    progress: Callable[[float], None] | None = None,
 ) -> list[Run | str]:
     """Simulate one group from `group_experiments`.
 
@@ -39,6 +46,7 @@ def simulate_group(
             propagate.
         checkpoints: a directory for this group alone. Long simulations save checkpoints there, and
             resume from them. The caller deletes it.
+        progress: called during training with the completed fraction of the whole group.
 
     Returns:
         For each experiment, its run or the message of the exception that it raised.
@@ -53,6 +61,16 @@ def simulate_group(
         except Exception as error:
             raise _RuleFailed(error) from None
 
+    def report(first: int, count: int, samples: int, seconds: float) -> None:
+        """Report how far the `count` experiments from index `first` on have trained."""
+        if progress is not None:
+            fraction = _budget_fraction(experiments[first], samples, seconds)
+            progress((first + count * fraction) / len(experiments))
+
+    def shared_rule(index: int, metrics: Sequence[Metrics]) -> bool:
+        report(0, len(experiments), metrics[-1].samples, metrics[-1].seconds)
+        return rule(index, metrics)
+
     def folder(name: object) -> Path | None:
         return None if checkpoints is None else checkpoints / str(name)
 
@@ -61,15 +79,32 @@ def simulate_group(
             try:
                 return [
                     *with_checkpoints(
-                        lambda drive: ReplicaSimulation(experiments, rule).run_all(drive),
+                        lambda drive: ReplicaSimulation(experiments, shared_rule).run_all(drive),
                         folder("replicas"),
                     )
                 ]
             except Exception:
                 _log.info("replicas failed; simulating each experiment separately", exc_info=True)
-        return [_simulate(e, partial(rule, k), folder(k)) for k, e in enumerate(experiments)]
+        return [
+            _simulate(e, partial(rule, k), partial(report, k, 1), folder(k))
+            for k, e in enumerate(experiments)
+        ]
     except _RuleFailed as failure:
         raise failure.args[0] from None
+
+
+def is_exception(error: str | None) -> bool:
+    """Return whether a run's error is an exception from the user's code or from the machine.
+
+    Other errors, such as divergence and simulated crashes, are results, which a rerun would repeat.
+    This reads the message, because that is all that saved results have.
+    """
+    return error is not None and _EXCEPTION.search(error) is not None
+
+
+def _budget_fraction(experiment: Experiment, samples: int, seconds: float) -> float:
+    of_samples = samples / (experiment.sample_budget or math.inf)
+    return min(1.0, max(of_samples, seconds / (experiment.budget.seconds or math.inf)))
 
 
 class _RuleFailed(BaseException):
@@ -83,9 +118,19 @@ class _Stopped(Exception):
 class _Stoppable(Simulation):
     """A single simulation that raises `_Stopped`, with its run, when `rule` returns True."""
 
-    def __init__(self, experiment: Experiment, rule: Callable[[Sequence[Metrics]], bool]) -> None:
+    def __init__(
+        self,
+        experiment: Experiment,
+        rule: Callable[[Sequence[Metrics]], bool],
+        report: Callable[[int, float], None],
+    ) -> None:
         super().__init__(experiment)
         self._rule = rule
+        self._report = report
+
+    def stepped(self, node: Node, staleness: int, mixes: int) -> None:
+        super().stepped(node, staleness, mixes)
+        self._report(self.computed * self._batch, self.clock.now / SECOND)
 
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
         """Consult the rule after each of `Simulation`'s evaluations, except for the final one."""
@@ -98,15 +143,21 @@ class _Stoppable(Simulation):
 
 
 def _simulate(
-    experiment: Experiment, rule: Callable[[Sequence[Metrics]], bool], folder: Path | None
+    experiment: Experiment,
+    rule: Callable[[Sequence[Metrics]], bool],
+    report: Callable[[int, float], None],
+    folder: Path | None,
 ) -> Run | str:
     """Simulate one experiment on its own. Return its run, or the message of its exception."""
     try:
-        run = with_checkpoints(lambda drive: _Stoppable(experiment, rule).run(drive), folder)
+        run = with_checkpoints(
+            lambda drive: _Stoppable(experiment, rule, report).run(drive), folder
+        )
     except _Stopped as stopped:
         return stopped.args[0]
     except Exception as error:
-        return f"{type(error).__name__}: {' '.join(str(error).split())}"
+        text = f"{type(error).__name__}: {' '.join(str(error).split())}"
+        return text.removesuffix(": ") + user_code_location(error)
     if run.stop == "interrupted":
         raise KeyboardInterrupt
     return run

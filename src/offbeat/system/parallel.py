@@ -5,8 +5,10 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import os
+import shutil
 import signal
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -25,6 +27,7 @@ from .forks import (
 from .interrupts import when_not_deferred
 from .pickling import Call
 from .platforms import is_linux
+from .shared_arrays import SharedArrays
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -74,12 +77,13 @@ def parallel_map(
     alive_reader, alive_writer = context.Pipe(duplex=False)
     stop_reader, stop_writer = context.Pipe(duplex=False)
     started_count = context.Value("i", 0) if environments else None
-    pool = ProcessPoolExecutor(
-        jobs, context, _init_worker, (alive_reader, stop_reader, environments, started_count)
-    )
-    with alive_reader, alive_writer, stop_reader, stop_writer:
+    folder = tempfile.TemporaryDirectory(prefix="offbeat-", ignore_cleanup_errors=True)
+    arrays = SharedArrays(os.path.join(folder.name, "arrays"))
+    arguments = alive_reader, stop_reader, folder.name, environments, started_count
+    pool = ProcessPoolExecutor(jobs, context, _init_worker, arguments)
+    with folder, alive_reader, alive_writer, stop_reader, stop_writer:
         try:
-            yield functools.partial(_map_in_order, pool)
+            yield functools.partial(_map_in_order, pool, arrays)
         except BaseException:
             stop_writer.close()
             raise
@@ -115,10 +119,13 @@ def _signals_blocked() -> Generator[None]:
 
 
 def _map_in_order(
-    pool: ProcessPoolExecutor, function: Callable[[Any], Any], items: Sequence[Any]
+    pool: ProcessPoolExecutor,
+    arrays: SharedArrays,
+    function: Callable[[Any], Any],
+    items: Sequence[Any],
 ) -> Iterator[Any]:
     """Submit all items at once, and yield their results in input order."""
-    calls = [Call(function, item) for item in items]
+    calls = [Call(function, item, arrays) for item in items]
     try:
         with _signals_blocked():
             futures = [pool.submit(call) for call in calls]
@@ -138,6 +145,7 @@ def _worker_killed_error() -> WorkerKilled:
 def _init_worker(
     alive_reader: Any,
     stop_reader: Any,
+    folder: str,
     environments: Sequence[Mapping[str, str]],
     started_count: Any,
 ) -> None:
@@ -152,18 +160,19 @@ def _init_worker(
             signal.signal(getattr(signal, name), signal.SIG_IGN)
     clear_server_environment()
     threading.Thread(
-        target=_exit_with_parent, args=(alive_reader, stop_reader), daemon=True
+        target=_exit_with_parent, args=(alive_reader, stop_reader, folder), daemon=True
     ).start()
 
 
-def _exit_with_parent(alive_reader: Any, stop_reader: Any) -> None:
+def _exit_with_parent(alive_reader: Any, stop_reader: Any, folder: str) -> None:
     """Wait for the parent to stop the map, then exit as soon as signals are not deferred.
 
-    If the parent itself has exited, exit immediately.
+    If the parent itself has exited, delete its temporary `folder` and exit immediately.
     """
     with suppress(BrokenPipeError):  # How Windows reports a closed pipe.
         stop_reader.poll(None)
     with suppress(BrokenPipeError):
         while not alive_reader.poll(0.05):
             when_not_deferred(functools.partial(os._exit, 1))
+    shutil.rmtree(folder, ignore_errors=True)
     os._exit(1)

@@ -13,13 +13,17 @@ import io
 import marshal
 import pickle
 import sys
+import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from types import CodeType, FunctionType
 from typing import IO, Any, NamedTuple
 
 import cloudpickle
+import numpy as np
 import torch
+
+from .shared_arrays import Reduced, SharedArrays
 
 _LRU_CACHE_TYPE: Any = type(functools.cache(len))
 """The type of `lru_cache` wrappers, which cloudpickle only sends by name."""
@@ -34,16 +38,6 @@ class _Definition(NamedTuple):
     """False if its name is local, or was rebound by rerunning a notebook cell."""
 
 
-class _Reduced:
-    """Unpickles as `function(*arguments)`."""
-
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self._reduced = function, arguments
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self._reduced
-
-
 class Pickler(cloudpickle.Pickler):
     """A pickler whose definitions keep their names in the child, where checkpoints look them up."""
 
@@ -55,7 +49,7 @@ class Pickler(cloudpickle.Pickler):
     def dump(self, obj: Any) -> None:
         # Unpickling calls `_restore_names(obj, definitions)`. The list is still empty here, but it
         # fills up while `obj` is pickled, and is pickled after it.
-        super().dump(_Reduced(_restore_names, obj, self.definitions))
+        super().dump(Reduced(_restore_names, obj, self.definitions))
 
     def reducer_override(self, obj: Any) -> Any:
         """Choose between pickling by name and by value, and record definitions sent by value."""
@@ -88,6 +82,12 @@ def _lookup(definition: type | FunctionType) -> object:
     for name in definition.__qualname__.split("."):
         target = getattr(target, name, None)
     return target
+
+
+def is_sent_by_name(definition: type | FunctionType) -> bool:
+    """Return whether a child process gets a class or function by importing its module."""
+    is_importable = definition.__module__ != "__main__" or _children_import_main()
+    return is_importable and _lookup(definition) is definition
 
 
 def _children_import_main() -> bool:
@@ -125,45 +125,42 @@ def pickling_errors() -> Generator[None]:
 class Call:
     """`function(item)` for a process pool: `call.result(pool.submit(call).result())`.
 
-    Tensors are left to the pool's own pickler, which shares their memory. The reply refers to the
-    caller's classes and functions by index. If they were sent back by value, cloudpickle would
-    replace their methods with copies that no longer see the notebook's global variables.
+    Tensors and arrays are shared, by `arrays` or by the pool's own pickler. The reply refers to
+    them, and to the caller's classes and functions, by index. If classes were sent back by value,
+    cloudpickle would replace their methods with copies that no longer see a notebook's globals.
     """
 
-    def __init__(self, function: Callable[[Any], Any], item: Any) -> None:
+    def __init__(self, function: Callable[[Any], Any], item: Any, arrays: SharedArrays) -> None:
         self._call = functools.partial(function, item)
-        self._definitions: list[_Definition] = []
+        self._arrays = arrays
+        self._sent: list[Any] = []
         # Pickle once now, so that a failure is raised here and not in the pool's thread. Discard
         # the bytes, since keeping them would hold a copy of the data for every call.
         with pickling_errors():
-            self.__reduce__()
+            found = list(map(weakref.ref, self._dump(io.BytesIO()).tensors))
+        # The arrays that were created only for pickling are gone by now.
+        arrays.add([value for reference in found if (value := reference()) is not None])
 
     def __call__(self) -> Any:
         return self._call()
 
     def __reduce__(self) -> tuple[Any, ...]:
         file = io.BytesIO()
-        pickler = _RequestPickler(file)
+        pickler = self._dump(file)
+        self._sent = [*(definition.value for definition in pickler.definitions), *pickler.tensors]
+        shared = list(map(self._arrays.reference, pickler.tensors))
+        # The worker unpickles this as `partial(execute, request, tensors)`, and calls it.
+        return functools.partial, (RemoteCall.execute, file.getvalue(), shared)
+
+    def _dump(self, file: IO[bytes]) -> _RequestPickler:
+        pickler = _RequestPickler(file, np.ndarray, np.memmap)
         pickler.dump((self._call, pickler.definitions))
-        self._definitions = pickler.definitions
-        # The worker unpickles this as `partial(_execute, request, tensors)`, and calls it.
-        return functools.partial, (_execute, file.getvalue(), pickler.tensors)
+        return pickler
 
-    def result(self, reply: Any) -> Any:
+    def result(self, reply: bytes) -> Any:
         """Decode the value that the pool returned for this call."""
-        if not self._definitions:
-            return reply
-        return _Unpickler(reply, [definition.value for definition in self._definitions]).load()
-
-
-def _execute(request: bytes, tensors: Sequence[torch.Tensor]) -> Any:
-    """Run a `Call` in the worker. Pickle the result here if it may refer to sent definitions."""
-    call, definitions = _Unpickler(request, tensors).load()
-    if not definitions:
-        return call()
-    file = io.BytesIO()
-    _ReplyPickler(file, definitions).dump(call())
-    return file.getvalue()
+        sent, self._sent = self._sent, []
+        return _Unpickler(reply, sent).load()
 
 
 class RemoteCall:
@@ -196,14 +193,15 @@ class RemoteCall:
 
 
 class _RequestPickler(Pickler):
-    """Collects tensors in `tensors`, and pickles only their indices."""
+    """Collects tensors, and objects of the types `also`, and pickles only their indices."""
 
-    def __init__(self, file: IO[bytes]) -> None:
+    def __init__(self, file: IO[bytes], *also: type) -> None:
         super().__init__(file)
-        self.tensors: list[torch.Tensor] = []
+        self.tensors: list[Any] = []
+        self._types = {torch.Tensor, torch.nn.Parameter, *also}
 
     def persistent_id(self, obj: Any) -> int | None:
-        if type(obj) not in (torch.Tensor, torch.nn.Parameter):
+        if type(obj) not in self._types:
             return None
         self.tensors.append(obj)
         return len(self.tensors) - 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import os
 import sys
 import threading
@@ -53,6 +52,33 @@ def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | Non
         yield show
 
 
+class Counter:
+    """The callback of `counting_progress`, which can also show the progress within a unit."""
+
+    def __init__(self, show: Show | None, total: int, unit: str, log: bool) -> None:
+        self._show, self._total, self._unit, self._log = show, total, unit, log
+        self._done, self._position, self._status = 0, 0.0, ""
+        self._logged_at = time.monotonic()
+
+    def __call__(self, name: str) -> None:
+        self._done += 1
+        done, total = self._done, self._total
+        # `done` can exceed `total`, because extending a tuning grid adds runs.
+        count = f"{done}/{total}" if done <= total else f"{total} + {done - total} added"
+        if self._show is not None:
+            self._status = f"{self._unit} {count.replace('/', ' of ')}: {name}"
+            self.partly(0)
+        elif self._log and time.monotonic() - self._logged_at >= LOG_SECONDS:
+            self._logged_at = time.monotonic()
+            print(f"[{count}] {name}", file=sys.stderr, flush=True)
+
+    def partly(self, units: float) -> None:
+        """Move the bar forward to this many units beyond the finished ones."""
+        if self._show is not None:
+            self._position = max(self._position, self._done + units)
+            self._show(self._position / max(1, self._total), self._status)
+
+
 @contextmanager
 def counting_progress(
     label: str, total: int, unit: str = "run", *, transient: bool = True, log: bool = False
@@ -61,21 +87,8 @@ def counting_progress(
 
     If no bar is shown and `log` is set, a line is printed at most every `LOG_SECONDS`.
     """
-    counter, logged_at = itertools.count(1), time.monotonic()
     with progress_bar(label, transient=transient) as show:
-
-        def advance(name: str) -> None:
-            nonlocal logged_at
-            done = next(counter)
-            # `done` can exceed `total`, because extending a tuning grid adds runs.
-            count = f"{done}/{total}" if done <= total else f"{total} + {done - total} added"
-            if show is not None:
-                show(done / max(done, total), f"{unit} {count.replace('/', ' of ')}: {name}")
-            elif log and time.monotonic() - logged_at >= LOG_SECONDS:
-                logged_at = time.monotonic()
-                print(f"[{count}] {name}", file=sys.stderr, flush=True)
-
-        yield advance
+        yield Counter(show, total, unit, log)
 
 
 @contextmanager

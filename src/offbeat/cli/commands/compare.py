@@ -49,7 +49,7 @@ from ...util.progress import counting_progress
 from ...util.userfile import is_reference
 from ..directories import locked_output_directory
 from ..errors import UsageError, one_line, usage_errors
-from ..grid_cells import build_cells, parse_setting_values
+from ..grid_cells import PROBLEM_FIELDS, build_cells, parse_setting_values
 from ..grid_options import (
     BACKEND_ERRORS,
     add_execution_options,
@@ -298,9 +298,10 @@ def _build_experiments(
         own = {n: _parse_values(n, texts[n], methods) for n in texts if n.startswith("method.")}
         variants = [Variant({}, experiment)]
         if shared := {name: texts[name] for name in texts if name not in own}:
-            cells = build_cells(
-                "--varying", shared, parser, arguments, _IGNORED_KEYS, method=method
-            )
+            given: dict[str, Any] = {"method": method}
+            if not any(name.startswith(PROBLEM_FIELDS) for name in shared):
+                given["problem"] = experiment.problem
+            cells = build_cells("--varying", shared, parser, arguments, _IGNORED_KEYS, **given)
             variants = [Variant(cell.values, cell.experiment) for cell in cells]
         return experiment, with_method_settings(variants, own)
 
