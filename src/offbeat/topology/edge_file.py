@@ -23,6 +23,11 @@ def read_edges(path: Path) -> tuple[Edges, list[str]]:
     text, attributes = re.subn(r"\{.+\}", "", read_text(path, "edge list").replace("{}", ""))
     # Treat lines that start with % as comments too.
     text = without_comments(re.sub(r"(?m)^([ \t]*)%", r"\1#", text))
+    if re.search(r"(?m)^\s*graph\s*\[", text):
+        raise DataError(
+            f"{path} is a GML file, not an edge list; "
+            "load it with Graph.from_networkx(networkx.read_gml(path, label='id'))"
+        )
     # The file may begin with the number of nodes on a line of its own.
     node_count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
     if node_count:
@@ -70,7 +75,10 @@ def _node_columns(table: Table) -> list[int]:
             return columns[:2]
     if len(columns) != 2:
         expected = "two nodes and an optional weight, such as `0 1` or `a b 0.5`"
-        raise table.error(0, f"expected {expected}, or columns named source and target")
+        reason = f"expected {expected}, or columns named source and target"
+        if len(columns) > 2 and abs(len(table) - len(columns)) <= 1:  # Square, apart from labels.
+            reason += "; for a matrix, use Graph.from_networkx(networkx.from_numpy_array(matrix))"
+        raise table.error(0, reason)
     return columns
 
 

@@ -180,6 +180,11 @@ class WeightedGraph(Listed):
     weights: Sequence[Sequence[float]]
 
     def __post_init__(self) -> None:
+        if isinstance(self.weights, str | Path):
+            raise ValueError(
+                f"weights is {str(self.weights)!r}, but WeightedGraph needs a matrix; "
+                "load the file first, as in np.loadtxt(path, delimiter=',')"
+            )
         rows = tuple(tuple(float(weight) for weight in row) for row in self.weights)
         if rows and all(len(row) == len(rows) for row in rows):
             rows = tuple(map(tuple, _correct_rounding(np.array(rows)).tolist()))
