@@ -22,12 +22,13 @@ from .report.runs.sources import Sources
 from .sweep import Rows
 
 if TYPE_CHECKING:
+    from .analysis import Analysis
     from .hogwild import ModelCollisions
     from .studies import StudyResult
 
 
 def plot(
-    results: Sources | Rows | StudyResult | ModelCollisions,
+    results: Sources | Rows | StudyResult | Analysis | ModelCollisions,
     metrics: str | Sequence[str] | None = None,
     *,
     kind: Literal["heatmap"] | None = None,
@@ -45,7 +46,7 @@ def plot(
 
     Args:
         results: a run, comparison, sweep or study, or its directory; or several runs, in a list
-            or by name; or the result of `hogwild.count_collisions`.
+            or by name; or the result of `analyze` or `hogwild.count_collisions`.
         metrics: one panel for each. Defaults to the main metric. If runs vary a numeric setting,
             a name such as "final-loss" plots the final value against it. A study or an analysis
             takes the name of one of its figures.
@@ -133,6 +134,14 @@ def _exhibits(
 
         reject_run_options(run_options)
         return select_figures(Exhibits(study_charts(results.data), {}), metrics)
+    analysis = sys.modules.get("offbeat.analysis")
+    if analysis and isinstance(results, analysis.Analysis):
+        from .report.analysis.figures import analysis_exhibits
+        from .report.analysis.results import Results
+
+        reject_run_options(run_options)
+        settings = analysis.Settings(p=results.ball.p) if results.ball else analysis.Settings()
+        return select_figures(analysis_exhibits(Results(settings, {"model": results})), metrics)
     hogwild = sys.modules.get("offbeat.hogwild")
     if hogwild and isinstance(results, hogwild.ModelCollisions):
         from .report.hogwild.models import collision_exhibits

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.config_diff import differing_settings, format_setting, is_within
-from ..experiments.naming import group_runs, settings_of
+from ..experiments.edits import comparable_settings, edit_notes
+from ..experiments.naming import group_runs
 from ..experiments.runs import Run, load_run, run_directories
 from ..experiments.saved import held_experiment
 from .kept import saved_entries_of, target_from_tables
@@ -19,8 +20,8 @@ from .target import DEFAULT_TARGET, Target
 FREE_SETTINGS = ("method", "optimizer.lr", "seed")
 """Settings that may always differ between the runs of a comparison."""
 
-MINOR_SETTINGS = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv")
-"""Settings that affect only rounding or the evaluation interval. A note reports differences."""
+MINOR_SETTINGS = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv", "track")
+"""Settings that affect only rounding or what is evaluated. A note reports differences."""
 
 MAX_LISTED_DIFFERENCES = 3
 """The maximum number of differences that an error message lists."""
@@ -28,26 +29,27 @@ MAX_LISTED_DIFFERENCES = 3
 
 @dataclass(frozen=True, kw_only=True)
 class _SavedRun:
-    """A loaded run, with its directory and its settings by dotted name."""
+    """A loaded run, with its directory or else a name, and its settings by dotted name."""
 
-    where: Path
+    where: Path | str
     run: Run
     flat: dict[str, Any]
 
 
 def compare_runs(
-    directories: Sequence[Path | str] | Path | str,
+    directories: Sequence[Run | Path | str] | Run | Path | str,
     *,
     target: float | str | None = None,
     seconds: float | None = None,
     varying: Sequence[str] = (),
 ) -> Comparison:
-    """Compare saved runs. Runs that differ only in their seed form one entry.
+    """Compare finished runs. Runs that differ only in their seed form one entry.
 
-    When a whole saved comparison is given, methods that failed keep their entries.
+    When a whole saved comparison is given, methods that failed keep their entries. Runs from
+    before and after an edit of their code or data get separate entries.
 
     Args:
-        directories: run directories, directories of runs, or sweep directories.
+        directories: runs, run directories, directories of runs, or sweep directories.
         target: as in `compare`. Defaults to the saved comparison's target, or else to 0.93.
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
@@ -57,13 +59,15 @@ def compare_runs(
         ValueError: if the runs cannot be read or are not comparable.
     """
     goal = check_goals(DEFAULT_TARGET if target is None else target, seconds)
-    if isinstance(directories, (str, Path)):
+    if isinstance(directories, (Run, str, Path)):
         directories = [directories]
-    loaded = [_load(where) for where in _find_runs(directories)]
+    loaded = _load(_find_runs(directories))
+    folders = [saved.where for saved in loaded if isinstance(saved.where, Path)]
+    edits = edit_notes([saved.run for saved in loaded])
     if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
     if target is None:
-        goal = target_from_tables(saved.where for saved in loaded) or goal
+        goal = target_from_tables(folders) or goal
     if goal.metric != "accuracy":
         goal.require(*(row for saved in loaded for row in saved.run.metrics))
     goal = goal.resolve([saved.run for saved in loaded])
@@ -72,12 +76,12 @@ def compare_runs(
     for field in varying:
         if not any(is_within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
-    stored, without_runs = saved_entries_of(saved.where for saved in loaded)
+    stored, without_runs = saved_entries_of(folders)
     # Settings that a saved comparison varied or tuned may differ too.
     saved_varying = [name for entry in stored.values() for name in entry.varying]
     _require_alike(loaded, [*varying, *saved_varying])
     groups = _group_by_experiment(loaded)
-    if not any(is_within("seed", field) for field in varying):
+    if not edits and not any(is_within("seed", field) for field in varying):
         _require_same_seeds(groups)
     varied_names = [
         name
@@ -85,7 +89,8 @@ def compare_runs(
         if name != "seed" and any(is_within(name, field) for field in varying)
     ]
     entries = [
-        _build_entry(group, varied_names, goal, stored.get(group[0].where)) for group in groups
+        _build_entry(group, varied_names, goal, stored.get(Path(group[0].where)))
+        for group in groups
     ]
     entries += without_runs
     minor_differences = [
@@ -103,37 +108,44 @@ def compare_runs(
         mode=goal.mode,
         judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
-        notes=[f"{name} differs between runs" for name in minor_differences],
+        notes=[f"{name} differs between runs" for name in minor_differences] + edits,
     )
 
 
-def _find_runs(given: Sequence[Path | str]) -> list[Path]:
+def _find_runs(given: Sequence[Run | Path | str]) -> list[Run | Path]:
     """Return the runs in these directories, their direct subdirectories and their `cells` folders.
 
     Raises:
         ValueError: if a directory is missing or has no runs, or a run is given twice.
     """
-    runs: list[Path] = []
-    for text in given:
-        folder = Path(text)
+    runs: list[Run | Path] = []
+    for source in given:
+        if isinstance(source, Run):
+            runs.append(source)
+            continue
+        folder = Path(source)
         if not folder.is_dir():
             raise ValueError(f"directory not found: {folder}")
         inside = run_directories(folder)
         if not inside:
             raise ValueError(f"no runs found in {folder}")
         runs += inside
-    resolved = [folder.resolve() for folder in runs]
+    resolved = [run.resolve() if isinstance(run, Path) else run for run in runs]
     for k, folder in enumerate(runs):
         if resolved[k] in resolved[:k]:
             raise ValueError(f"{folder} is given twice")
     return runs
 
 
-def _load(where: Path) -> _SavedRun:
-    run = load_run(where)
-    if not run.metrics:
-        raise ValueError(f"the run in {where} has no evaluations")
-    return _SavedRun(where=where, run=run, flat=settings_of(run))
+def _load(sources: Sequence[Run | Path]) -> list[_SavedRun]:
+    runs = [load_run(source) if isinstance(source, Path) else source for source in sources]
+    places = [each if isinstance(each, Path) else f"runs[{k}]" for k, each in enumerate(sources)]
+    loaded: list[_SavedRun] = []
+    for where, run, flat in zip(places, runs, comparable_settings(runs), strict=True):
+        if not run.metrics:
+            raise ValueError(f"the run in {where} has no evaluations")
+        loaded.append(_SavedRun(where=where, run=run, flat=flat))
+    return loaded
 
 
 def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
@@ -169,7 +181,7 @@ def _group_by_experiment(loaded: Sequence[_SavedRun]) -> list[list[_SavedRun]]:
         [loaded[k] for k in group.members] for group in group_runs(runs, ignored=MINOR_SETTINGS)
     ]
     for group in groups:
-        by_seed: dict[int, Path] = {}
+        by_seed: dict[int, Path | str] = {}
         for saved in group:
             earlier = by_seed.setdefault(saved.run.description.seed, saved.where)
             # Only simulations are deterministic, so real runs may repeat a seed.

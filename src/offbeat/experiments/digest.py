@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from ..util.fields import is_overridden
 from ..util.file_cache import checksum
 from ..util.user_code import is_user_file, source_checksum, user_sources
 
@@ -229,13 +230,22 @@ class PortableDigester(Digester):
     `Digester` cannot, because its checksums must stay equal to those that earlier releases stored.
     """
 
+    def __init__(self) -> None:
+        super().__init__()
+        script = getattr(sys.modules["__main__"], "__file__", "notebook")
+        self._folders = {os.path.dirname(os.path.abspath(script))}
+        """The directories of the user's code. Paths in them are hashed as relative paths."""
+
     def digest(self, value: Any, *, files: bool = True) -> int:
         is_path = isinstance(value, str | PurePath) and os.path.isabs(value)
-        if is_path and not (files and is_file(str(value))) and os.path.exists(value):
-            return crc(os.path.basename(value)) if is_file(str(value)) else 0
+        if is_path and not (files and is_file(str(value))):
+            for folder in sorted(self._folders, reverse=True):
+                if PurePath(value).is_relative_to(folder):
+                    return crc(PurePath(value).relative_to(folder).as_posix())
         return super().digest(value, files=files)
 
     def _source_checksum(self, file: str) -> int:
+        self._folders.add(os.path.dirname(file))
         return source_checksum(file)
 
     def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
@@ -258,8 +268,14 @@ class CodeDigester(PortableDigester):
     def _components(self, value: Any, files: bool) -> Iterable[object]:
         # Code may fill a mutable container as it runs, so follow only the definitions in it.
         if type(value) in (list, dict, set):
-            value = tuple(filter(callable, value.values() if type(value) is dict else value))
+            items = value.values() if type(value) is dict else value
+            return sorted(map(self.digest, filter(callable, items)))
         return super()._components(value, files)
+
+    def _definition_components(self, value: type | FunctionType) -> Iterator[object]:
+        yield from super()._definition_components(value)
+        if isinstance(value, FunctionType) and self._is_user_code(value):
+            yield self.digest((value.__defaults__, *(value.__kwdefaults__ or {}).values()))
 
     def _digest_global(self, name: str, namespace: Mapping[str, Any]) -> int:
         value = namespace[name]
@@ -298,6 +314,7 @@ def is_file(text: str) -> bool:
 def _non_default_fields(value: Any) -> dict[str, Any]:
     """Return a dataclass's fields, except derived ones and scalars that equal their default."""
     fields = (field for field in dataclasses.fields(value) if not field.metadata.get("derived"))
+    fields = (field for field in fields if not is_overridden(value, field))
     items = ((field, getattr(value, field.name, None)) for field in fields)
     return {
         field.name: item

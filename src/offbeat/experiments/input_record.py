@@ -75,10 +75,13 @@ def check_inputs(
         change = changed_inputs(saved, inputs_of(experiments))
         return record_inputs(experiments), change
     current = record_inputs(experiments)
-    known = set(map(_key, saved["parts"]))
+    # Replace the entry of a problem that could not be run then, but can be now.
+    measured = {_key(entry) for entry in current["parts"] if entry["fingerprint"]}
+    kept = [old for old in saved["parts"] if old["fingerprint"] or _key(old) not in measured]
+    known = set(map(_key, kept))
     added = [entry for entry in current["parts"] if _key(entry) not in known]
     change = find_change(saved, current, with_state=True)
-    return {"version": VERSION, "parts": [*saved["parts"], *added]}, change
+    return {"version": VERSION, "parts": [*kept, *added]}, change
 
 
 def select_inputs(record: Mapping[str, Any], experiment: Experiment) -> InputRecord:
@@ -155,7 +158,8 @@ def _describe(name: str, part: Any, depth: Depth) -> _Part | None:
     """Return a part's entry without its fingerprint, or None if its settings say everything."""
     digester, paths = CodeDigester(), list(paths_of(part))
     digester.named[name].add(digester.digest((part, *factories_of(part))))
-    if digester.is_plain and not paths and not is_own_problem(part):
+    state = inputs_of([{name: part}], PortableDigester) if depth == "all" else {}
+    if digester.is_plain and not (state or paths or is_own_problem(part)):
         return None
     definitions = {key for key in digester.named if not key.endswith(".py")}
     for path in paths:
@@ -169,7 +173,7 @@ def _describe(name: str, part: Any, depth: Depth) -> _Part | None:
         files={key: value for key, value in checksums.items() if key not in definitions},
         code={key: value for key, value in checksums.items() if key in definitions},
         fingerprint=[],
-        state=inputs_of([{name: part}], PortableDigester) if depth == "all" else {},
+        state=state,
     )
 
 

@@ -50,7 +50,9 @@ def inputs_of(
         digests = [digester.digest(source) for source in (part, *factories_of(part))]
         if is_own_problem(part):
             digests.append(_data_and_model_checksum(part, digester))
-        if not digester.is_plain:  # Otherwise the part's settings already describe it fully.
+        # A failed read is no edit, although releases up to 0.6 stored a checksum for it.
+        is_unknown = digests[-1] == 0 and kind is not Digester
+        if not (digester.is_plain or is_unknown):  # A plain part's settings describe it fully.
             by_name[name].add(crc(*digests))
         for key, checksums in digester.named.items():
             by_name[key] |= checksums

@@ -16,10 +16,20 @@ from typing import Any
 from ..util.labels import label
 from .config_diff import format_setting, is_within, settings, without_folders
 from .description import config_label, default_of
+from .edits import comparable_settings, split_at_edits
 from .outcome import History
 
 LR_SETTING, SLOW_SETTING = "optimizer.lr", "cluster.slow"
-NOT_IN_NAMES = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.arguments")
+NOT_IN_NAMES = (
+    "mode",
+    "seed",
+    "track",
+    "evaluator",
+    "threads",
+    "device",
+    "fuse_conv",
+    "problem.arguments",
+)
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
 MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
 """The suffix that each mode adds to a group's name."""
@@ -55,6 +65,8 @@ def group_runs(
 ) -> list[Group]:
     """Return the groups in the order of their first runs. Their names need not be distinct.
 
+    Runs from before and after an edit of their code or data form separate, numbered groups.
+
     Args:
         labels: a base name for each run, to which distinguishing settings are appended. Default:
             the label of its method.
@@ -64,20 +76,27 @@ def group_runs(
     """
     labels = labels or [run.description.label for run in runs]
     by_settings: dict[str, list[int]] = {}
-    for k, run in enumerate(runs):
-        compared = {n: v for n, v in settings_of(run).items() if n not in ("seed", *ignored)}
+    flats = comparable_settings(runs)
+    for k, flat in enumerate(flats):
+        compared = {n: v for n, v in flat.items() if n not in ("seed", *ignored)}
         key = json.dumps([labels[k], compared], sort_keys=True, default=str)
         by_settings.setdefault(key, []).append(k)
     problems: dict[str, list[list[int]]] = {}
     for members in by_settings.values():
-        problem = problem_key(runs[members[0]]) if by_problem else ""
+        problem = problem_key(runs[members[0]], flats[members[0]]) if by_problem else ""
         problems.setdefault(problem, []).append(members)
     groups: list[Group] = []
     for problem, index_lists in problems.items():
         firsts = [runs[members[0]] for members in index_lists]
-        names, values = _name_groups(firsts, [labels[members[0]] for members in index_lists], tuned)
+        shown = [without_folders(flats[members[0]]) for members in index_lists]
+        base_names = [labels[members[0]] for members in index_lists]
+        names, values = _name_groups(firsts, shown, base_names, tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
-            groups.append(Group(_with_mode(name, run.mode), problem, members, varied))
+            versions = split_at_edits(runs, members)
+            for number, version in enumerate(versions, 1):
+                edit = {"version": f"v{number}"} if len(versions) > 1 else {}
+                title = _with_mode(f"{name}, version {number}" if edit else name, run.mode)
+                groups.append(Group(title, problem, version, varied | edit))
     return sorted(groups, key=lambda group: group.members[0])
 
 
@@ -94,10 +113,13 @@ def settings_of(run: History) -> dict[str, Any]:
     return {"mode": run.mode} | settings(run.description.config)
 
 
-def problem_key(run: History) -> str:
-    """Return a key that is equal for runs with the same problem and evaluation split."""
+def problem_key(run: History, comparable: Mapping[str, Any] | None = None) -> str:
+    """Return a key that is equal for runs with the same problem and evaluation split.
+
+    `comparable` is the run's entry of `comparable_settings`, if copies should count as equal.
+    """
     # Runs with different script arguments or batch sizes still count as one problem.
-    flat = settings({"problem": run.description.config.get("problem")})
+    flat = {n: v for n, v in (comparable or settings_of(run)).items() if is_within(n, "problem")}
     flat.pop("problem.arguments" if run.description.is_script else "problem.batch_size", None)
     flat["data_version"] = run.description.config.get("data_version")
     return json.dumps([run.description.evaluate_on, flat], default=str)
@@ -148,14 +170,16 @@ def _is_class_label(text: str) -> bool:
 
 
 def _name_groups(
-    runs: Sequence[History], labels: Sequence[str], tuned: Collection[str]
+    runs: Sequence[History],
+    flats: Sequence[Mapping[str, Any]],
+    labels: Sequence[str],
+    tuned: Collection[str],
 ) -> tuple[list[str], list[dict[str, str]]]:
-    """Return the name and the `values` of each group, given its first run.
+    """Return the name and the `values` of each group, given its first run and its settings.
 
     A name has the settings that differ between runs of the same method. `values` has those that
     differ between any runs, and the method if that differs too.
     """
-    flats = [settings(without_folders(run.description.config)) for run in runs]
     one_category = [""] * len(runs)
     values = _differences(flats, one_category, tuned)
     methods = _labels_with_defaults(runs, labels, flats)
