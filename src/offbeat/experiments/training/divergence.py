@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+import torch
 from torch import Tensor
 
+from ...problems.batch import leaves
+from ...problems.samples import Samples
 from ...tensors.parameters import SparseVector, Values
 from ...tensors.vectors import are_finite
 from ...util.errors import Diverged as Diverged
@@ -23,14 +26,17 @@ MAX_SLICES = 64
 """The maximum number of steps over which the check of a larger gradient is spread."""
 
 
-def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -> None:
+def require_finite(
+    job: PendingGradient, rank: int, step: int, seconds: float, train: Samples | None = None
+) -> None:
     """Check that a gradient and its loss are finite.
 
     Reading all of a large gradient again would slow each step down noticeably, so each step checks
     a different slice. A value that is missed usually makes the next loss non-finite.
 
     Raises:
-        Diverged: if either is not finite. The message names the worker and the step.
+        Diverged: if either is not finite. The message names the worker and the step, and blames
+            the data if the job's minibatch from `train` is not finite.
     """
     if not math.isfinite(job.loss):
         what = f"loss {job.loss}"
@@ -39,10 +45,18 @@ def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -
     else:
         return
     advice = "lower the learning rate" if step else "check the model, the loss and the data"
+    if train is not None and _has_non_finite_data(job, train):
+        advice = "its minibatch contains NaN or infinity, so check the training data"
     raise Diverged(
         f"diverged: worker {rank} had {what} at gradient {step}, "
         f"{seconds:.6g} s into the run; {advice}"
     )
+
+
+def _has_non_finite_data(job: PendingGradient, train: Samples) -> bool:
+    batches = [job.batch] if job.batch else map(train.batch, job.indices.split(1024))
+    tensors = (leaf for batch in batches for leaf in leaves(batch) if isinstance(leaf, Tensor))
+    return any(t.layout == torch.strided and not t.isfinite().all() for t in tensors)
 
 
 def _slice_to_check(vector: Values | None, step: int) -> Sequence[Tensor]:
@@ -70,6 +84,11 @@ def divergence_error(metrics: Sequence[Metrics]) -> str | None:
     first, last = metrics[0], metrics[-1]
     if math.isfinite(last.loss) and not last.loss > DIVERGED_LOSS_RATIO * max(1.0, first.loss):
         return None
+    if not math.isfinite(first.loss) and first.steps == 0:
+        return (
+            f"the loss was {first.loss} before the first step; check the data for NaN or "
+            "infinity, and then the model and the loss"
+        )
     return (
         f"diverged: after {last.samples:,} samples the loss is {last.loss:.4g}, compared with "
         f"{first.loss:.4g} at the start; lower the learning rate"
