@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
@@ -12,20 +14,26 @@ from .cluster import Cluster
 from .core.method import Method
 from .experiments.config import load_cluster
 from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
+from .experiments.input_record import find_change, record_inputs
 from .experiments.progress import with_progress
-from .experiments.runs import Run
+from .experiments.runs import Run, load_run
 from .experiments.simulator.default_rate import with_stable_learning_rate
 from .experiments.simulator.run_directory import (
     clean_up,
     finished_run,
     open_checkpointing,
+    save_partial,
     simulate_in,
+    warn_of_replacement,
 )
+from .experiments.tracked import Tracked
 from .experiments.training.experiment_setup import Progress
 from .problems import IID, Digits, Partition, Problem
 from .schedule import Constant, Schedule
+from .system.interrupts import deferred_signals
 from .system.platforms import require_linux
 from .util.errors import RunError
+from .util.notices import say
 
 
 def simulate(
@@ -51,6 +59,7 @@ def simulate(
     clip_norm: float | None = None,
     clip_mean: bool = False,
     plain: bool = False,
+    track: Sequence[Tracked] = (),
     progress: Progress | bool | None = None,
     directory: Path | str | None = None,
     checkpoint: float | None = None,
@@ -69,7 +78,8 @@ def simulate(
         schedule: The learning rate schedule. Default: constant.
         partition: How the training data is partitioned among workers. Default: IID.
         seed: Seed for model initialization, data order and all other random choices.
-        evaluate_every: Samples between evaluations. Default: 1/30 of the budget.
+        evaluate_every: Samples between evaluations. Default: 1/30 of the budget, or up to 1/5 if
+            your own model is costly to evaluate.
         evaluate_on: The data split to evaluate on.
         evaluator: The gradient backend. By default it is selected based on the model.
         threads: Number of PyTorch threads.
@@ -83,9 +93,12 @@ def simulate(
         clip_mean: If the method averages gradients at every step, clip their mean instead.
         plain: Use plain PyTorch: compute one gradient at a time with the unchanged model, and
             evaluate at the training batch size.
+        track: What to add to every evaluation: "workers" for the metrics of the workers' own
+            models, "gradient_norm", or a function from a `TrainingState` to a dict of numbers.
         progress: True for a progress bar with the time remaining, or a callback that receives
             the metrics of each evaluation.
-        directory: If given, the run is saved here.
+        directory: If given, the run is saved here. It replaces an earlier run, with a warning if
+            that has other settings or code.
         checkpoint: Save a checkpoint in `directory` at this interval in wall-clock seconds, and on
             Ctrl-C or SIGTERM. Checkpoints do not change the result.
         resume: Continue from the latest checkpoint in `directory`, if there is one. The other
@@ -96,6 +109,7 @@ def simulate(
 
     Raises:
         ValueError: If the configuration is invalid.
+        KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
     experiment = Experiment(
         method=method,
@@ -119,6 +133,7 @@ def simulate(
         clip_norm=clip_norm,
         clip_mean=clip_mean,
         plain=plain,
+        track=track,
     )
     if optimizer is None:
         experiment = with_stable_learning_rate(experiment)
@@ -149,6 +164,7 @@ def run(
     clip_norm: float | None = None,
     clip_mean: bool = False,
     plain: bool = False,
+    track: Sequence[Tracked] = (),
     inject: bool = False,
     progress: Progress | bool | None = None,
     directory: Path | str | None = None,
@@ -168,6 +184,7 @@ def run(
     Raises:
         ValueError: If the configuration is invalid.
         RunError: If the run could not start.
+        KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
     experiment = Experiment(
         method=method,
@@ -190,6 +207,7 @@ def run(
         clip_norm=clip_norm,
         clip_mean=clip_mean,
         plain=plain,
+        track=track,
         inject=inject,
     )
     return run_experiment(experiment, progress, directory)
@@ -207,7 +225,11 @@ def replay(directory: Path | str) -> Run:
     from .experiments.training.replay import replay_run
 
     path = Path(directory)
-    return replay_run(import_experiment(path / "experiment.yaml"), path / "journals")
+    experiment = import_experiment(path / "experiment.yaml")
+    with suppress(ValueError):  # A replay needs only the settings and the journals.
+        if change := find_change(load_run(path).inputs, record_inputs([experiment], "sample")):
+            say(f"the run in {path} is from before {change}, so its replay may differ")
+    return replay_run(experiment, path / "journals")
 
 
 def simulate_experiment(
@@ -226,11 +248,16 @@ def simulate_experiment(
         # Split and encode the data by the rules of the release that wrote the checkpoint.
         if checkpointing and (saved := checkpointing.resumed):
             experiment = experiment.with_data_version(saved.experiment.get("data_version"))
+        elif path is not None:
+            warn_of_replacement(path, experiment)
         train = functools.partial(simulate_in, directory=path, checkpointing=checkpointing)
         result = with_progress(functools.partial(train, experiment), experiment, progress)
-        if path is not None:
-            result.save(path)
-        clean_up(result, checkpointing)
+        with _saving(result):
+            if path is not None and result.stop == "interrupted":
+                say(f"partial results are in {save_partial(result, path)}")
+            elif path is not None:
+                result.save(path)
+            clean_up(result, checkpointing)
     return result
 
 
@@ -244,9 +271,30 @@ def run_experiment(
     from .experiments.processes.coordination.processes import run_processes
 
     path = None if directory is None else Path(directory)
+    if path is not None:
+        warn_of_replacement(path, experiment)
+    inputs = record_inputs([experiment], "sample" if path else "code")
     result = with_progress(functools.partial(run_processes, experiment, path), experiment, progress)
     if result.error is not None and not result.metrics:  # It failed before the first evaluation.
         raise RunError(result.error)
-    if path is not None:
-        result.save(path)
+    result.inputs = inputs
+    with _saving(result):
+        if path is not None:
+            result.save(path)
     return result
+
+
+@contextmanager
+def _saving(result: Run) -> Generator[None]:
+    """Raise KeyboardInterrupt after the block if the run was interrupted.
+
+    That exception, or any that the block raises, gets the run as its `run` attribute.
+    """
+    try:
+        with deferred_signals():
+            yield
+        if result.stop == "interrupted":
+            raise KeyboardInterrupt
+    except BaseException as error:
+        vars(error)["run"] = result
+        raise

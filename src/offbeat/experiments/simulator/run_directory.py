@@ -9,20 +9,29 @@ from __future__ import annotations
 import json
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
+from ...util.errors import user_code_location
+from ...util.notices import say
+from ..config_diff import differing_beyond_addresses, settings
+from ..description import _canonical
 from ..experiment import Experiment
-from ..inputs import Inputs, changed_inputs, inputs_of, say_unverified
+from ..input_record import check_inputs, find_change, record_inputs
+from ..inputs import inputs_of, say_unverified
 from ..locks import lock_run_directory
 from ..parsing.config_file import read_settings
 from ..runs import Metrics, MetricsFile, Run, load_run
-from ..training.checkpoint import checkpoints, require_same
+from ..serialization import to_config
+from ..training.checkpoint import CheckpointError, checkpoints, require_same
 from ..training.experiment_setup import Progress
 from .checkpoints import Checkpointing
 from .simulation import Simulation
 
 INPUTS_FILE = "inputs.json"
-"""The checksums of a checkpointed run's inputs, which outlast its checkpoints."""
+"""Where releases up to 0.6 stored the checksums of a checkpointed run's inputs."""
+_RAISED = "training raised"
+"""The start of the `error` of a run that an exception cut short. Resuming repeats such a run."""
 
 
 @contextmanager
@@ -60,7 +69,10 @@ def simulate_in(
     directory: Path | None,
     checkpointing: Checkpointing | None = None,
 ) -> Run:
-    """Simulate an experiment. The caller saves the run, and then calls `clean_up`."""
+    """Simulate an experiment. The caller saves the run, and then calls `clean_up`.
+
+    If training raises an exception, the partial run is saved before it propagates.
+    """
     is_resumed = checkpointing is not None and checkpointing.resumed is not None
     # Write metrics.csv during training only if that overwrites no other saved run.
     may_write = directory is not None and (is_resumed or not (directory / "run.json").exists())
@@ -72,17 +84,57 @@ def simulate_in(
         if progress is not None:
             progress(row)
 
+    # `Checkpointing` records all inputs itself. A run that is not saved reads no data for this.
+    depth = "sample" if directory and not checkpointing else "code"
+    inputs = record_inputs([experiment], depth)
     simulation = Simulation(experiment, report)
+
+    def complete(run: Run) -> Run:
+        run.notes += checkpointing.notes if checkpointing else []
+        run.inputs = checkpointing.inputs if checkpointing else inputs
+        return run
+
     try:
-        run = simulation.run(checkpointing and checkpointing.drive)
-    except ValueError:
-        if file is not None and not checkpoints(file.path.parent):
+        return complete(simulation.run(checkpointing and checkpointing.drive))
+    except KeyboardInterrupt:  # It arrived during the final evaluation.
+        if simulation.stop in (None, "interrupted", "error"):
+            raise
+        return complete(replace(simulation.failed_run("Ctrl-C"), stop="interrupted", error=None))
+    except Exception as error:
+        if directory and simulation.steps and not isinstance(error, CheckpointError):
+            reason = f"{_RAISED} {type(error).__name__}: {error}{user_code_location(error)}"
+            try:
+                run = complete(simulation.failed_run(" ".join(reason.split())))
+                say(f"partial results are in {save_partial(run, directory)}")
+            except Exception as failure:  # Do not hide the original error.
+                say(f"cannot save the partial results: {failure}")
+        elif isinstance(error, ValueError) and file and not checkpoints(file.path.parent):
             file.path.unlink(missing_ok=True)  # Invalid input leaves nothing behind.
         raise
-    run.notes += checkpointing.notes if checkpointing else []
-    if directory is not None:
-        _record_inputs(directory, checkpointing.inputs if checkpointing else {})
-    return run
+
+
+def save_partial(run: Run, directory: Path) -> Path:
+    """Save a run that was cut short, and return where: in `partial` if a whole run is there."""
+    with suppress(ValueError):
+        if load_run(directory).stop not in ("interrupted", "error"):
+            directory /= "partial"
+    run.save(directory)
+    return directory
+
+
+def warn_of_replacement(directory: Path, experiment: Experiment) -> None:
+    """Print a warning if the directory holds a run with other settings or code."""
+    try:
+        old = load_run(directory)
+    except ValueError:
+        return
+    configs = old.description.config, _canonical(to_config(experiment))
+    names = differing_beyond_addresses(*map(settings, configs))
+    names = [name for name in names if name != "evaluator"]  # It saved what "auto" selected.
+    if names:
+        say(f"this run will replace the one in {directory}, which differs in {', '.join(names)}")
+    elif change := find_change(old.inputs, record_inputs([experiment], "sample")):
+        say(f"this run will replace the one in {directory}, which is from before {change}")
 
 
 def clean_up(run: Run, checkpointing: Checkpointing | None) -> None:
@@ -100,7 +152,7 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
     if checkpoints(directory) or not (directory / "run.json").is_file():
         return None
     run = load_run(directory)
-    if run.stop == "interrupted" or run.mode != "simulated":
+    if run.stop == "interrupted" or run.mode != "simulated" or str(run.error).startswith(_RAISED):
         return None
     if experiment is not None:
         saved = read_settings(directory / "experiment.yaml")
@@ -108,25 +160,19 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
             saved["evaluator"] = "auto"  # The run saved the backend that "auto" selected.
         experiment = experiment.with_data_version(saved.get("data_version"))
         require_same(saved, experiment, "saved run", directory)
-        _require_same_inputs(directory, inputs_of([experiment]))
+        _require_same_inputs(directory, run, experiment)
         run.experiment = experiment
     return run
 
 
-def _record_inputs(directory: Path, inputs: Inputs) -> None:
-    with suppress(OSError):  # `Run.save` reports a directory that cannot be written.
-        (directory / INPUTS_FILE).unlink(missing_ok=True)
-        if inputs:
-            (directory / INPUTS_FILE).write_text(json.dumps(inputs), encoding="utf-8")
-
-
-def _require_same_inputs(directory: Path, inputs: Inputs) -> None:
+def _require_same_inputs(directory: Path, run: Run, experiment: Experiment) -> None:
     try:
-        saved = dict(json.loads((directory / INPUTS_FILE).read_bytes()))
+        saved = run.inputs or dict(json.loads((directory / INPUTS_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
-        say_unverified(directory, inputs)
+        say_unverified(directory, inputs_of([experiment]))
         return
-    if change := changed_inputs(saved, inputs):
+    _, change = check_inputs(saved, [experiment])
+    if change:
         raise ValueError(
             f"{directory} contains a run from before {change}; choose another directory"
         )
