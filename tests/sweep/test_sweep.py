@@ -326,8 +326,6 @@ def test_another_sweep_in_the_same_directory_is_refused(capsys):
         "out contains a different sweep: cluster.workers was 16 and is now 3; "
         "choose another directory"
     )
-    line = refusal(capsys, *SMALL, "--over", "seed=0,2", "--jobs", "1", "--out", "out")
-    assert "over.seed was ['0', '1'] and is now ['0', '2']" in line
     assert "light was False and is now True" in refusal(capsys, *SMALL, *over, "--light")
     assert tables("out") == before
     Path("full").mkdir()
@@ -374,7 +372,7 @@ def test_resuming_after_editing_the_method_file_is_rejected(capsys):
     assert main(["sweep", *options]) == 0
     before = tables("out")
     assert main(["sweep", *options]) == 0
-    Path("changing.py").write_text(f"{own}    # As it should have been.\n")
+    Path("changing.py").write_text(f"{own}    edited = True\n")
     assert refusal(capsys, *options) == (
         "out contains a sweep from before changing.py was changed; choose another directory"
     )
@@ -424,13 +422,6 @@ def test_a_cell_without_its_result_file_is_rerun():
     (Path("out/cells") / rows_of("out")[0]["cell"] / "cell.json").unlink()
     assert main(["sweep", *SMALL, *options]) == 0
     assert tables("out") == before
-
-
-def test_a_damaged_cell_is_named_in_the_error(capsys):
-    over = ["--over", "seed=0,1", "--jobs", "1", "--out", "out"]
-    assert main(["sweep", *SMALL, *over]) == 0
-    Path("out/cells/seed=1/cell.json").write_text("{")
-    assert "out/cells/seed=1/cell.json" in refusal(capsys, *SMALL, *over)
 
 
 def test_the_light_option_omits_only_the_trace():

@@ -17,7 +17,7 @@ from torch.utils.data import Subset, TensorDataset
 from ..experiments.config import build, resolve
 from ..experiments.experiment import Experiment
 from ..experiments.parsing.assignments import with_overrides
-from ..experiments.parsing.command_options import Arguments
+from ..experiments.parsing.command_options import EXPERIMENT_FIELDS, Arguments
 from ..methods.names import with_class_names
 from ..problems import Problem, Split, Supervised
 from ..sweep.cells import Cell, cell_name, check_cells, check_swept_values
@@ -39,7 +39,7 @@ def field_name(option: str) -> str:
 def parse_setting_values(option: str, given: Sequence[str]) -> dict[str, list[str]]:
     """Parse options of the form `NAME=VALUES` into each setting's values, as text."""
     over: dict[str, list[str]] = {}
-    fields = [f.name for f in dataclasses.fields(Experiment)]
+    fields = list(EXPERIMENT_FIELDS)
     for text in given:
         name, values = split_name_and_values(option, text)
         name = field_name(name)

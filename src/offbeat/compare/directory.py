@@ -12,10 +12,17 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
+from ..experiments.input_record import record_inputs
 from ..experiments.runs import run_directories
 from ..experiments.serialization import to_config
 from ..grid.early_stopping import SCREENING_FOLDER, is_stopped
-from ..grid.manifest import changed_settings, lock_manifest, with_saved_data_version
+from ..grid.manifest import (
+    EVALUATION_KEY,
+    Settings,
+    changed_settings,
+    lock_manifest,
+    with_saved_data_version,
+)
 from ..grid.storage import atomic_folder, write_result
 from ..textio.csv_output import write_rows
 from ..util.files import PARTIAL_PREFIX
@@ -31,9 +38,19 @@ MANIFEST = "comparison.yaml"
 
 def has_comparison(directory: Path) -> bool:
     """Return whether a directory contains a comparison that can be resumed."""
-    if (directory / MANIFEST).is_file():
+    if (directory / MANIFEST).is_file() or _has_only_failures(directory):
         return True
     return (directory / "comparison.csv").is_file() and bool(run_directories(directory))
+
+
+def _has_only_failures(directory: Path) -> bool:
+    """Return whether a directory has nothing but the tables of a comparison without any run."""
+    if {path.name for path in directory.glob("*")} - {"grid.csv"} != {"comparison.csv"}:
+        return False
+    with suppress(ValueError):
+        entries = entries_from_tables(directory).values()
+        return bool(entries) and all(entry.error and entry.rate is None for entry in entries)
+    return False
 
 
 def with_data_version_of(experiment: Experiment, directory: Path | str | None) -> Experiment:
@@ -50,8 +67,8 @@ def open_comparison_directory(
     rates: Sequence[float],
     trials: int,
     over: Mapping[str, Sequence[Any]] | None = None,
-) -> Generator[None]:
-    """Create or resume the plan's directory, if it has one, and lock it.
+) -> Generator[Settings]:
+    """Create or resume the plan's directory, if it has one, lock it, and yield its manifest.
 
     If no run finishes, the manifest is removed again. `tune`, `rates`, `trials` and `over` are the
     arguments of `compare`, which must match those in an existing manifest.
@@ -60,23 +77,28 @@ def open_comparison_directory(
         ValueError: if the directory contains something else or is in use.
     """
     directory = plan.directory
+    finals = (plan.final(name, rates[0], 0) for name in plan.entries)
+    experiments = [task.experiment for task in finals if task.experiment]
     if directory is None:
-        yield
+        yield {EVALUATION_KEY: 2, "inputs": record_inputs(experiments, "sample")}
         return
     _require_distinct_folders(plan)
     manifest_path = directory / MANIFEST
+    if _has_only_failures(directory):
+        for table in directory.glob("*.csv"):
+            table.unlink()
     has_files = any(not file.name.startswith(PARTIAL_PREFIX) for file in directory.glob("*"))
     lacks_manifest = has_files and not manifest_path.exists()
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
-    # The manifest also gets checksums of the code and data that these experiments use.
-    experiments = (plan.final(name, rates[0], 0).experiment for name in plan.entries)
+    if lacks_manifest:
+        manifest[EVALUATION_KEY] = 1
     has_only_manifest = False
     try:
-        with lock_manifest(manifest_path, manifest, filter(None, experiments)):
+        with lock_manifest(manifest_path, manifest, experiments) as saved:
             _save_as_finished_tasks(plan, old_trials)
             try:
-                yield
+                yield saved
             finally:
                 for name in (TRIALS_FOLDER, SCREENING_FOLDER):
                     with suppress(OSError):  # Removes the folder only if it is empty.

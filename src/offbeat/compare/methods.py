@@ -11,6 +11,7 @@ import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ from .settings import (
 from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
 
+NO_RATE_PREFIX = "failed at every learning rate: "
 DEFAULT_EXTRA_RATES = 6
 """The default number of learning rates that may be added to the grid if the optimizer varies."""
 
@@ -147,10 +149,11 @@ def compare(
     runner, interrupted = _ComparisonRunner(plan, searches), False
     try:
         with (
-            open_comparison_directory(plan, tune, rate_grid, trials, over),
+            open_comparison_directory(plan, tune, rate_grid, trials, over) as manifest,
             count_runs(progress, "compare", total) as advance,
-            Executor(execution, plan.directory, advance) as executor,
+            Executor(execution, plan.directory, advance, manifest["inputs"]) as executor,
         ):
+            runner.plan = replace(plan, manifest=manifest)
             runner.select_rates(executor, tune)
             runner.run_finals(executor)
     except KeyboardInterrupt:
@@ -182,7 +185,7 @@ class _ComparisonRunner:
     """
 
     def __init__(self, plan: Plan, searches: Mapping[str, RateSearch]) -> None:
-        self._plan, self._searches = plan, searches
+        self.plan, self._searches = plan, searches
         self._trials: dict[str, list[Trial]] = {name: [] for name in plan.entries}
         self._best_rates: dict[str, float | None] = dict.fromkeys(plan.entries)
         self._best_settings: dict[str, Settings] = dict.fromkeys(plan.entries, ())
@@ -192,7 +195,7 @@ class _ComparisonRunner:
     def select_rates(self, executor: Executor, tune: Tune) -> None:
         """Run the searches, and select each contender's learning rate and other tuned settings."""
         run_searches([*self._searches.values()], functools.partial(self._run_and_score, executor))
-        for name, candidate in self._plan.entries.items():
+        for name, candidate in self.plan.entries.items():
             if best := best_trial(self._trials[name]):
                 self._best_rates[name], self._best_settings[name] = best.rate, best.settings
             elif tune == "none":
@@ -201,10 +204,10 @@ class _ComparisonRunner:
     def run_finals(self, executor: Executor) -> None:
         """Run every seed of each contender for which a learning rate was selected."""
         finals = [
-            self._plan.final(name, rate, seed, self._best_settings[name])
+            self.plan.final(name, rate, seed, self._best_settings[name])
             for name, rate in self._best_rates.items()
             if rate is not None
-            for seed in self._plan.seeds
+            for seed in self.plan.seeds
         ]
         _collect_results(finals, executor.run(finals), self._outcomes)
 
@@ -213,11 +216,11 @@ class _ComparisonRunner:
 
     def entry(self, name: str, goal: Target, interrupted: bool) -> Entry:
         """Return a contender's results so far."""
-        candidate, rate = self._plan.entries[name], self._best_rates[name]
+        candidate, rate = self.plan.entries[name], self._best_rates[name]
         trials, outcomes = self._trials[name], self._outcomes[name]
         return Entry(
             label=candidate.label,
-            key=name if any(each.values for each in self._plan.entries.values()) else "",
+            key=name if any(each.values for each in self.plan.entries.values()) else "",
             varied=tuple(candidate.values),
             family=candidate.method.family,
             rate=rate,
@@ -228,16 +231,16 @@ class _ComparisonRunner:
             target=goal.value,
             metric=goal.metric,
             mode=goal.mode,
-            error=_error_of(rate, trials, outcomes, interrupted, len(self._plan.seeds)),
+            error=_error_of(rate, trials, outcomes, interrupted, len(self.plan.seeds)),
         )
 
     def _run_and_score(
         self, executor: Executor, proposals: list[tuple[RateSearch, Values]]
     ) -> list[Score]:
         """Run each proposal on every tuning seed, keep the trials, and score each proposal."""
-        seeds = tuning_seeds(self._plan.seeds)
+        seeds = tuning_seeds(self.plan.seeds)
         tasks = [
-            self._plan.trial(
+            self.plan.trial(
                 search.label,
                 values["rate"],
                 seed,
@@ -377,5 +380,5 @@ def _error_of(
         return "interrupted"
     if rate is None:
         cause = next((trial.error for trial in trials if trial.error), "a metric was not finite")
-        return f"failed at every learning rate: {cause}"
+        return NO_RATE_PREFIX + cause
     return None

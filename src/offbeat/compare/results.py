@@ -130,7 +130,10 @@ class Comparison:
                 call = re.match(rf"{re.escape(entry.label)}\(.*?\)(?=, |$)", name)
                 name = call[0] if call and entry.runs else entry.label
             entries.append(replace(entry, label=name))
-        return ResultsTable(entries, self.measure, self.judged_on, goal, self.seconds)
+        unfinished = ["The comparison is unfinished"] if self.interrupted else []
+        return ResultsTable(
+            entries, self.measure, self.judged_on, goal, self.seconds, unfinished=unfinished
+        )
 
     def table(self, columns: Sequence[str] | None = None) -> Table:
         """Return one row per method, with a caption. A notebook displays it.

@@ -55,6 +55,7 @@ class ResultsTable:
         goal: the target, if the time to it is defined.
         seconds: a time at which they are also compared.
         baseline: the label of the entry that speedups refer to.
+        unfinished: notes on the sweeps and comparisons that lack some of their runs.
 
     Attributes:
         columns: every column, by the name that selects it.
@@ -73,7 +74,9 @@ class ResultsTable:
         goal: Target | None = None,
         seconds: float | None = None,
         baseline: str | None = None,
+        unfinished: Sequence[str] = (),
     ) -> None:
+        self.unfinished = unfinished
         self.entries, self.measure, self.split = entries, measure, split
         self.goal, self.seconds = goal, seconds
         self.runs = [run for entry in entries for run in entry.runs]
@@ -83,7 +86,7 @@ class ResultsTable:
         self._summaries = [entry.summaries() for entry in entries]
         self.baseline = _choose_baseline(entries, baseline)
         last_rows = [final_metrics(run) for run in self.runs if run.metrics]
-        self.own = [name for name in extra_metric_names(last_rows) if name != measure]
+        self.own = [name for name in extra_metric_names(last_rows, split) if name != measure]
         metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded_columns(last_rows)])
         self.columns = {
             name: self._metric_column(name) for name in metrics if name not in PROGRESS_COLUMNS
@@ -157,15 +160,25 @@ class ResultsTable:
     @property
     def seeds_note(self) -> str:
         """The note that explains ±, or "" for a single seed."""
-        seeds = max(len(entry.runs) for entry in self.entries)
-        return f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
+        return self.seeds and f"Mean ± standard deviation over {self.seeds}."
+
+    @property
+    def seeds(self) -> str:
+        """Text such as "3 seeds" or "3 seeds (SGD: 1 seed)", or "" for a single seed."""
+        most = max(len(entry.runs) for entry in self.entries)
+        fewer = "; ".join(
+            f"{entry.key or entry.label}: {count} seed{'s' * (count > 1)}"
+            for entry in self.entries
+            if 0 < (count := len(entry.runs)) < most
+        )
+        return f"{most} seeds" + (f" ({fewer})" if fewer else "") if most > 1 else ""
 
     @property
     def shortfall_notes(self) -> list[str]:
-        """A note for each entry with a run that did not end at its budget or target."""
+        """Notes on missing runs, and on those that did not end at their budget or target."""
         labels = [entry.label for entry in self.entries]
         names = entry_names(self.entries) if self._has_repeated_labels else labels
-        return [
+        return [*self.unfinished] + [
             note
             for name, entry in zip(names, self.entries, strict=True)
             if not entry.error

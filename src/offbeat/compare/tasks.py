@@ -17,9 +17,10 @@ from typing import Any
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run, load_run
 from ..experiments.serialization import to_config
-from ..grid.manifest import changed_settings
+from ..grid.manifest import changed_settings, with_evaluation_of
 from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
+from ..replicas.execute import is_exception
 from ..util.labels import file_name, optimizer_class
 from .results import Trial
 from .settings import Candidate, Settings, replace_nested, settings_as_text
@@ -40,6 +41,8 @@ class Plan:
     timed: bool
     """Whether to tune for the time to the target instead of the final metric."""
     directory: Path | None
+    manifest: Mapping[str, Any] | None = None
+    """The manifest, once the directory has been opened."""
 
     def trial(self, label: str, rate: float, seed: int, settings: Settings = ()) -> TuningRun:
         """Return the task of a tuning run, which is evaluated on the validation set."""
@@ -72,6 +75,9 @@ class Plan:
         self, label: str, rate: float, seed: int, split: Any, settings: Settings
     ) -> Experiment:
         base, method = self.entries[label].experiment, self.entries[label].method
+        if self.manifest is not None:
+            base = with_evaluation_of(base, self.manifest)
+        base = base.with_all_evaluations()  # They determine the time to the target.
         keywords = {**getattr(base.optimizer, "keywords", {}), "lr": rate}
         for name, value in settings:
             owner, _, path = name.partition(".")  # The owner is "method" or "optimizer".
@@ -118,6 +124,8 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
         # Rerun unless the file has exactly these fields. It may lack `settings`.
         if not isinstance(saved, dict) or {*saved, "settings"} != trial_fields:
             return None
+        if is_exception(saved["error"]):
+            return None
         results = {name: saved[name] for name in saved.keys() - {"rate", "settings"}}
         return dataclasses.replace(self.blank, **results)
 
@@ -135,7 +143,8 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
             mode=goal.mode,
             seconds_to_target=reached.seconds if self.timed and reached else None,
         )
-        write_result(folder, to_config(dataclasses.replace(trial, settings=())))
+        if not is_exception(run.error):
+            write_result(folder, to_config(dataclasses.replace(trial, settings=())))
         return trial
 
     def stopped(self, reason: str) -> Trial:
@@ -156,6 +165,8 @@ class FinalRun(_RequiresMetric, Task[Run | str]):
                 return None
             run = load_run(folder)
         except ValueError:
+            return None
+        if is_exception(run.error):
             return None
         run.resolved = {"evaluator": run.description.config["evaluator"]}
         run.experiment = self.experiment

@@ -52,10 +52,11 @@ def differing_settings(one: Mapping[str, Any], other: Mapping[str, Any]) -> list
 
 
 def differing_beyond_addresses(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """Like `differing_settings`, but ignore memory addresses in the `repr` of objects.
+    """Like `differing_settings`, but ignore memory addresses and the folders of the user's code.
 
     Such objects are compared by their checksums instead; see `inputs_of`.
     """
+    one, other = without_folders(one), without_folders(other)
     return [
         name
         for name in differing_settings(one, other)

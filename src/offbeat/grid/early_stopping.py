@@ -22,6 +22,7 @@ from ..experiments.config_diff import files_of, without_folders
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics
 from ..experiments.serialization import to_config
+from ..replicas.execute import is_exception
 from ..util.labels import optimizer_class
 from .storage import read_result, write_result
 from .tasks import Outcome, Task, TrialTask
@@ -62,7 +63,7 @@ class _Screening(Task[Losses]):
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Losses:
         run = outcome.run
-        if run is None or not run.metrics:
+        if run is None or not run.metrics or is_exception(run.error):
             return math.nan, math.nan
         losses = float(run.metrics[0].loss), math.nan if run.error else float(run.metrics[-1].loss)
         write_result(folder, losses)
@@ -171,7 +172,9 @@ class EarlyStopping:
         return _Screening(
             name=task.name,
             folder=folder,
-            experiment=dataclasses.replace(experiment, evaluate_every=interval),
+            experiment=dataclasses.replace(
+                experiment.with_all_evaluations(), evaluate_every=interval
+            ),
             samples=samples,
             seconds=seconds,
         )

@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
+from ..experiments.input_record import InputRecord
 from ..experiments.inputs import paths_of
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
@@ -51,15 +52,27 @@ class Executor:
 
     Results depend only on the tasks of each call, not on the backend, the number of jobs or which
     cells are already saved.
+
+    Args:
+        inputs: the record of all experiments' inputs, from which each run takes its own.
+        regroup: whether to simulate replicas without the saved ones, which affects rounding.
     """
 
     def __init__(
-        self, execution: Execution, directory: Path | None, progress: Callable[[str], None]
+        self,
+        execution: Execution,
+        directory: Path | None,
+        progress: Callable[[str], None],
+        inputs: InputRecord | None = None,
+        *,
+        regroup: bool = False,
     ) -> None:
         self.execution = execution
         self.computed = 0
         """The number of tasks that were run rather than loaded."""
         self._progress = progress
+        self._inputs = inputs
+        self._regroup = regroup
         self._early_stopping = EarlyStopping(directory)
         self._cell_parents = set[Path]()
         """The folders that hold cells. Half-saved cells are deleted on first use and on exit."""
@@ -114,13 +127,20 @@ class Executor:
                 yield task, saved
         if not missing:
             return
+        if self._regroup:
+            tasks = [task for task in tasks if task in missing]
         # Record the checksums of the data files, so that a batch can detect later edits.
         experiments = [task.experiment for task in tasks if task.experiment]
         problems = {id(experiment.problem): experiment.problem for experiment in experiments}
         for path in {path for problem in problems.values() for path in paths_of(problem)}:
             self._data_checksums.setdefault(path, checksum(path))
         batches = [
-            Batch(group, [task for task in group if task in missing], self._data_checksums)
+            Batch(
+                group,
+                [task for task in group if task in missing],
+                self._data_checksums,
+                self._inputs,
+            )
             for group in self._groups(tasks)
             if not missing.isdisjoint(group)
         ]

@@ -6,11 +6,11 @@ of the inputs (the user's code and data). Later runs must match it, and lock it 
 
 from __future__ import annotations
 
-import os
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+import sys
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, NamedTuple, get_args
 
 import yaml
 
@@ -23,6 +23,7 @@ from ..experiments.config_diff import (
 )
 from ..experiments.description import _canonical
 from ..experiments.experiment import Experiment
+from ..experiments.input_record import InputRecord, check_inputs, is_record, record_inputs
 from ..experiments.inputs import Inputs, changed_inputs, inputs_of, say_unverified
 from ..experiments.runs import versions
 from ..problems.tasks.user_data import DataVersion
@@ -33,51 +34,88 @@ from ..util.formats import format_entry, pop_format_version
 from ..util.notices import say
 
 Settings = Mapping[str, Any]
+EVALUATION_KEY = "evaluation_version"
+"""It is missing or 1 in a grid that keeps the evaluation schedule of offbeat 0.6.0."""
+GROWN_KEY = "grown"
+"""It is set once a sweep has been repeated with other values."""
+_VERSION_KEY = "versions.offbeat"
+_NOT_SETTINGS = ("files", "inputs", _VERSION_KEY, EVALUATION_KEY, GROWN_KEY)
+
+
+class Growth(NamedTuple):
+    """How a sweep differs from the saved one."""
+
+    free: Sequence[str]
+    """The manifest's keys that may change."""
+    earlier: Sequence[Experiment]
+    """The experiments that have no new values."""
+    is_superset: bool
 
 
 @contextmanager
 def lock_manifest(
-    path: Path, manifest: Settings, experiments: Iterable[Experiment]
-) -> Generator[None]:
-    """Write a manifest to `path` or check that the saved one matches, and lock it for the block.
+    path: Path,
+    manifest: Settings,
+    experiments: Sequence[Experiment],
+    *,
+    growth: Growth | None = None,
+    restart: bool = False,
+) -> Generator[Settings]:
+    """Write a manifest to `path` or check that the saved one matches, lock it, and yield it.
 
     The library versions and the inputs of the `experiments` are added to it. Messages use the
-    file's stem, such as "sweep", for the kind of run.
+    file's stem, such as "sweep", for the kind of run. `restart` replaces a saved manifest.
 
     Raises:
         ValueError: if the directory contains something else or is in use.
     """
-    manifest, inputs = {**manifest, "versions": versions()}, inputs_of(experiments)
-    has_inputs = True
-    if path.exists():
-        has_inputs = _require_same(path, manifest, inputs)
-    else:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with atomic_write(path) as partial:
-            partial.write_text(
-                yaml12.dump({**format_entry("grid"), **manifest, "inputs": inputs}),
-                encoding="utf-8",
-            )
-    with path.open("r+", encoding="utf-8") as file:
-        if not hold(file.fileno()):
-            raise ValueError(f"another process is running the {path.stem} in {path.parent}")
-        if inputs and not has_inputs:  # Add the checksums that an old manifest lacks.
-            file.seek(0, os.SEEK_END)
-            file.write(f"\n{yaml12.dump({'inputs': inputs})}")
-            file.flush()
-        yield
+    with ExitStack() as locks:
+
+        def lock() -> None:
+            if not hold(locks.enter_context(path.open("r+b")).fileno()):
+                raise ValueError(f"another process is running the {path.stem} in {path.parent}")
+
+        saved, document = None, {EVALUATION_KEY: 2, **manifest, "versions": versions()}
+        if restart or not path.exists():
+            document["inputs"] = record_inputs(experiments)
+        if path.exists():  # Another process may have created it in the meantime.
+            lock()
+            saved = _read_document(path)
+        if saved is not None and not restart:
+            inputs = _require_same(path, saved, document, experiments, growth)
+            document = saved | ({**manifest, GROWN_KEY: True} if growth else {})
+            document["inputs"] = inputs
+        if document != saved:
+            if sys.platform == "win32":  # Windows cannot replace an open file.
+                locks.close()
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with atomic_write(path) as partial:
+                partial.write_text(yaml12.dump(format_entry("grid") | document), encoding="utf-8")
+            lock()
+        yield document
 
 
 def read_flat(path: Path) -> Settings:
     """Return the settings in a YAML file by their dotted names."""
+    return settings(_read_document(path))
+
+
+def _read_document(path: Path) -> dict[str, Any]:
     try:
         document = yaml12.load(read_text(path))
-        if not isinstance(document, dict):
+        if not isinstance(document, dict) or not isinstance(document.get("inputs") or {}, dict):
             raise ValueError("expected a mapping of settings")
         pop_format_version("grid", document, "it")
-        return settings(_canonical(document))
+        is_record(document.get("inputs") or {})  # Raises if the record is damaged.
+        return _canonical(document)
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise ValueError(f"cannot read {path}: {' '.join(str(error).split())}") from error
+
+
+def with_evaluation_of(experiment: Experiment, manifest: Settings) -> Experiment:
+    """Return the experiment with the evaluation schedule that its grid was started with."""
+    is_legacy = manifest.get(EVALUATION_KEY, 1) == 1
+    return experiment.with_legacy_evaluation() if is_legacy else experiment
 
 
 def with_saved_data_version(experiment: Experiment, path: Path) -> Experiment:
@@ -102,48 +140,60 @@ def changed_settings(folder: Path, config: Settings) -> str | None:
     return _describe_difference(saved, requested, names) if names else None
 
 
-def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
-    """Raise ValueError if the saved manifest differs. Return whether it lists its inputs."""
-    directory, kind, version_key = path.parent, path.stem, "versions.offbeat"
-    saved, requested = read_flat(path), _flatten_as_saved(manifest)
-    has_inputs = any(is_within(name, "inputs") for name in saved)
-    find_differences = differing_beyond_addresses if has_inputs else differing_settings
-    # Compare the settings first. The checksums and the offbeat version are handled below.
-    changed_names = [
-        name
-        for name in find_differences(saved, requested)
-        if name != version_key and not (is_within(name, "files") or is_within(name, "inputs"))
-    ]
-    old_inputs, change = _compare_inputs(saved, inputs, has_inputs)
-    conflict = None
-    if changed_names:
-        conflict = f"a different {kind}: {_describe_difference(saved, requested, changed_names)}"
-    elif change:
-        conflict = f"a {kind} from before {change}"
-    if conflict:
-        raise ValueError(f"{directory} contains {conflict}; choose another directory")
-    if not has_inputs:
-        say_unverified(directory, inputs.keys() - old_inputs.keys())
-    if saved.get(version_key) != requested[version_key]:
-        say(
-            f"{directory} was started with offbeat {format_setting(saved, version_key)}; "
-            f"finished cells are kept, and any others run with {requested[version_key]}"
+def _require_same(
+    path: Path,
+    document: Settings,
+    manifest: Settings,
+    experiments: Sequence[Experiment],
+    growth: Growth | None,
+) -> InputRecord:
+    """Raise ValueError if the saved `document` differs. Return its inputs, with any new ones."""
+    directory, kind = path.parent, path.stem
+    saved, requested = settings(document), _flatten_as_saved(manifest)
+    find_differences = differing_beyond_addresses if "inputs" in document else differing_settings
+    free = [*_NOT_SETTINGS, *(growth.free if growth else ())]
+    names = find_differences(saved, requested)
+    if names := [name for name in names if not any(is_within(name, key) for key in free)]:
+        difference = _describe_difference(saved, requested, names)
+        raise ValueError(
+            f"{directory} contains a different {kind}: {difference}; choose another directory"
         )
-    return has_inputs
+    advice = "choose another directory"
+    if is_record(document.get("inputs") or {}):
+        inputs, change = check_inputs(document["inputs"], experiments)
+    else:
+        change = _change_of_checksums(
+            directory, document, growth.earlier if growth else experiments
+        )
+        inputs = record_inputs(experiments)
+        if growth and not growth.is_superset:  # The old checksums combine those of all cells.
+            advice += ", or if nothing was edited, first repeat it with all of its values"
+    if change:
+        raise ValueError(f"{directory} contains a {kind} from before {change}; {advice}")
+    if saved.get(_VERSION_KEY) != requested[_VERSION_KEY]:
+        say(
+            f"{directory} was started with offbeat {format_setting(saved, _VERSION_KEY)}; "
+            f"finished cells are kept, and any others run with {requested[_VERSION_KEY]}"
+        )
+    return inputs
 
 
-def _compare_inputs(saved: Settings, inputs: Inputs, has_inputs: bool) -> tuple[Inputs, str | None]:
-    """Return a manifest's checksums, and a description of the input that has changed, if any.
+def _change_of_checksums(
+    directory: Path, document: Settings, experiments: Sequence[Experiment]
+) -> str | None:
+    """Describe the input that has changed since offbeat 0.6.0 or earlier wrote a manifest, if any.
 
     Up to version 0.2.0, a manifest had "files" instead of "inputs", with checksums of only the
     source files that its settings name.
     """
-    prefix = "inputs." if has_inputs else "files."
-    old_inputs = {key.removeprefix(prefix): saved[key] for key in saved if key.startswith(prefix)}
-    if has_inputs:
-        return old_inputs, changed_inputs(old_inputs, inputs)
+    inputs = inputs_of(experiments)
+    if "inputs" in document:
+        return changed_inputs(document["inputs"] or {}, inputs)
+    files: Inputs = document.get("files") or {}
     # Fill each side from the other, to compare only the files that both have.
-    return old_inputs, changed_inputs(inputs | old_inputs, old_inputs | inputs)
+    if not (change := changed_inputs(inputs | files, files | inputs)):
+        say_unverified(directory, inputs.keys() - files.keys())
+    return change
 
 
 def _flatten_as_saved(config: Settings) -> Settings:

@@ -14,7 +14,7 @@ from ..experiments.parsing.config_file import read_settings
 from ..grid.manifest import read_flat
 from ..grid.storage import CELLS_FOLDER
 from ..sweep import Row, Rows
-from ..sweep.execute import MANIFEST
+from ..sweep.directory import MANIFEST, saved_values
 from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields
 from ..textio.csv_output import read_rows
 
@@ -24,8 +24,7 @@ def sweep_exhibits(
 ) -> Exhibits:
     """Return the charts and pivot tables of the sweep in `directory`."""
     manifest = read_flat(directory / MANIFEST)
-    # The manifest lists the values of each swept setting NAME under the key "over.NAME".
-    swept = {k.removeprefix("over."): v for k, v in manifest.items() if k.startswith("over.")}
+    swept = saved_values(directory)
     cells = directory / CELLS_FOLDER
     rows = Rows(
         fill_missing_fields(row, cells / row.cell)
@@ -62,7 +61,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
         rows = []  # The check below reports an unreadable table as changed.
     combinations = sorted(tuple(row.values.values()) for row in rows)
     if combinations != sorted(itertools.product(*swept.values())):
-        raise ValueError(f"{path} was changed; repeat the sweep's command to write it again")
+        raise ValueError(f"{path} was changed, or the sweep is unfinished; repeat its command")
     return rows
 
 

@@ -18,6 +18,7 @@ from ..compare.table import GRID_EDGE_NOTE, ResultsTable
 from ..compare.target import METRIC_MODES
 from ..experiments.curves import EPOCHS_NOTE
 from ..grid.early_stopping import is_stopped
+from ..replicas.execute import is_exception
 from .columns import Column, fit_tables
 
 _COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
@@ -62,9 +63,9 @@ def footnotes(comparison: Comparison) -> list[str]:
     """Return notes that explain the table's symbols and missing results."""
     notes: list[str] = []
     entries, table = comparison.entries, comparison.summary
-    if (seeds := max(len(entry.runs) for entry in table.entries)) > 1:
+    if table.seeds:
         notes.append(
-            f"± is the sample standard deviation over {seeds} seeds; values are "
+            f"± is the sample standard deviation over {table.seeds}; values are "
             "means over the seeds, except for the maximum staleness"
         )
     notes += [*rate_notes(entries), *table.shortfall_notes]
@@ -107,6 +108,8 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
             errors = [trial.error for trial in failed if trial.error]
             word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
             notes.append(f"{name}: {word} at {_describe_rates(failed)}")
+            if raised := next(filter(is_exception, errors), None):
+                notes[-1] += f": {raised}"
     return notes
 
 

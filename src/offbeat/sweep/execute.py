@@ -5,10 +5,9 @@ from __future__ import annotations
 import functools
 import json
 import math
-import re
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -24,7 +23,7 @@ from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
-from ..grid.manifest import changed_settings, lock_manifest, read_flat, with_saved_data_version
+from ..grid.manifest import GROWN_KEY, with_evaluation_of, with_saved_data_version
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, write_result
 from ..grid.tasks import Outcome, TrialTask
 from ..problems import Digits, Problem
@@ -32,12 +31,16 @@ from ..textio import yaml12
 from ..util.notices import say
 from ..util.progress import count_runs
 from .cells import Cell, grid
-from .results import ROW_METRICS, Row, fill_missing_fields, row_fields, swept_values, write_csv
+from .directory import (
+    MANIFEST,
+    damaged_file,
+    has_exception,
+    open_sweep_directory,
+    require_same_cell,
+)
+from .results import ROW_METRICS, Row, fill_missing_fields, row_fields, write_csv
 from .rows import Rows
 
-MANIFEST = "sweep.yaml"
-_TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
-"""The releases whose final model was not the one that met the budget's target."""
 Over = Mapping[str, Sequence[Any]]
 
 
@@ -63,8 +66,8 @@ def sweep(
         experiment: the method, or an `Experiment` such as `run.experiment`.
         problem: the model, loss and data. Default: the experiment's, or else `Digits()`.
         over: values keyed by setting name: `{"cluster.workers": [1, 2], "seed": [0, 1, 2]}`.
-        directory: where to save the runs and sweep.csv. Cells already completed there are skipped.
-            By default nothing is saved.
+        directory: where to save the runs and sweep.csv. Cells already completed there are skipped,
+            also if `over` has other values now. By default nothing is saved.
         jobs: number of parallel processes. More than one requires an `if __name__ == "__main__"`
             guard in scripts.
         light: if True, traces are not saved.
@@ -136,28 +139,25 @@ def run_cells(
         KeyboardInterrupt: if interrupted; completed cells are kept.
     """
     execution = Execution(max(1, jobs), backend, replicas, early_stopping)
-    directory, over = Path(directory), swept_values(cells)
+    directory = Path(directory)
     cells = with_data_version_of(cells, directory)
-    manifest: dict[str, Any] = {"over": over, "light": light, "experiment": cells[0].config}
-    if version := max(cell.experiment.data_version or 0 for cell in cells):
-        manifest["data_version"] = version
-    _require_same_order(directory, list(over))
-    _require_same_stopping(directory, cells)
-    tasks = [
-        _CellTask(
-            name=cell.name,
-            folder=directory / CELLS_FOLDER / cell.name,
-            experiment=cell.experiment,
-            values=cell.values,
-            light=light,
-        )
-        for cell in cells
-    ]
     with (
-        lock_manifest(directory / MANIFEST, manifest, (cell.experiment for cell in cells)),
+        open_sweep_directory(directory, cells, light=light) as manifest,
         count_runs(progress, "sweep", len(cells)) as advance,
-        Executor(execution, directory, advance) as executor,
+        Executor(
+            execution, directory, advance, manifest["inputs"], regroup=GROWN_KEY in manifest
+        ) as executor,
     ):
+        tasks = [
+            _CellTask(
+                name=cell.name,
+                folder=directory / CELLS_FOLDER / cell.name,
+                experiment=with_evaluation_of(cell.experiment, manifest),
+                values=cell.values,
+                light=light,
+            )
+            for cell in cells
+        ]
         results = dict(executor.run_trials(tasks))
         rows = Rows(results[task] for task in tasks)
         write_csv(rows, directory / "sweep.csv")
@@ -176,45 +176,13 @@ def with_data_version_of(cells: Sequence[Cell], directory: Path) -> Sequence[Cel
     return [replace(cell, experiment=cell.experiment.with_data_version(version)) for cell in cells]
 
 
-def is_done(directory: Path, cell: Cell) -> bool:
-    """Return whether a cell was saved completely."""
-    return (directory / CELLS_FOLDER / cell.name / RESULT_FILE).is_file()
-
-
-def _require_same_order(directory: Path, over: list[str]) -> None:
-    """Raise ValueError if the saved sweep varies other settings, or has them in another order."""
-    if (directory / MANIFEST).exists():
-        names = read_flat(directory / MANIFEST)
-        saved = [name.removeprefix("over.") for name in names if name.startswith("over.")]
-        if saved != over:
-            raise ValueError(
-                f"{directory} contains a different sweep: saved over {', '.join(saved)}, "
-                f"requested over {', '.join(over)} (order matters); choose another directory"
-            )
-
-
-def _require_same_stopping(directory: Path, cells: Sequence[Cell]) -> None:
-    """Raise ValueError if new cells would join those of a release that trained past a target."""
-    budgets = [(cell.experiment.budget, is_done(directory, cell)) for cell in cells]
-    done = {is_saved for budget, is_saved in budgets if budget.accuracy or budget.train_loss}
-    if not done or not (directory / MANIFEST).exists():
-        return
-    release = str(read_flat(directory / MANIFEST).get("versions.offbeat"))
-    if not _TRAINED_PAST_TARGETS.match(release):
-        return
-    cause = f"{directory} is from offbeat {release}, whose runs trained on after their target"
-    if False in done:
-        raise ValueError(f"{cause}, so new cells would not be comparable; choose another directory")
-    say(f"{cause}; for models at the target, run the sweep in another directory")
-
-
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _CellTask(TrialTask[Row]):
     """Saves one cell's run directory and final metrics, and returns them as a `Row`.
 
-    The `RESULT_FILE` file has the keys "error", "extra", "others", "stop" and "shortfall", which
-    are fields of `Row`, and "measured" for the fields in `ROW_METRICS`. A cell that raised has only
-    "error" and an empty "measured".
+    The `RESULT_FILE` file has the keys "error", "extra", "others", "stop", "shortfall" and "notes",
+    which are fields of `Row`, and "measured" for the fields in `ROW_METRICS`. A cell that raised
+    has only "error" and an empty "measured".
     """
 
     values: Mapping[str, str]
@@ -222,19 +190,14 @@ class _CellTask(TrialTask[Row]):
 
     def load(self, folder: Path) -> Row | None:
         path = folder / RESULT_FILE
-        if not path.is_file():
+        if not path.is_file() or has_exception(folder):
             return None
-        # Compare the settings again, because a file that is swept over may have been edited.
-        if change := changed_settings(folder, to_config(self.experiment)):
-            raise ValueError(
-                f"{folder} was run with different settings: {change}; delete it to rerun the "
-                "cell, or choose another directory"
-            )
-        try:
-            return fill_missing_fields(self._to_row(json.loads(path.read_bytes())), folder)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            text = " ".join(str(error).split())
-            raise ValueError(f"cannot read {path}: {text}; delete its folder") from error
+        if not (damaged := damaged_file(folder, light=self.light)):
+            require_same_cell(folder, to_config(self.experiment))
+            with suppress(ValueError, KeyError, TypeError, AttributeError):
+                return fill_missing_fields(self._to_row(json.loads(path.read_bytes())), folder)
+        say(f"{folder / (damaged or RESULT_FILE)} is missing or damaged; running the cell again")
+        return None
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Row:
         assert folder is not None
@@ -271,6 +234,7 @@ class _CellTask(TrialTask[Row]):
             others=others,
             stop=stored.get("stop", ""),
             shortfall=stored.get("shortfall", ""),
+            notes=tuple(stored.get("notes", ())),
             **measured,
         )
 

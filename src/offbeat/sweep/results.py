@@ -12,7 +12,7 @@ from typing import Any
 from ..charts.summary import Summary
 from ..experiments.curves import budget_miss
 from ..experiments.metrics import COLUMNS
-from ..experiments.outcome import stop_text, summarize_labels
+from ..experiments.outcome import off_target_note, stop_text, summarize_labels
 from ..experiments.runs import Run, load_run, read_metrics
 from ..textio.csv_output import write_rows
 from .cells import Cell
@@ -38,6 +38,7 @@ class Row:
         others: the remaining columns of metrics.csv, such as train_loss.
         stop: the reason for stopping, in words.
         shortfall: how a run without an error fell short, such as "missed the target", or "".
+        notes: the run's other warnings and remarks.
     """
 
     cell: str
@@ -54,6 +55,7 @@ class Row:
     others: Mapping[str, float] = field(default_factory=dict[str, float])
     stop: str = ""
     shortfall: str = ""
+    notes: tuple[str, ...] = ()
 
     def get(self, metric: str) -> float:
         """Return the final value of any metric, or NaN."""
@@ -107,7 +109,14 @@ def row_fields(run: Run) -> dict[str, Any]:
         "others": {name: last[name] for name in OTHER_METRICS},
         "stop": stop_text(run),
         "shortfall": miss.label if (miss := budget_miss(run)) else "",
+        "notes": other_notes(run),
     }
+
+
+def other_notes(run: Run) -> tuple[str, ...]:
+    """Return a run's notes, except the one on how it fell short, which tables report."""
+    ending = run.shortfall.text if run.shortfall else off_target_note(run)
+    return tuple(note for note in run.notes if note != ending)
 
 
 def fill_missing_fields(row: Row, folder: Path) -> Row:

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Literal
 from ..charts.model import Chart, Exhibits, Kind, Mark, Panel, Series, Table
 from ..charts.summary import Summary, format_alike
 from ..experiments.config_diff import is_within
-from ..experiments.curves import PERCENT_METRICS, metric_label
+from ..experiments.curves import LOG_METRICS, PERCENT_METRICS, metric_label
 from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
 from ..experiments.setting_text import rates_text, setup_text
+from ..replicas.execute import is_exception
 from .pivot import Pivot, failure_text, format_groups, measuring, pivot, tabulated_metric
 from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
 
@@ -223,7 +224,7 @@ class Rows(list[Row]):
         # Use a logarithmic scale for positive values that span a wide range.
         lowest, highest = min(means, default=0), max(means, default=0)
         is_wide = scale == 1 and lowest > 0 and highest > 50 * lowest
-        return [replace(panel, log=is_wide) for panel in panels]
+        return [replace(panel, log=is_wide or metric in LOG_METRICS) for panel in panels]
 
     def _pivots(self, metric: str) -> list[Pivot]:
         return pivot(measuring(self, metric), self.axis)
@@ -233,8 +234,13 @@ class Rows(list[Row]):
 
     def _caption(self, table: Pivot, spread: str = _DEVIATION) -> str:
         """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
-        seeds = max(len(group.rows) for group in table.groups.values())
-        sentences = [self.setup, spread.format(seeds) if seeds > 1 else ""]
+        groups = table.groups.values()
+        counts = {sum(not is_exception(row.error) for row in group.rows) for group in groups}
+        fewest, most = min(counts - {0}, default=0), max(counts)
+        seeds = f"{fewest} to {most}" if fewest < most else most
+        sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
+        if raised := sum(is_exception(row.error) for row in self):
+            sentences.append(f"Unfinished: {raised} of {len(self)} runs raised an exception.")
         losses = sorted(row.get("train_loss") for row in self if not row.error)
         if self.stops_at_loss and losses:
             ends = format_alike([Summary(losses[:1]), Summary(losses[-1:])], 3)

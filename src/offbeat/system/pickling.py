@@ -65,6 +65,8 @@ class Pickler(cloudpickle.Pickler):
         # cloudpickle returns NotImplemented for everything but the definitions it sends by value.
         if reduced is NotImplemented or obj.__module__ == "builtins":
             return reduced
+        if isinstance(obj, type) and obj.__module__ == "types" and _lookup(obj) is obj:
+            return reduced  # A built-in type such as `GenericAlias`, which cannot be renamed.
         is_current = _lookup(obj) is obj
         if is_current and obj.__module__ == "__main__" and self.imports_main:
             return NotImplemented  # Pickle it by name, since the child imports the script.

@@ -38,9 +38,14 @@ from ...experiments.experiment import Experiment
 from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merge_settings
+from ...experiments.runs import Run
 from ...methods import ADPSGD, METHODS
 from ...methods.capabilities import untuned_note
+from ...replicas.execute import is_exception
+from ...report.runs.sources import find_runs
+from ...report.runs.unfinished import unfinished_notes
 from ...report.tables import comparison_tables, footnotes, write_csv
+from ...sweep.results import other_notes
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.labels import file_name
@@ -56,6 +61,7 @@ from ..grid_options import (
     check_experiment,
     execution_arguments,
     grid_directory,
+    print_run_notes,
 )
 from ..main import INTERRUPTED
 from ..output import console
@@ -240,8 +246,9 @@ def _compare_methods(
         prepare_jobs(execution["jobs"], experiment)
     with usage_errors():
         candidates = build_candidates(methods, experiment, variants).values()
+    setup_notes: list[str] = []
     for candidate in {id(each.experiment): each for each in candidates}.values():
-        check_experiment(candidate.experiment, parsed.backend)
+        setup_notes += check_experiment(candidate.experiment, parsed.backend)
     _warn_of_unused_options(arguments, parsed.tune)
     listed = (split_name_and_values("--over", text) for text in parsed.over)
     over = {name: _parse_values(name, texts, methods.values()) for name, texts in listed}
@@ -276,13 +283,32 @@ def _compare_methods(
             if not result.runs:
                 return INTERRUPTED
         page = _write_report(result, directory)
+    notes = {name: other_notes(run) for name, run in _final_runs(result).items()}
+    print_run_notes(notes, setup_notes)
     _print(result)
     if not any(name.startswith("method.outer_") for name in [*over, *variants[0].values]):
         _warn_of_untuned_methods([*methods.values()])
     print(f"saved in {directory}")
     if page is not None:
         print(f"report     {page}")
-    return INTERRUPTED if result.interrupted else 0
+    return INTERRUPTED if result.interrupted else int(_has_only_exceptions(result))
+
+
+def _has_only_exceptions(result: Comparison) -> bool:
+    """Return whether every final run raised, or every trial of a method without final runs."""
+    errors: list[str | None] = []
+    for entry in result.entries:
+        attempts = entry.trials if entry.rate is None else entry.runs
+        errors += [attempt.error for attempt in attempts] or [entry.error]
+    return all(map(is_exception, errors))
+
+
+def _final_runs(result: Comparison) -> dict[str, Run]:
+    return {
+        run_label(entry.key or entry.label, run.experiment.seed, result.seeds): run
+        for entry in result.entries
+        for run in entry.runs
+    }
 
 
 def _build_experiments(
@@ -364,6 +390,8 @@ def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:
     with usage_errors():
         result = compare_runs(directories, target=parsed.target, seconds=parsed.at, varying=varying)
     _print(result)
+    for note in unfinished_notes(find_runs(directories)):
+        print(note)
     if parsed.out is not None:
         with locked_output_directory(parsed.out, "compare") as directory:
             write_csv(result, directory)
@@ -381,12 +409,7 @@ def _write_report(result: Comparison, directory: Path) -> Path | None:
 
     plot_comparison(result, directory)
     page = directory / "report.html"
-    names = (
-        run_label(entry.key or entry.label, run.experiment.seed, result.seeds)
-        for entry in result.entries
-        for run in entry.runs
-    )
-    write_report([directory / file_name(name) for name in names], page)
+    write_report([directory / file_name(name) for name in _final_runs(result)], page)
     return page
 
 

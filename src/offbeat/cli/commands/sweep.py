@@ -18,9 +18,12 @@ from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.options import parse_values
 from ...experiments.setting_text import rates_text
 from ...grid.early_stopping import is_stopped
+from ...grid.storage import CELLS_FOLDER
+from ...replicas.execute import is_exception
 from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, pivot, run_cells, stable_rates
-from ...sweep.execute import MANIFEST, is_done, with_data_version_of
+from ...sweep.directory import MANIFEST, is_done
+from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, tabulated_metric
 from ...sweep.results import SEED, swept_values
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
@@ -35,6 +38,7 @@ from ..grid_options import (
     check_experiment,
     execution_arguments,
     grid_directory,
+    print_run_notes,
 )
 from ..main import INTERRUPTED
 from ..output import console
@@ -65,7 +69,7 @@ def sweep(options: Sequence[str]) -> int:
     execution = execution_arguments(parsed, cells[0].experiment.device)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
-    _check_experiments(cells, parsed.backend)
+    setup_notes = _check_experiments(cells, parsed.backend)
     with usage_errors():  # Report invalid table options before anything runs.
         _tables(cells, parsed, [Row(cell=cell.name, values=cell.values) for cell in cells])
     try:
@@ -80,13 +84,14 @@ def sweep(options: Sequence[str]) -> int:
         say(one_line(error))
         return 1
     except KeyboardInterrupt:
-        done = sum(is_done(Path(parsed.out), cell) for cell in cells)
+        done = sum(is_done(Path(parsed.out), cell.name) for cell in cells)
         say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
+    print_run_notes({row.cell: row.notes for row in rows}, setup_notes)
     notes = [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
-    notes += _test_data_warning(cells)
+    notes += _test_data_warning(cells) + _other_cells_note(cells, directory)
     _print_and_save(_tables(cells, parsed, rows), notes + _unfinished_cell_notes(rows), directory)
-    return 0
+    return 1 if all(is_exception(row.error) for row in rows) else 0
 
 
 def _add_sweep_options(parser: ArgumentParser) -> None:
@@ -99,7 +104,9 @@ def _add_sweep_options(parser: ArgumentParser) -> None:
         "'method=AsyncSGD,LocalSGD(local_steps=4)'. Repeatable.",
     )
     parser.add_argument(
-        "--out", type=str, help="Output directory (required). An existing sweep in it is resumed."
+        "--out",
+        type=str,
+        help="Output directory (required). An existing sweep in it is resumed or extended.",
     )
     add_execution_options(parser)
     parser.add_argument("--light", action="store_true", help="Do not save traces.")
@@ -141,11 +148,10 @@ def _split_arguments(arguments: Arguments) -> tuple[Namespace, Arguments]:
     return parsed, experiment_arguments
 
 
-def _check_experiments(cells: Sequence[Cell], backend: str) -> None:
-    """Check that every cell can be built. Cells that differ only in the seed are checked once."""
+def _check_experiments(cells: Sequence[Cell], backend: str) -> list[str]:
+    """Check that the cells can be built, for one of their seeds, and return the printed notes."""
     distinct = {repr(dataclasses.replace(c.experiment, seed=0)): c for c in cells}
-    for cell in distinct.values():
-        check_experiment(cell.experiment, backend)
+    return [text for c in distinct.values() for text in check_experiment(c.experiment, backend)]
 
 
 def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
@@ -235,6 +241,14 @@ def _test_data_warning(cells: Sequence[Cell]) -> list[str]:
     ]
 
 
+def _other_cells_note(cells: Sequence[Cell], directory: Path) -> list[str]:
+    """Return a note if the directory also has the cells of other values."""
+    saved = {folder.name for folder in directory.glob(f"{CELLS_FOLDER}/[!.]*/")}
+    count = len(saved - {cell.name for cell in cells})
+    text = f"the tables omit {count} of the {len(saved)} saved cells; list their values to add them"
+    return [text] if count else []
+
+
 def _unfinished_cell_notes(rows: Sequence[Row]) -> list[str]:
     """Return notes on the cells that were stopped early or failed."""
     notes: list[str] = []
@@ -242,10 +256,13 @@ def _unfinished_cell_notes(rows: Sequence[Row]) -> list[str]:
         advice = "rerun without --early-stopping to complete them"
         notes.append(f"{stopped} of {len(rows)} cells were stopped early; {advice}")
     failed = [row for row in rows if row.error and not is_stopped(row.error)]
+    failed.sort(key=lambda row: not is_exception(row.error))  # Divergence must not hide a bug.
     if failed:
         first = f"{failed[0].cell}: {failed[0].error}"
         line = f"{len(failed)} of {len(rows)} cells failed; see sweep.csv. First error: {first}"
         notes.append(line)
+    if raised := sum(is_exception(row.error) for row in rows):
+        notes.append(f"repeat the command to retry the {raised} that raised an exception")
     return notes
 
 

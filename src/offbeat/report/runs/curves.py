@@ -45,7 +45,8 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
     tables: dict[str, Table] = {}
     for stem, metric in stems.items():
         tables |= sweep.tables(metric, stem)
-    return Exhibits({stem: sweep.chart(metric) for stem, metric in stems.items()}, tables)
+    charts = {stem: _mark_unfinished(sweep.chart(name), ranking) for stem, name in stems.items()}
+    return Exhibits(charts, tables)
 
 
 def final_chart(ranking: Ranking, metrics: Sequence[str]) -> Chart:
@@ -56,7 +57,7 @@ def final_chart(ranking: Ranking, metrics: Sequence[str]) -> Chart:
             f"plot {metrics[0]} instead"
         )
     (chart,) = sweep.exhibits(["+".join(metrics)]).charts.values()
-    return chart
+    return _mark_unfinished(chart, ranking)
 
 
 def _as_sweep(ranking: Ranking) -> Rows | None:
@@ -78,6 +79,7 @@ def _as_sweep(ranking: Ranking) -> Rows | None:
         sweep.setup += " Learning rates are tuned for each point."
     if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
         sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
+    sweep.setup += "".join(f" {note}." for note in ranking.table.unfinished)
     return sweep
 
 
@@ -120,8 +122,16 @@ def chart_of(
     overlay = overlay or (is_train_and_test and len(groups) == 1)
     chart = curve_chart(groups, metrics, x or table.axis, overlay=overlay, targets=targets)
     title = " and ".join(metric_label(name, table.split) for name in metrics)
-    seeds = max(map(len, groups.values()))
-    bands = f" Lines are means over {seeds} seeds, and bands show one standard deviation."
-    caption = table.setup + bands if seeds > 1 else table.setup
+    bands = f" Lines are means over {table.seeds}, and bands show one standard deviation."
+    caption = table.setup + bands if table.seeds else table.setup
     caption += "".join(f" {note}." for note in table.shortfall_notes)
-    return replace(chart, title=title[0].upper() + title[1:], caption=caption)
+    chart = replace(chart, title=title[0].upper() + title[1:], caption=caption)
+    return _mark_unfinished(chart, ranking)
+
+
+def _mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
+    """Say above the panels if runs are missing, since an image has no caption."""
+    if not ranking.table.unfinished:
+        return chart
+    panels = [replace(p, title=f"{p.title} (unfinished)".lstrip()) for p in chart.panels]
+    return replace(chart, panels=panels)

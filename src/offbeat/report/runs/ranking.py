@@ -26,9 +26,10 @@ from ...experiments.curves import (
     metric_label,
     recorded_columns,
 )
-from ...experiments.naming import settings_of
+from ...experiments.edits import comparable_settings, edit_notes
 from ...experiments.runs import Run
 from .sources import NamedRun, Sources, named_runs
+from .unfinished import unfinished_notes
 
 CHOSEN_TARGET_NOTE = (
     "The target is the best value that every run reaches, excluding runs that failed or barely "
@@ -80,7 +81,7 @@ class Ranking:
         table = self.table
         best, *others = (table.entries[k] for k in self.order)
         times = table.summary(best, table.to_target)
-        text = self._headline(best)
+        text = self._headline(best) + "".join(f" {note}." for note in table.unfinished)
         behind = {e.label: table.summary(e, table.to_target).mean - times.mean for e in others}
         if close := [name for name, gap in behind.items() if gap < times.deviation]:
             text += f" Within one standard deviation of it: {', '.join(close)}."
@@ -150,12 +151,15 @@ def rankings(
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))
         raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
+    directories = [entry.directory for entry in named if entry.directory]
+    unfinished = comparison.summary.unfinished if comparison else unfinished_notes(directories)
     return [
         _rank_problem(
             {new_names[name]: members for name, members in series.items()},
             goal,
             baseline and new_names.get(baseline, baseline),
             comparison,
+            unfinished,
         )
         for series in problems.values()
     ]
@@ -166,6 +170,7 @@ def _rank_problem(
     given: Target | None,
     baseline: str | None,
     comparison: Comparison | None,
+    unfinished: Sequence[str],
 ) -> Ranking:
     """Rank one problem's runs, which `series` holds by the display name of their group.
 
@@ -203,10 +208,11 @@ def _rank_problem(
     shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
     if differences := _other_differences(runs, shown_settings):
         notes.append(f"These runs also differ in {', '.join(differences)}.")
+    notes += edit_notes(runs)
     is_chosen = math.isnan(asked.value)
     # A single run always reaches a target that was chosen from it, so omit the time to that.
     goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
-    table = ResultsTable(entries, target.metric, split, goal, seconds, baseline)
+    table = ResultsTable(entries, target.metric, split, goal, seconds, baseline, unfinished)
     return Ranking(
         named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes
     )
@@ -228,10 +234,11 @@ def _find_tuning(
 
 def _other_differences(runs: Sequence[Run], shown_settings: Sequence[str]) -> list[str]:
     """Return the settings in which the runs differ, except for free, minor and shown ones."""
+    flats = comparable_settings(runs)
     differences = dict.fromkeys(
         name
-        for run in runs
-        for name in differing_settings(settings_of(runs[0]), settings_of(run))
+        for flat in flats
+        for name in differing_settings(flats[0], flat)
         if not any(
             is_within(name, field) for field in (*FREE_SETTINGS, *MINOR_SETTINGS, *shown_settings)
         )

@@ -1,0 +1,51 @@
+"""Find out whether saved runs belong to a sweep or comparison that lacks some of its runs."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from ...compare.directory import MANIFEST as COMPARISON
+from ...compare.kept import entries_from_tables
+from ...compare.methods import NO_RATE_PREFIX
+from ...experiments.runs import run_directories
+from ...grid.early_stopping import is_stopped
+from ...grid.manifest import read_flat
+from ...grid.storage import CELLS_FOLDER
+from ...sweep.cells import cell_name
+from ...sweep.directory import saved_values
+from ...textio.csv_output import read_rows
+
+
+def unfinished_notes(runs: Iterable[Path]) -> list[str]:
+    """Return a note for each unfinished sweep or comparison whose runs are all among `runs`."""
+    given = {run.resolve() for run in runs}
+    notes: list[str] = []
+    for folder in sorted({run.parent for run in given}):
+        kind = "sweep" if folder.name == CELLS_FOLDER else "comparison"
+        with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
+            done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)
+            if done < total and given >= set(run_directories(folder)):
+                notes.append(f"The {kind} is unfinished: it has {done} of {total} runs")
+    return notes
+
+
+def _count_cells(folder: Path) -> tuple[int, int]:
+    """Return how many runs a sweep has saved in `folder`, and how many it needs."""
+    over = saved_values(folder.parent)
+    combinations = itertools.product(*over.values())
+    names = {cell_name(dict(zip(over, values, strict=True))) for values in combinations}
+    with suppress(OSError, ValueError):
+        rows = read_rows(folder.parent / "sweep.csv", ["cell", "error"])
+        names -= {row["cell"] for row in rows if is_stopped(row["error"])}
+    return sum((folder / name / "run.json").is_file() for name in names), len(names)
+
+
+def _count_final_runs(folder: Path) -> tuple[int, int]:
+    """Return how many final runs a comparison has saved, and how many it needs."""
+    manifest, entries = read_flat(folder / COMPARISON), entries_from_tables(folder).values()
+    failed = sum(str(entry.error).startswith(NO_RATE_PREFIX) for entry in entries)
+    methods = len(manifest["methods"]) - failed
+    return len(run_directories(folder)), methods * len(manifest["seeds"])

@@ -1,0 +1,135 @@
+"""Create, resume or extend the output directory of a sweep.
+
+The manifest, sweep.yaml, lists the values of the latest call. The cells of other values are kept.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+from ..experiments.runs import RUN_FILES, load_run
+from ..grid.early_stopping import SCREENING_FOLDER
+from ..grid.manifest import Growth, Settings, changed_settings, lock_manifest, read_flat
+from ..grid.storage import CELLS_FOLDER, RESULT_FILE, read_result
+from ..replicas.execute import is_exception
+from ..util.notices import say
+from .cells import Cell
+from .results import swept_values
+
+MANIFEST = "sweep.yaml"
+_TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
+"""The releases whose final model was not the one that met the budget's target."""
+
+
+def open_sweep_directory(
+    directory: Path, cells: Sequence[Cell], *, light: bool
+) -> AbstractContextManager[Settings]:
+    """Check that a directory can take these cells, and lock it. See `lock_manifest`."""
+    path, over = directory / MANIFEST, swept_values(cells)
+    manifest: dict[str, Any] = {"over": over, "light": light, "experiment": cells[0].config}
+    if version := max(cell.experiment.data_version or 0 for cell in cells):
+        manifest["data_version"] = version
+    growth, restart = None, _has_only_exceptions(directory)
+    if path.exists() and not restart:
+        saved = saved_values(directory)
+        if list(saved) != list(over):
+            raise ValueError(
+                f"{directory} contains a different sweep: saved over {', '.join(saved)}, "
+                f"requested over {', '.join(over)} (order matters); choose another directory"
+            )
+        _require_same_stopping(directory, cells)
+        if saved != over:
+            for cell in cells:  # Before the manifest is changed.
+                folder = directory / CELLS_FOLDER / cell.name
+                if is_done(directory, cell.name) and not damaged_file(folder, light=light):
+                    require_same_cell(folder, cell.config)
+            growth = _growth(cells, saved)
+    experiments = [cell.experiment for cell in cells]
+    return lock_manifest(path, manifest, experiments, growth=growth, restart=restart)
+
+
+def saved_values(directory: Path) -> dict[str, list[str]]:
+    """Return the values of each swept setting in a directory's manifest."""
+    flat = read_flat(directory / MANIFEST)
+    over = {key.removeprefix("over."): flat[key] for key in flat if key.startswith("over.")}
+    if not all(isinstance(values, list) and values for values in over.values()):
+        raise ValueError(f"cannot read {directory / MANIFEST}: expected lists of swept values")
+    return over
+
+
+def is_done(directory: Path, name: str) -> bool:
+    """Return whether the named cell was saved with a result, as opposed to an exception."""
+    folder = directory / CELLS_FOLDER / name
+    return (folder / RESULT_FILE).is_file() and not has_exception(folder)
+
+
+def has_exception(folder: Path) -> bool:
+    """Return whether a cell failed with an exception, so that repeating the sweep retries it."""
+    stored = read_result(folder)
+    return isinstance(stored, dict) and is_exception(str(stored.get("error") or ""))
+
+
+def damaged_file(folder: Path, *, light: bool) -> str | None:
+    """Return the name of a file of a cell's run that is missing or truncated, if any."""
+    try:
+        sizes = dict(json.loads((folder / "run.json").read_bytes())["bytes"])
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return "run.json"
+    for path in (folder / name for name in RUN_FILES if not (light and name == "trace.npz")):
+        if not path.is_file():
+            return path.name
+        if path.stat().st_size != sizes.get(path.name):
+            try:  # A text file is still valid after Git or a spreadsheet has rewritten it.
+                load_run(folder)
+            except ValueError as error:
+                if path.suffix not in (".yaml", ".csv") or path.name in str(error):
+                    return path.name
+    return None
+
+
+def require_same_cell(folder: Path, config: Settings) -> None:
+    """Raise ValueError if a saved cell has other settings, as after an edit of a swept file."""
+    if change := changed_settings(folder, config):
+        raise ValueError(
+            f"{folder} was run with different settings: {change}; delete it to rerun the "
+            "cell, or choose another directory"
+        )
+
+
+def _growth(cells: Sequence[Cell], saved: Mapping[str, Sequence[str]]) -> Growth:
+    """Describe how the cells differ from a sweep over the `saved` values."""
+    over, earlier = swept_values(cells), cells
+    free = ["over", "data_version", "experiment.data_version"]
+    for name, values in saved.items():
+        earlier = [cell for cell in earlier if cell.values[name] in values] or earlier
+        if over[name][0] != values[0]:  # The manifest has the experiment of the first cell.
+            # The other settings of a cluster preset depend on the number of workers.
+            free.append("experiment.cluster" if name == "cluster.workers" else f"experiment.{name}")
+    is_superset = all(set(values) <= set(over[name]) for name, values in saved.items())
+    return Growth(free, [cell.experiment for cell in earlier], is_superset)
+
+
+def _has_only_exceptions(directory: Path) -> bool:
+    """Return whether a sweep has no result to protect, so that the user may correct anything."""
+    folders = [*directory.glob(f"{CELLS_FOLDER}/*/"), *directory.glob(f"{SCREENING_FOLDER}/*/")]
+    return bool(folders) and all(map(has_exception, folders))
+
+
+def _require_same_stopping(directory: Path, cells: Sequence[Cell]) -> None:
+    """Raise ValueError if new cells would join those of a release that trained past a target."""
+    budgets = [(cell.experiment.budget, is_done(directory, cell.name)) for cell in cells]
+    done = {is_saved for budget, is_saved in budgets if budget.accuracy or budget.train_loss}
+    if not done or not (directory / MANIFEST).exists():
+        return
+    release = str(read_flat(directory / MANIFEST).get("versions.offbeat"))
+    if not _TRAINED_PAST_TARGETS.match(release):
+        return
+    cause = f"{directory} is from offbeat {release}, whose runs trained on after their target"
+    if False in done:
+        raise ValueError(f"{cause}, so new cells would not be comparable; choose another directory")
+    say(f"{cause}; for models at the target, run the sweep in another directory")

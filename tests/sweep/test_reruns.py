@@ -1,0 +1,183 @@
+"""Repeating a sweep after edits, failures and interruptions, or with other values."""
+
+import os
+import random
+import shutil
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+import yaml
+
+from offbeat import load_run
+from offbeat.cli.grid_cells import build_cells
+from offbeat.experiments.config import build, experiment_parser, parse
+from offbeat.experiments.inputs import inputs_of
+from offbeat.experiments.parsing.command_options import read_arguments
+from offbeat.grid import tasks
+from offbeat.replicas.execute import is_exception
+from offbeat.report.runs.ranking import rankings
+from offbeat.sweep import grid, sweep
+from tests.support.projects import FAILURE, MODEL, OPTIONS, command
+from tests.support.projects import project as project
+
+pytestmark = pytest.mark.usefixtures("project")
+ARGUMENTS = f"--method SGD {OPTIONS}".split()
+
+
+def experiment():
+    sys.modules.pop("my_net", None)
+    parser = experiment_parser("offbeat")
+    return build(parser, parse(parser, ARGUMENTS))
+
+
+@pytest.fixture
+def simulated(monkeypatch):
+    """The experiments that were simulated."""
+    found, simulate = [], tasks.simulate_group
+
+    def recording(experiments, **options):
+        found.extend(experiments)
+        return simulate(experiments, **options)
+
+    monkeypatch.setattr(tasks, "simulate_group", recording)
+    return found
+
+
+def interrupt(name):
+    raise KeyboardInterrupt
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1])
+def test_after_any_history_a_sweep_names_the_edit_or_equals_a_fresh_one(seed):
+    rng, base = random.Random(seed), experiment()
+    values = {"optimizer.lr": [0.01, 0.03, 0.1], "seed": [0, 1, 2]}
+    fresh = {row.cell: row.loss for row in sweep(base, values)}
+    sweep(base, {name: each[:1] for name, each in values.items()}, "out")
+    edits = {
+        "code": ("my_net.py", MODEL.replace("tanh", "relu"), "my_net.py"),
+        "config": ("scale.txt", "2", "a file that the model reads"),
+    }
+    events = [*edits, "comment", "damage", "outage", "outage", "interrupt", "interrupt"]
+    for event in rng.sample(events, len(events)):
+        over = {name: rng.sample(each, rng.randint(1, 2)) for name, each in values.items()}
+        saved = sorted(Path("out/cells").glob("*/*"))
+        if event in edits:
+            file, text, cause = edits[event]
+            original = Path(file).read_text()
+            Path(file).write_text(text)
+            with pytest.raises(ValueError, match=cause):
+                sweep(experiment(), over, "out")
+            Path(file).write_text(original)
+            base = experiment()
+        elif event == "comment":
+            Path("my_net.py").write_text(f"# A comment.\n{MODEL}")
+            base = experiment()
+        elif event == "damage":
+            path = rng.choice(saved)
+            os.truncate(path, rng.randrange(path.stat().st_size - 2))
+        elif event == "outage":
+            Path("outage").touch()
+            sweep(base, over, "out")
+            Path("outage").unlink()
+        else:
+            with suppress(KeyboardInterrupt):
+                sweep(base, over, "out", progress=interrupt)
+        rows, names = sweep(base, over, "out"), [cell.name for cell in grid(base, over)]
+        assert [row.loss for row in rows] == pytest.approx([fresh[n] for n in names], rel=1e-5)
+        assert all(load_run(f"out/cells/{name}").inputs["parts"] for name in names)
+        assert all(path.exists() for path in saved)
+
+
+def test_only_new_values_are_simulated_and_other_settings_stay_fixed(simulated):
+    base = experiment()
+    for rates in ([0.1], [0.2, 0.1], [0.2], [0.1, 0.2]):
+        sweep(base, {"optimizer.lr": rates}, "out")
+    assert [each.optimizer.keywords["lr"] for each in simulated] == [0.1, 0.2]
+    with pytest.raises(ValueError, match="seed was 0 and is now 1"):
+        sweep(base, {"optimizer.lr": [0.3]}, "out", seed=1)
+    with pytest.raises(KeyboardInterrupt):
+        sweep(base, {"optimizer.lr": [0.1, 0.2, 0.3]}, "out", progress=interrupt)
+    assert "The sweep is unfinished: it has 2 of 3 runs" in rankings("out")[0].answer
+
+
+def test_a_sweep_with_the_checksums_of_an_earlier_release_grows_on_its_own_schedule(simulated):
+    base, path = experiment(), Path("out/sweep.yaml")
+    sweep(base, {"problem.batch_size": [8]}, "out")
+    manifest = yaml.safe_load(path.read_text()) | {"inputs": inputs_of(simulated)}
+    del manifest["evaluation_version"]
+    path.write_text(yaml.safe_dump(manifest))
+    for sizes in ([4, 8], [16]):
+        sweep(base, {"problem.batch_size": sizes}, "out")
+    assert [each._evaluations for each in simulated] == ["auto", "legacy", "legacy"]
+
+
+def test_a_copy_of_the_project_resumes(simulated, tmp_path_factory):
+    sweep(experiment(), {"seed": [0]}, "out")
+    sys.path.remove(os.getcwd())
+    os.chdir(shutil.copytree(".", tmp_path_factory.mktemp("copy") / "project"))
+    sweep(experiment(), {"seed": [0]}, "out")
+    assert len(simulated) == 1
+
+
+@pytest.mark.parametrize("light", [False, True])
+def test_damaged_cells_are_run_again(light, simulated, capsys):
+    base, over = experiment(), {"seed": range(6)}
+    sweep(base, over, "out", light=light)
+    table, files = Path("out/sweep.csv").read_text(), sorted(os.listdir("out/cells/seed=0"))
+    for seed, name in enumerate(files):
+        os.truncate(f"out/cells/seed={seed}/{name}", 20)
+    sweep(base, over, "out", light=light)
+    told = capsys.readouterr().err
+    assert all(f"{name} is missing or damaged" in told for name in files)
+    assert len(simulated) == 6 + len(files)
+    assert Path("out/sweep.csv").read_text() == table
+
+
+def test_if_every_cell_raises_the_command_fails_and_the_code_may_be_corrected(capsys):
+    line = "sweep --method SGD --over seed=0,1 --problem.reduction sum"
+    Path("outage").touch()
+    assert command(line) == 1
+    assert FAILURE in capsys.readouterr().out
+    Path("my_net.py").write_text(MODEL.replace("outage", "never"))
+    assert command(f"{line} --plain true") == 0
+    assert capsys.readouterr().err.count("instead of a sum") == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        ("AssertionError: ", True),
+        ("Mine on node 0 (worker) raised KeyError: 'x' (mine.py:3)", True),
+        ("the simulation ran out of memory; reduce cluster.workers", True),
+        ("diverged: worker 0 had loss nan at gradient 3", False),
+        ("AllReduceSGD on node 0 (worker) cannot continue: node 1 was lost", False),
+        ("stopped early: the loss went from 2 to 2", False),
+    ],
+)
+def test_saved_errors_are_told_apart(error, expected):
+    assert is_exception(error) == expected
+
+
+def test_cells_share_their_problem_and_equal_data(capsys):
+    parser = experiment_parser("offbeat")
+    over = {"problem.batch_size": ["4", "8"], "seed": ["0", "1"]}
+    cells = build_cells("--over", over, parser, read_arguments(parser, ARGUMENTS))
+    assert capsys.readouterr().out.count("loading") == 2
+    problems = [cell.experiment.problem for cell in cells]
+    assert [problem.batch_size for problem in problems] == [4, 4, 8, 8]
+    assert len({problem.train.dataset.tensors[0].data_ptr() for problem in problems}) == 1
+
+
+def test_the_progress_bar_moves_with_every_step(monkeypatch):
+    shown = []
+
+    @contextmanager
+    def progress_bar(label, transient):
+        yield lambda fraction, status: shown.append(fraction)
+
+    monkeypatch.setattr("offbeat.util.progress.progress_bar", progress_bar)
+    sweep(experiment(), {"seed": [0, 1]}, progress=True)
+    assert list(dict.fromkeys(shown)) == [k / 8 for k in range(1, 9)]
