@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed.own_models --data-dir mnist
 
-The simulation has eight workers, a `TensorDataset` and default settings. The loop computes as many
+The simulation has eight workers, a `TensorDataset` and 30 evaluations. The loop computes as many
 gradients, and evaluates as often on as many samples. It reads its batches either with a
 `DataLoader`, as most scripts do, or by indexing the tensors, which is faster.
 """
@@ -125,6 +125,7 @@ def simulation(method: type, case: Case, train: TensorDataset, test: TensorDatas
         optimizer=OPTIMIZER,
         budget=offbeat.Budget(samples=case.gradients * BATCH_SIZE),
         evaluate_train=0,
+        evaluate_every=max(BATCH_SIZE, case.gradients * BATCH_SIZE // (EVALUATIONS - 1)),
     )
     assert run.error is None
     assert run.metrics[-1].samples == case.gradients * BATCH_SIZE

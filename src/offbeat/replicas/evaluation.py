@@ -31,9 +31,8 @@ class ReplicaEvaluation(Evaluation):
     """Batches cross-entropy and accuracy. Other problems are evaluated one replica at a time."""
 
     def __init__(self, setup: ExperimentSetup, model: StackedModel) -> None:
-        super().__init__(
-            setup.experiment, setup.models.make(), setup.data, setup.initial, setup.notes
-        )
+        data, size = setup.evaluation_batches()
+        super().__init__(setup.experiment, setup.models, data, setup.initial, setup.notes, size)
         self._layout = setup.layout
         self._fuse = model.fuse
         is_standard = model.is_cross_entropy and _has_standard_metrics(setup.problem)

@@ -181,7 +181,11 @@ class ReplicaSimulation(Simulation):
                 replica_job.vector, replica_job.loss = rows[replica], losses[replica]
                 try:
                     require_finite(
-                        replica_job, request.node.rank, request.step, self.clock.now / SECOND
+                        replica_job,
+                        request.node.rank,
+                        request.step,
+                        self.clock.now / SECOND,
+                        self.setup.data.train,
                     )
                 except Diverged as error:
                     self._measure([replica], self._last_change, final=True)

@@ -85,10 +85,10 @@ def test_schema_covers_all_simulator_state_and_stores_no_private_names(name, tmp
 
 
 def test_schema_declares_every_field_of_stored_classes_and_every_scheduled_callback():
-    for cls, fields in schema.FIELDS.items():
+    for cls in schema.FIELDS:
         if cls in schema.CLASSES.values():
             own = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "__slots__", ["rank"])
-            assert set(fields.values()) == set(own), cls
+            assert set(schema.declared(schema.FIELDS, cls).values()) == set(own), cls
         pattern = r"(?:clock\.at\w*\(.*, |_send\(.*partial\()self\.(_\w+),"
         scheduled = re.findall(pattern, inspect.getsource(cls))
         assert set(scheduled) == set(schema.CALLBACKS[cls].values()), cls

@@ -83,8 +83,8 @@ def _is_small(evaluation: Evaluation) -> bool:
 def _reduced_count(experiment: Experiment, evaluation: Evaluation, last: Metrics) -> int | None:
     """Return the number of evaluations after the start, or None if the usual are affordable."""
     total = _expected_samples(experiment, last)
-    # Set aside one evaluation for the start, and one for the checks and the final statistics.
-    count = max(MIN_COUNT, int(MAX_RATIO * total / evaluation.samples) - 2)
+    allowed = MAX_RATIO * total - evaluation.one_time_samples
+    count = max(MIN_COUNT, int(allowed / evaluation.samples) - 1)
     is_usual = count >= total // experiment.evaluation_interval or _is_small(evaluation)
     return None if is_usual else count
 

@@ -22,6 +22,14 @@ FREE_CHECKS = 100
 """Beyond this many, checks may cost at most as much as the gradients."""
 CALL_MULTIPLICATIONS = 3e6
 """The fixed cost of a gradient or a check, in the multiplications that take as long."""
+CHEAP_WORK = 4e8
+"""The most multiplications in a cheap check. `FREE_CHECKS` of them take under a second."""
+FREE_COSTLY_CHECKS = 50
+"""Beyond this many, costly checks may cost at most as much as the gradients."""
+MIN_POWER, MIN_DISTANCE = 2.5, 0.025
+"""Costly checks assume that the loss falls like time ** -power, and by this fraction at least."""
+MAX_DIPS = 3
+"""How often a noisy loss may be found below the target's range without ending the run."""
 
 
 def check_cost(parameters: int, batch_size: int, checked_samples: int) -> float:
@@ -32,7 +40,7 @@ def check_cost(parameters: int, batch_size: int, checked_samples: int) -> float:
 
 @dataclass
 class LossChecks:
-    """The schedule of checks. Its times are counts of gradients.
+    """The schedule of cheap checks, and of built-in problems. Its times are counts of gradients.
 
     Args:
         target: the training loss at which the run stops.
@@ -52,12 +60,12 @@ class LossChecks:
     steps: int = 0
     slope: float = 0.0
 
-    def record(self, gradients: int, steps: int, loss: float) -> None:
-        """Schedule the check after one that found `loss`."""
+    def record(self, gradients: int, steps: int, loss: float) -> bool:
+        """Schedule the check after one that found `loss`. Return whether the run should stop."""
         self.count, self.steps = self.count + 1, steps
         if not self.target < loss < math.inf:  # The run stops, or has diverged.
             self.due = 2 * gradients
-            return
+            return loss <= self.target
         if self.last is not None:
             change = abs(math.log(loss / self.last[1])) / max(1, gradients - self.last[0])
             self.slope = max(change, SLOPE_DECAY * self.slope)
@@ -68,3 +76,40 @@ class LossChecks:
         if loss < NEAR * self.target:  # A few noisy updates could pass the target, at any slope.
             approach = min(approach, self.cost)
         self.due = max(gradients + approach / CAUTION, (self.count - FREE_CHECKS) * self.cost)
+        return False
+
+
+@dataclass
+class CostlyLossChecks(LossChecks):
+    """A schedule with about half as many checks, which follows the trend and not the noise.
+
+    Args:
+        first: the loss at the first check.
+        lowest: the lowest loss so far.
+        is_noisy: whether the loss has risen between two checks, within twice the target.
+        dips: the number of checks that found the loss below the target's range.
+    """
+
+    first: float = 0.0
+    lowest: float = math.inf
+    is_noisy: bool = False
+    dips: int = 0
+
+    def record(self, gradients: int, steps: int, loss: float) -> bool:
+        self.count, self.steps = self.count + 1, steps
+        self.is_noisy |= self.last is not None and self.last[1] < loss < 2 * self.target
+        self.last, self.lowest = (gradients, loss), min(self.lowest, loss)
+        if self.is_noisy and loss < TARGET_LOSS_RANGE * self.target and self.dips < MAX_DIPS:
+            self.dips += 1  # The next steps will probably return to the range.
+            return False
+        if not self.target < loss < math.inf:  # The run stops, or has diverged.
+            self.due = 2 * gradients
+            return loss <= self.target
+        self.first = self.first or loss
+        # A loss that falls exponentially reaches the target with the second of these powers.
+        power = max(MIN_POWER, math.log(self.first / self.target))
+        distance = max(MIN_DISTANCE, math.log(max(1, self.lowest / self.target)))
+        self.due = max(
+            gradients * (1 + distance / power), (self.count - FREE_COSTLY_CHECKS) * self.cost
+        )
+        return False

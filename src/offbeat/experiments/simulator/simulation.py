@@ -35,7 +35,7 @@ from ...util.errors import RunError
 from ..experiment import Experiment
 from ..outcome import TARGET_STOPS
 from ..runs import Metrics, Run
-from ..training.determinism import deterministic_kernels
+from ..training.determinism import deterministic_kernels, seeded
 from ..training.divergence import divergence_error, require_finite, rising_loss_notes
 from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
@@ -46,7 +46,7 @@ from .evaluation_schedule import next_evaluation, schedule_notes
 from .fault_schedule import FaultSchedule
 from .footprint import explain_out_of_memory, require_memory
 from .gradients import Gradients
-from .loss_checks import LossChecks, check_cost
+from .loss_checks import CHEAP_WORK, CostlyLossChecks, LossChecks, check_cost
 from .modelled_collectives import ModelledCollectives
 from .timing.collectives import TimedCollectives
 from .timing.costs import Costs
@@ -182,7 +182,10 @@ class Simulation(Executor):
         setup, target = self.setup, self.experiment.budget.train_loss
         if target is None:
             return None
-        samples = setup.evaluation.train_samples
+        evaluation, samples = setup.evaluation, setup.evaluation.train_samples
+        passes = samples + evaluation.estimation_samples
+        if evaluation.adapts_to_model and evaluation.exceeds(passes, CHEAP_WORK):
+            return CostlyLossChecks(target, passes / (3 * setup.batch_size))
         return LossChecks(target, check_cost(setup.layout.size, setup.batch_size, samples))
 
     def _make_post_and_collectives(self) -> tuple[Post, ModelledCollectives]:
@@ -272,17 +275,17 @@ class Simulation(Executor):
     @contextmanager
     def _apply_run_settings(self) -> Generator[None]:
         """Set the thread count, determinism and garbage collection interval for the run."""
-        threads, generator = torch.get_num_threads(), torch.get_rng_state()
+        threads = torch.get_num_threads()
         torch.set_num_threads(self.experiment.threads)
         try:
             with (
                 deterministic_kernels(self.experiment.device),
+                seeded(self.experiment.seed, self.setup.initial.device),
                 collecting_every(self._collection_interval),
             ):
                 yield
         finally:
             torch.set_num_threads(threads)
-            torch.set_rng_state(generator)
 
     @property
     def _collection_interval(self) -> int:
@@ -412,10 +415,22 @@ class Simulation(Executor):
         self.scheduler.close()
         return self._recorded(error)
 
-    def _recorded(self, error: str | None) -> Run:
+    def failed_run(self, error: str) -> Run:
+        """Return the partial run after `run` has raised. The model may well raise again."""
+        self.stop, self._progress = "error", None
+        with self._apply_run_settings():
+            with suppress(Exception):
+                return self._result(error)
+            self._last_model = None  # Keep the latest parameters, although they have no metrics.
+            state, trained = self.setup.module.state_dict(), self.setup.layout.names
+            return self._recorded(
+                error, {k: v.clone() for k, v in state.items() if k not in trained}
+            )
+
+    def _recorded(self, error: str | None, buffers: dict[str, Tensor] | None = None) -> Run:
         """Return the run up to the last evaluation."""
         model = self.method.model(self.nodes) if self._last_model is None else self._last_model
-        buffers = self.setup.buffers(model)
+        buffers = self.setup.buffers(model) if buffers is None else buffers
         return Run(
             experiment=self.experiment,
             mode="simulated",
@@ -501,8 +516,7 @@ class Simulation(Executor):
             return
         with suppress(ModelLost):
             loss = self.setup.evaluation.train_loss(self.method.model(self.nodes))
-            checks.record(self.computed, self.steps, loss)
-            if loss <= checks.target:
+            if checks.record(self.computed, self.steps, loss):
                 self._evaluate(self._last_change)
 
     def _time_is_up(self, _: None) -> None:
@@ -650,7 +664,7 @@ class Simulation(Executor):
         now, rank = self.clock.now, task.node.rank
         job = self.gradients.take(request)
         if task.node.elastic is None:  # With `min_workers`, the worker does this check itself.
-            require_finite(job, rank, request.step, now / SECOND)
+            require_finite(job, rank, request.step, now / SECOND, self.setup.data.train)
         self.computed += 1
         self.last_gradient = now
         self.trace.rows["gradients"].append((rank, began, now, job.loss))

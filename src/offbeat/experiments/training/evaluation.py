@@ -15,9 +15,8 @@ from torch.backends import cudnn
 from ...problems import Data, DatasetSplit, Objective, Samples, Split, Supervised, call_model
 from ...problems.batch import Batch
 from ...problems.evaluation import evaluate_model, mean_metrics
-from ...problems.means import batch_mean
+from ...problems.means import CHECKED_BATCHES, batch_mean
 from ...problems.optimum import optimum_of
-from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
 from ...tensors.batch_norm import (
     MAX_ESTIMATION_BATCH_SIZE,
@@ -29,10 +28,9 @@ from ...tensors.batch_norm import (
 from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
 from ..metrics import COLUMNS
-from .determinism import fork_generators
-from .evaluation_size import fastest_batch_size
+from .determinism import fork_generators, seeded
 from .forward_cost import ForwardCost
-from .gradient_backends import EvaluationBuffer, seed_generators
+from .gradient_backends import EvaluationBuffer
 from .models import Models
 from .validation import require_evaluable
 
@@ -57,11 +55,17 @@ class Evaluation:
     def __init__(
         self,
         experiment: Experiment,
-        module: nn.Module,
+        models: Models,
         data: Data,
         initial: Tensor,
         notes: list[str],
+        batch_size: int | None = None,
     ) -> None:
+        if isinstance(models, nn.Module):  # TRANSITION
+            module, models = models, Models(experiment.problem, experiment.seed, initial.device)
+        else:
+            module = models.make()
+        self._models = models
         self._problem = problem = experiment.problem
         self.is_legacy = experiment._evaluations == "legacy"
         """Whether to evaluate like offbeat 0.6.0, in order to continue what it began."""
@@ -76,7 +80,7 @@ class Evaluation:
             )
         with self._seeded_without_grad(), _eval_mode(module):
             require_evaluable(problem, module, data)
-            self._batch_size = fastest_batch_size(problem, module, self._split)
+        self._batch_size = batch_size or problem.batch_size
         self._buffer = EvaluationBuffer(module)
         self._notes = notes
         self._checks_left = CHECKED_EVALUATIONS
@@ -102,6 +106,14 @@ class Evaluation:
         samples = self.held_out_samples + (0 if sample is self._split else self.train_samples)
         return samples + (0 if self._optimum is None or sample is train else len(train))
 
+    @property
+    def one_time_samples(self) -> int:
+        """The most samples that a run needs besides `columns`, for checks and final buffers."""
+        sizes = len(self._split), self.train_samples
+        checked = sum(min(size, CHECKED_BATCHES * self._batch_size) for size in sizes)
+        optimal = 0 if self._optimum is None else len(self._train)
+        return 2 * CHECKED_EVALUATIONS * checked + self.estimation_samples + optimal
+
     def exceeds(self, samples: int, work: float) -> bool:
         """Return whether this many samples take more than `work` multiplications."""
         # The first test avoids building more copies of a large model.
@@ -110,7 +122,7 @@ class Evaluation:
     @cached_property
     def _cost(self) -> ForwardCost:
         with self._seeded_without_grad():
-            module = Models(self._problem, self._seed, self._initial.device).make()
+            module = self._models.make(plain=True)
             with _eval_mode(module):
                 return ForwardCost(module, self._train, self._problem.batch_size)
 
@@ -206,7 +218,7 @@ class Evaluation:
 
     def _with_penalty(self, module: nn.Module, means: dict[str, float]) -> dict[str, float]:
         if self._penalty is None:
-            return means
+            return dict(means)
         return means | {"loss": means["loss"] + self._penalty(module).item()}
 
     def _batch_size_for(self, sample: Samples) -> int:
@@ -228,13 +240,7 @@ class Evaluation:
     @contextmanager
     def _seeded_without_grad(self) -> Generator[None]:
         """Disable autograd and seed the global generators, restoring them afterwards."""
-        device = self._initial.device
-        with (
-            fork_generators(device),
-            GlobalRandomState(self._seed).active(),
-            torch.no_grad(),
-        ):
-            seed_generators(self._seed, device)
+        with seeded(self._seed, self._initial.device), torch.no_grad():
             yield
 
     @contextmanager

@@ -30,7 +30,7 @@ from ...training.evaluation import Evaluation
 from ..coordinator import Coordinator
 from ..delivery import Link, Post
 from ..fault_schedule import FaultSchedule
-from ..loss_checks import LossChecks
+from ..loss_checks import CostlyLossChecks, LossChecks
 from ..modelled_collectives import ModelledCollectives
 from ..network import UnequalNetwork, UniformNetwork
 from ..simulation import Simulation
@@ -165,6 +165,7 @@ declare(ModelSizes, "parts=_parts")
 declare(Gradient, "values=_values vector=_vector sparse=_sparse versions loss", name="Gradient")
 declare(SparseVector, "size indices values", name="SparseVector")
 declare(LossChecks, "target cost due count last steps slope", name="LossChecks")
+declare(CostlyLossChecks, "first lowest is_noisy dips", name="CostlyLossChecks")
 declare(Mailbox, "by_type counts taken", name="Mailbox")
 declare(Link, "queue waiting last broken", name="Link")
 declare(Transfer, "source to message size sent here there link begun sides", name="Transfer")

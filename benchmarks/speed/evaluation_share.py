@@ -1,0 +1,99 @@
+"""Default runs of a small residual network against a loop that only trains, in CPU time.
+
+    python -m benchmarks.speed.evaluation_share --data-dir mnist
+
+One run has eight workers and the default budget. The other has one worker, and stops at a training
+loss. The loop computes as many gradients, and never evaluates. Each round uses another seed.
+"""
+
+from __future__ import annotations
+
+import functools
+import statistics
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+import offbeat
+from benchmarks.common import mnist, options
+from offbeat import Budget, Cluster
+from offbeat.methods import SGD, AllReduceSGD
+from offbeat.problems import Supervised
+
+BATCH_SIZE, WIDTH = 32, 16
+OPTIMIZER = functools.partial(torch.optim.SGD, lr=0.05)
+CASES = {
+    "default": (AllReduceSGD(), 8, None),
+    "train_loss": (SGD(), 1, Budget(train_loss=0.15, epochs=30)),
+}
+"""The method, number of workers and budget of each run."""
+
+
+class Residual(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem = nn.Sequential(nn.Conv2d(1, WIDTH, 3, 2, 1), nn.BatchNorm2d(WIDTH), nn.ReLU())
+        self.block = nn.Sequential(
+            nn.Conv2d(WIDTH, WIDTH, 3, padding=1),
+            nn.BatchNorm2d(WIDTH),
+            nn.ReLU(),
+            nn.Conv2d(WIDTH, WIDTH, 3, padding=1),
+            nn.BatchNorm2d(WIDTH),
+        )
+        self.out = nn.Linear(WIDTH * 49, 10)
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = self.stem(x)
+        return self.out(F.avg_pool2d(F.relu(x + self.block(x)), 2).flatten(1))
+
+
+def loop_seconds(train: TensorDataset, samples: int) -> float:
+    model = Residual()
+    optimizer, began = OPTIMIZER(model.parameters()), time.process_time()
+    for _ in range(samples // BATCH_SIZE):
+        inputs, targets = train[torch.randint(len(train), (BATCH_SIZE,))]
+        optimizer.zero_grad()
+        F.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+    return time.process_time() - began
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = options.parser(__doc__)
+    parser.add_argument("--data-dir", type=Path, required=True, help=mnist.HELP)
+    parser.add_argument("--rounds", type=options.rounds, default=5)
+    asked = parser.parse_args(arguments)
+    torch.set_num_threads(1)
+    train = TensorDataset(*mnist.read(asked.data_dir, "train", 300 if asked.quick else 20_000))
+    problem = Supervised(
+        model_factory=Residual,
+        train=train,
+        test=TensorDataset(*mnist.read(asked.data_dir, "t10k", 8 if asked.quick else 10_000)),
+        loss_function=F.cross_entropy,
+        batch_size=BATCH_SIZE,
+    )
+    simulate = functools.partial(offbeat.simulate, problem=problem, optimizer=OPTIMIZER)
+    simulate(SGD(), cluster=Cluster(workers=1), budget=Budget(samples=BATCH_SIZE))  # Warm up.
+    figures: dict[str, list[float]] = {name: [] for name in CASES}
+    print("| Run | Time relative to the loop |")
+    for name, (method, workers, full_budget) in CASES.items():
+        budget = Budget(samples=workers * BATCH_SIZE) if asked.quick else full_budget
+        ratios = figures[name]
+        for seed in range(1 if asked.quick else asked.rounds):
+            began = time.process_time()
+            run = simulate(method, cluster=Cluster(workers=workers), budget=budget, seed=seed)
+            seconds = time.process_time() - began
+            assert run.error is None
+            ratios.append(seconds / loop_seconds(train, run.metrics[-1].samples))
+        spread = f"{min(ratios):.1f} to {max(ratios):.1f}"
+        print(f"| {name} | {statistics.median(ratios):.1f} ({spread}) |", flush=True)
+    options.write(figures, asked.out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,156 @@
+"""Evaluations, loss checks and batch norm estimates adapt to the cost of the user's model."""
+
+import math
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from offbeat import Budget, Cluster, Experiment
+from offbeat.experiments.simulator import evaluation_schedule, simulation
+from offbeat.experiments.simulator.checkpoints import Checkpointing
+from offbeat.experiments.simulator.loss_checks import MAX_DIPS, CostlyLossChecks, LossChecks
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training import checkpoint, evaluation
+from offbeat.experiments.training.forward_cost import ELEMENT_WORK, ForwardCost
+from offbeat.methods import SGD
+from offbeat.problems import LeastSquares, Split, Supervised
+from offbeat.testing.resumption import is_same_run
+from tests.support.simulator_checkpoints import Saved, SavingOnce
+
+X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+TRAIN, TEST = (Split(part, part[:, :3].argmax(1)) for part in X.split(48))
+COST = 48 + 16 + 16  # Batch norm, the test split and the training sample.
+
+
+def network():
+    return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
+
+
+def experiment(model=network, **changes):
+    problem = Supervised(
+        model_factory=model,
+        train=TRAIN,
+        validation=TEST,
+        test=TEST,
+        loss_function=F.cross_entropy,
+        batch_size=12,
+    )
+    settings = {"problem": problem, "budget": Budget(samples=360)} | changes
+    optimizer = partial(torch.optim.SGD, lr=0.1)
+    return Experiment(method=SGD(), cluster=Cluster(workers=1), optimizer=optimizer, **settings)
+
+
+def resumed(begun, continued, directory):
+    with pytest.raises(Saved):
+        Simulation(begun).run(SavingOnce(directory, 0.1).drive)
+    return Simulation(continued).run(Checkpointing.resuming(directory, 1e9).drive)
+
+
+@pytest.fixture
+def costly(monkeypatch):
+    monkeypatch.setattr(evaluation_schedule, "SMALL_WORK", 0)
+    monkeypatch.setattr(simulation, "CHEAP_WORK", 0)
+    monkeypatch.setattr(evaluation, "SMALL_ACTIVATION_BYTES", 0)
+
+
+@pytest.mark.parametrize(
+    "budget",
+    [Budget(samples=360), Budget(samples=96), Budget(seconds=0.3)],
+)
+def test_a_costly_model_is_evaluated_less_often(costly, budget):
+    run = Simulation(experiment(budget=budget, evaluate_train=40)).run()
+    assert 6 <= len(run.metrics) <= max(6, 3 * run.metrics[-1].samples / (COST + 24))
+    (note,) = run.notes
+    assert f"only {len(run.metrics)} points" in note
+    assert "--evaluate_every" in note
+
+
+@pytest.mark.parametrize(
+    "kept",
+    [
+        experiment(evaluate_every=12),
+        experiment(budget=Budget(samples=360, accuracy=2)),
+        experiment().with_all_evaluations(),
+        experiment(problem=LeastSquares(batch_size=12)),
+    ],
+)
+def test_runs_that_need_every_evaluation_keep_them_with_a_note(costly, kept):
+    run = Simulation(kept).run()
+    assert len(run.metrics) == 31
+    assert "trained on 360; raise --evaluate_every" in run.notes[0]
+
+
+def test_a_small_model_keeps_every_evaluation():
+    run = Simulation(experiment()).run()
+    assert (len(run.metrics), run.notes) == (31, [])
+
+
+def test_convolutions_count_once_per_position():
+    images = Split(torch.ones(4, 2, 7, 7), torch.ones(4))
+    cost = ForwardCost(nn.Conv2d(2, 8, 3), images, 4)
+    assert (cost.work, cost.largest_bytes) == (8 * 25 * (18 + ELEMENT_WORK), 8 * 25 * 4)
+
+
+def test_a_run_that_stops_early_has_a_curve_and_resumes(costly, tmp_path):
+    stopping = experiment(budget=Budget(epochs=1000, train_loss=0.45))
+    run = Simulation(stopping).run()
+    assert [row.samples for row in run.metrics[:4]] == [0, 24, 48, 96]
+    assert 0.95 * 0.45 <= run.metrics[-1].train_loss <= 0.45
+    assert is_same_run(resumed(stopping, stopping, tmp_path), run)
+
+
+def test_an_earlier_checkpoint_keeps_its_evaluations(costly, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "SIMULATOR_FORMAT", 3)
+    legacy = experiment().with_legacy_evaluation()
+    run = resumed(legacy, experiment(), tmp_path)
+    assert len(run.metrics) == 31
+    assert run.metrics == Simulation(legacy).run().metrics
+
+
+@pytest.mark.parametrize("curve", [lambda t: t**-0.5, lambda t: 1e4 * math.exp(-t / 50)])
+def test_costly_checks_are_fewer_and_stop_in_the_range(curve):
+    cheap, costly = LossChecks(0.05, cost=8), CostlyLossChecks(0.05, cost=8)
+    for checks in (cheap, costly):
+        end = next(t for t in range(1, 999) if t >= checks.due and checks.record(t, t, curve(t)))
+        assert 0.95 * 0.05 <= curve(end) <= 0.05
+    assert costly.count < 0.6 * cheap.count
+
+
+@pytest.mark.parametrize(
+    "losses", [[1.2, 1.1, 0.8], [1.1, 1.2, 0.8, 1.1, 0.97], [1.1, 1.2, *[0.8] * (MAX_DIPS + 1)]]
+)
+def test_only_a_noisy_loss_may_return_to_the_range(losses):
+    checks = CostlyLossChecks(1.0, cost=8)
+    stops = [checks.record(t, t, loss) for t, loss in enumerate(losses, 1)]
+    assert stops.index(True) == len(losses) - 1
+
+
+def test_large_activations_make_batch_norm_batches_smaller(request):
+    def batches():
+        setup = Simulation(experiment()).setup
+        return setup.buffers(setup.initial)["0.num_batches_tracked"]
+
+    assert batches() == 1
+    request.getfixturevalue("costly")
+    assert batches() == 3
+
+
+def test_a_loss_check_equals_the_column_if_the_model_draws_noise():
+    class Sampling(nn.Linear):
+        def forward(self, inputs):
+            return super().forward(inputs + torch.randn_like(inputs))
+
+    setup = Simulation(experiment(partial(Sampling, 4, 3))).setup
+    column = setup.evaluation.columns(setup.initial)["train_loss"]
+    assert setup.evaluation.train_loss(setup.initial) == column
+
+
+def test_plain_refuses_another_backend_and_a_device_becomes_its_name():
+    plain = experiment(plain=True, device=torch.device("cpu"))
+    assert plain.device == "cpu"
+    with pytest.raises(ValueError, match="evaluator is vmap; remove one"):
+        replace(plain, evaluator="vmap")
