@@ -13,6 +13,7 @@ import yaml
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 import offbeat
+from offbeat.experiments.inputs import inputs_of
 from offbeat.experiments.runs import versions
 from tests.support.commands import Command
 from tests.support.releases import RELEASES, unpack
@@ -27,7 +28,8 @@ def written_by(*releases):
     return pytest.mark.parametrize("stored", releases, indirect=True)
 
 
-@pytest.fixture(autouse=True, params=RELEASES[1:])
+# 0.5.0 wrote the same formats as 0.6.0.
+@pytest.fixture(autouse=True, params=[name for name in RELEASES[1:] if name != "0.5.0"])
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
     yield
@@ -122,8 +124,21 @@ def test_a_recorded_loop_replays():
     assert_close(replayed, torch.load("ranks/recorded.pt"))
 
 
-@written_by("0.4.0")
-@pytest.mark.parametrize("folder", ["paused-async", "paused-elastic", "paused-gossip"])
+@written_by("0.6.0")
+def test_an_own_model_replays_and_keeps_its_checksums():
+    replayed = offbeat.replay("own")
+    assert_close(replayed.vector, model_of("own"))
+    manifest = yaml.safe_load(Path("equal-loss/sweep.yaml").read_text())
+    if manifest["versions"] | {"offbeat": offbeat.__version__} == versions():  # They hash bytecode.
+        assert inputs_of([replayed.experiment]) == manifest["inputs"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "folder"),
+    [("0.4.0", f"paused-{kind}") for kind in ("async", "elastic", "gossip")]
+    + [("0.6.0", "paused-async")],
+    indirect=["stored"],
+)
 def test_an_interrupted_simulation_resumes(folder):
     command(f"simulate --resume {folder}")
     command(f"simulate --config {folder}/experiment.yaml --out whole")
