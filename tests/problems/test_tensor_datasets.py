@@ -43,12 +43,16 @@ INDEXED = {
     "random_split": random_split(PAIRS, [150, 50], torch.Generator().manual_seed(0))[0],
     "nested": Subset(Subset(PAIRS, np.arange(199, 0, -1)), torch.arange(20, 80)),
     "negative": Subset(PAIRS, range(-50, 0)),
+    "uint16": TensorDataset(Y.to(torch.uint16), Y.to(torch.uint32)),
+    "list of scalars": Subset(PAIRS, list(torch.arange(60))),
+    "column of indices": Subset(PAIRS, torch.arange(60)[:, None]),
 }
 READ_ONE_BY_ONE = {
     "override": Doubled(X, Y),
     "subset of an override": Subset(Doubled(X, Y), range(50)),
     "overriding subset": Reversed(PAIRS, range(50)),
     "three tensors": TensorDataset(X, X, Y),
+    "list of rows": Subset(PAIRS, list(torch.arange(60)[:, None])),
 }
 
 
@@ -70,6 +74,25 @@ def test_a_collate_function_is_called_and_a_wrong_index_is_reported():
     assert not DatasetSplit(PAIRS, default_collate).is_one_tensor
     with pytest.raises(DataError, match="cannot read a batch of Subset: IndexError"):
         DatasetSplit(Subset(PAIRS, [0, 200])).batch(torch.arange(2))
+
+
+@pytest.mark.parametrize("convert", [torch.clone, torch.Tensor.numpy, torch.Tensor.tolist, list])
+def test_a_subset_needs_integer_indices(convert):
+    with pytest.raises(ValueError, match="they are a boolean mask"):
+        DatasetSplit(Subset(Subset(PAIRS, convert(Y < 2)), range(9)))
+    with pytest.raises(DataError, match="cannot read a batch of Subset"):
+        DatasetSplit(Subset(PAIRS, convert(Y / 2))).batch(torch.arange(9))
+
+
+def test_labels_are_checked_before_training_but_do_not_stratify_the_hold_out():
+    labels = Y.index_fill(0, torch.tensor(150), 3)
+    wrong, with_targets = TensorDataset(X, labels), Doubled(X, labels)
+    with_targets.targets = labels.tolist()
+    for data in wrong, Subset(wrong, range(50, 200)), Subset(with_targets, range(50, 200)):
+        assert DatasetSplit(data).known_labels() is None
+        with pytest.raises(ValueError, match="targets contain class 3 but the model has 3 outputs"):
+            ExperimentSetup(experiment(data))
+    ExperimentSetup(experiment(Subset(wrong, range(150))))
 
 
 def linear():

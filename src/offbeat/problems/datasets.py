@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from itertools import islice
@@ -24,6 +25,13 @@ from offbeat.util.errors import user_code_location
 Collate = Callable[[list[Any]], Any]
 MAX_COUNTED = 1_000_000
 """The longest stream whose length is found by counting."""
+MAX_DEVICE_BYTES = 1 << 30
+"""The largest split of a `TensorDataset` that is copied to an accelerator as a whole."""
+MAX_CHECKED_LABELS = 1 << 24
+"""The most labels that are copied in order to check them."""
+_BAD_INDEX = (LookupError, TypeError, ValueError)
+"""Errors of indexing a dataset as a whole. Reading each sample then locates the cause."""
+_SIGNED = {torch.uint16: torch.int16, torch.uint32: torch.int32, torch.uint64: torch.int64}
 
 
 class _LazySplit(Samples):
@@ -65,7 +73,8 @@ class _LazySplit(Samples):
 class DatasetSplit(_LazySplit):
     """A map-style dataset, read one batch at a time.
 
-    A `TensorDataset` of inputs and targets, or a `Subset` of one, is indexed as a whole.
+    A `TensorDataset` of inputs and targets, or a `Subset` of one, is indexed as a whole. Up to
+    1 GiB, it is also copied to the run's device as a whole.
 
     Args:
         dataset: any object with `__len__` and `__getitem__`. Its `targets` attribute, if present,
@@ -74,10 +83,14 @@ class DatasetSplit(_LazySplit):
         num_workers: the number of processes that prefetch training batches.
     """
 
+    _uploaded: DatasetSplit | None = None
+    """A copy of this split's samples on the accelerator, from which batches are read."""
+
     def __init__(
         self, dataset: Any, collate_fn: Collate | None = None, num_workers: int = 0
     ) -> None:
         super().__init__(dataset, collate_fn, num_workers)
+        _reject_masks(dataset)
         self._subset: Tensor | None = None
         """The indices in `dataset` of this split's samples, or None for all of them."""
 
@@ -93,11 +106,29 @@ class DatasetSplit(_LazySplit):
     def __len__(self) -> int:
         return len(self.dataset if self._subset is None else self._subset)
 
+    def to(self, device: str) -> Self:
+        moved = self._with(_device=device, _uploaded=None)
+        if torch.device(device).type != "cpu" and self._is_worth_uploading():
+            whole = TensorDataset(*moved.batch(torch.arange(len(self))))
+            moved._uploaded = DatasetSplit(whole)._with(_device=device)
+        return moved
+
+    def _is_worth_uploading(self) -> bool:
+        if self.is_one_tensor and len(self):
+            with suppress(*_BAD_INDEX):
+                inputs, targets = _index_tensors(self.dataset, np.zeros(1, dtype=np.int64))
+                nbytes = len(self) * (inputs.nbytes + targets.nbytes)
+                return inputs.is_cpu and nbytes <= MAX_DEVICE_BYTES
+        return False
+
     def batch(self, indices: Tensor) -> Batch:
+        if self._uploaded is not None:
+            return self._uploaded.batch(indices)
         if self.is_one_tensor:
-            with suppress(IndexError, ValueError):  # Reading each sample locates the error.
+            with suppress(*_BAD_INDEX):
                 batch = _index_tensors(self.dataset, self._dataset_indices(indices).numpy())
-                return batch if self._device == "cpu" else to_device(batch, self._device)
+                stays = self._device == "cpu" and batch[0].is_cpu and batch[1].is_cpu
+                return batch if stays else to_device(batch, self._device)
         keys: list[int] = self._dataset_indices(indices).tolist()
         samples: list[Any] = []
         read_many = getattr(self.dataset, "__getitems__", None)
@@ -114,7 +145,8 @@ class DatasetSplit(_LazySplit):
         return self._collate(samples)
 
     def take(self, indices: Tensor) -> Self:
-        return self._with(_subset=self._dataset_indices(indices))
+        uploaded = None if self._uploaded is None else self._uploaded.take(indices)
+        return self._with(_subset=self._dataset_indices(indices), _uploaded=uploaded)
 
     def known_labels(self) -> Tensor | None:
         if getattr(self.dataset, "target_transform", None) is None:
@@ -123,6 +155,18 @@ class DatasetSplit(_LazySplit):
                 if len(labels) == len(self.dataset):
                     return labels if self._subset is None else labels[self._subset]
         return None
+
+    def labels_to_check(self) -> Tensor | None:
+        # `known_labels` must not find these, since it decides which samples are held out.
+        if self.collate_fn is None and type(self).batch is DatasetSplit.batch:
+            with suppress(*_BAD_INDEX):
+                rows = self._dataset_indices(torch.arange(len(self))).numpy()
+                base, rows = _resolve_subsets(self.dataset, rows)
+                is_tensors = _reads_like(base, TensorDataset) and len(base.tensors) > 1
+                labels = base.tensors[-1] if is_tensors else DatasetSplit(base).known_labels()
+                if labels is not None and _are_checkable(labels):
+                    return labels.cpu()[rows.astype(np.int64)]
+        return self.known_labels()
 
     def _dataset_indices(self, indices: Tensor) -> Tensor:
         return indices if self._subset is None else self._subset[indices]
@@ -136,30 +180,81 @@ def _reads_like(dataset: object, kind: type) -> bool:
     )
 
 
+def _index_dtype(subset: Subset[Any]) -> str:
+    """Return the name of the type of a subset's indices, judging a sequence by its first item."""
+    indices: Any = subset.indices
+    if not isinstance(indices, Tensor | np.ndarray):
+        indices = next(iter(indices), 0)
+        if getattr(indices, "ndim", 0):
+            return "object"
+    return str(getattr(indices, "dtype", type(indices).__name__))
+
+
+def _reject_masks(dataset: Any) -> None:
+    while _reads_like(dataset, Subset):
+        if _index_dtype(dataset) in ("bool", "torch.bool"):
+            raise ValueError(
+                "the indices of a Subset must be integers, but they are a boolean mask; pass "
+                "torch.as_tensor(mask).nonzero().flatten()"
+            )
+        dataset = dataset.dataset
+
+
+def _is_plain_subset(dataset: Any) -> bool:
+    integers = ("int", "uint", "torch.int")  # PyTorch reads a uint8 tensor as a mask.
+    return _reads_like(dataset, Subset) and _index_dtype(dataset).startswith(integers)
+
+
 def _is_pair_of_tensors(dataset: Any) -> bool:
-    if _reads_like(dataset, Subset):
+    if _is_plain_subset(dataset):
         return _is_pair_of_tensors(dataset.dataset)
     if not _reads_like(dataset, TensorDataset) or len(dataset.tensors) != 2:
         return False
-    return all(type(t) is Tensor and t.is_cpu and not t.is_sparse for t in dataset.tensors)
+    return all(type(t) is Tensor and not t.is_sparse for t in dataset.tensors)
+
+
+def _are_checkable(labels: Tensor) -> bool:
+    are_integers = labels.dtype in (torch.int64, torch.int32, torch.uint8)
+    return are_integers and not labels.is_sparse and labels.numel() <= MAX_CHECKED_LABELS
+
+
+def _resolve_subsets(dataset: Any, rows: NDArray[Any]) -> tuple[Any, NDArray[Any]]:
+    """Return the dataset inside any nested subsets, and its indices of the samples in `rows`."""
+    while _is_plain_subset(dataset):
+        positions: Any = dataset.indices
+        if isinstance(positions, Tensor):
+            positions = positions.numpy(force=True)
+        if isinstance(positions, np.ndarray):
+            rows = positions[rows]
+        else:
+            chosen = [operator.index(positions[row]) for row in rows.ravel().tolist()]
+            rows = np.array(chosen).reshape(rows.shape)
+        dataset = dataset.dataset
+    return dataset, rows
 
 
 def _index_tensors(dataset: Any, rows: NDArray[Any]) -> Batch:
     """Return what collating the samples in `rows` gives, if `_is_pair_of_tensors(dataset)`."""
-    while isinstance(dataset, Subset):
-        positions: Any = dataset.indices
-        if isinstance(positions, Tensor | np.ndarray):
-            rows = np.asarray(positions)[rows]
-        else:
-            rows = np.array([positions[row] for row in rows.ravel().tolist()]).reshape(rows.shape)
-        dataset = dataset.dataset
+    dataset, rows = _resolve_subsets(dataset, rows)
+    inputs, targets = dataset.tensors
+    rows = rows.astype(np.int64)
     if rows.min() < 0:  # `index_select` rejects negative indices.
-        rows = np.where(rows < 0, rows + len(dataset.tensors[0]), rows)
-    flat = torch.from_numpy(rows.ravel().astype(np.int64))
-    inputs, targets = (tensor.index_select(0, flat) for tensor in dataset.tensors)
+        rows = np.where(rows < 0, rows + len(inputs), rows)
+    flat = torch.from_numpy(rows.ravel())
+    if not inputs.is_cpu:
+        if rows.min() < 0 or rows.max() >= len(inputs):  # On a GPU, this would end the process.
+            raise IndexError("index out of range")
+        flat = flat.to(inputs.device)
+    inputs, targets = _select(inputs, flat), _select(targets, flat)
     if rows.ndim > 1:
         return inputs.unflatten(0, rows.shape), targets.unflatten(0, rows.shape)
     return inputs, targets
+
+
+def _select(tensor: Tensor, rows: Tensor) -> Tensor:
+    if signed := _SIGNED.get(tensor.dtype):  # `index_select` has no kernels for these types.
+        return _select(tensor.view(signed), rows).view(tensor.dtype)
+    return tensor.index_select(0, rows.to(tensor.device))
 
 
 class StreamSplit(_LazySplit):

@@ -46,6 +46,10 @@ class Samples(ABC):
         """Return all targets (N, ...) if they are available without reading the samples."""
         return None
 
+    def labels_to_check(self) -> Tensor | None:
+        """Return the targets (N, ...) to compare with the model's classes before training."""
+        return self.known_labels()
+
     def labels(self) -> Tensor:
         """Return all targets (N, ...), reading every sample if necessary."""
         if (known := self.known_labels()) is not None:
