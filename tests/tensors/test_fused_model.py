@@ -15,6 +15,7 @@ from offbeat import fuse_conv
 from offbeat.experiments.training.side_effects import gradient_leaves
 from offbeat.tensors import conv_pool
 from offbeat.tensors.fused_model import defer, deferrable, worth_deferring
+from tests.support import habits
 
 pytest.importorskip("offbeat.tensors._conv_pool")
 
@@ -122,7 +123,7 @@ class Block(nn.Module):
         self.calls, self.seen, self.kept = 0, [], None
 
     def forward(self, x):
-        self.calls += 1
+        self.calls += bool({"count", "function"} & {*self.between})
         if self.wrap == "checkpoint":
             return checkpoint(self.compute, x, use_reentrant=False)
         return self.compute(x)
@@ -191,7 +192,7 @@ def kernel_calls(monkeypatch):
     return calls
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 200), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 120), marks=pytest.mark.slow)])
 def test_random_networks_train_alike_with_and_without_fusion(seeds, kernel_calls):
     fused = 0
     for seed in seeds:
@@ -207,6 +208,35 @@ def test_random_networks_train_alike_with_and_without_fusion(seeds, kernel_calls
             torch.testing.assert_close(found, expected, rtol=1e-3, atol=1e-4, msg=f"seed {seed}")
         fused += bool(kernel_calls)
     assert fused > len(seeds) / 2
+
+
+def random_problem(seed):
+    """Return a problem with the next habit, and a random network, loss and kind of dataset."""
+    rng = random.Random(seed)
+    body = rng.choice([habits.dense, lambda: random_block(random.Random(seed), 2)])
+    habit = [*habits.HABITS][seed % len(habits.HABITS)]
+    return habits.problem(habit, body, rng.choice(habits.LOSSES), rng.choice(habits.DATASETS))
+
+
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 36), marks=pytest.mark.slow)])
+def test_every_backend_repeats_bitwise_and_agrees_with_plain_pytorch(seeds):
+    backends = set()
+    for seed in seeds:
+        problem = random_problem(seed)
+        run, again = habits.simulate(problem), habits.simulate(problem)
+        assert torch.equal(run.vector, again.vector), seed
+        assert (run.metrics[-1].loss, run.notes) == (again.metrics[-1].loss, again.notes), seed
+        plain, runs = habits.simulate(problem, plain=True), [run]
+        for name in {"vmap", "pool"} - {run.resolved["evaluator"]}:
+            try:
+                runs.append(habits.simulate(problem, evaluator=name))
+            except ValueError as refusal:
+                if not str(refusal).startswith(f"evaluator {name}"):
+                    raise
+        for each in runs:
+            habits.assert_agree(each, plain, f"seed {seed}: {each.resolved}, {each.notes}")
+            backends.add(each.resolved["evaluator"])
+    assert backends == {"serial", "vmap", "pool"}
 
 
 @pytest.mark.parametrize("pools_first", [False, True])

@@ -15,6 +15,7 @@ from ..compression import Compressor
 from ..core.suspensions import GradientRequest
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..problems import call_model
+from ..problems.supervised import penalty_of
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
 from .group import Group, clock
@@ -52,6 +53,8 @@ class Trainer:
         job = setup.job(self._rank, request)
         inputs, targets = job.batch or setup.data.train.batch(job.indices)
         loss = setup.problem.loss(call_model(setup.module, inputs), targets)
+        if (penalty := penalty_of(setup.problem)) is not None:
+            loss = loss + penalty(setup.module)
         forward_end = clock(device)
         loss.backward()
         for parameter in self._parameters:

@@ -77,10 +77,13 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
     if run.metrics:
         last = run.metrics[-1]
         accuracy = "" if math.isnan(last.accuracy) else f"accuracy {last.accuracy:.2%}, "
-        extra = "".join(f", {name} {value:.4g}" for name, value in last.extra.items())
+        texts = {name: f", {name} {value:.4g}" for name, value in last.extra.items()}
+        on_train = () if math.isnan(last.train_loss) else ("suboptimality", "gradient_norm")
+        train = "".join(texts.pop(name, "") for name in on_train)
+        extra = "".join(texts.values())
         lines.append((experiment.evaluate_on, f"{accuracy}loss {last.loss:.4g}{extra}"))
         if not math.isnan(last.train_loss):
-            lines.append(("train", f"loss {last.train_loss:.4g} at epoch {last.epoch:.4g}"))
+            lines.append(("train", f"loss {last.train_loss:.4g}{train} at epoch {last.epoch:.4g}"))
         seconds = "virtual seconds" if run.mode == "simulated" else "seconds"
         steps = "1 step" if last.steps == 1 else f"{last.steps:,} steps"
         lines.append(("after", f"{run.seconds:.3f} {seconds}, {last.samples:,} samples, {steps}"))
@@ -94,5 +97,8 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
             lines.append(("idle", f"{1 - run.busy.mean():.1%} of worker time"))
         if run.description.has_consensus:
             lines.append(("consensus", f"distance {last.consensus:.4g} from the mean model"))
+    if evaluator := run.resolved.get("evaluator"):
+        fusion = " with fused convolutions" if run.fused_conv else ""
+        lines.append(("evaluator", "plain PyTorch" if experiment.plain else evaluator + fusion))
     lines.append(("stopped", stop_text(run)))
     return lines + [("note", note) for note in run.notes]

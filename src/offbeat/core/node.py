@@ -125,6 +125,8 @@ class Node:
     """Whether gradients mark the parameters that were not used, for the optimizer to skip."""
     clip_norm: float | None = None
     """The L2 norm to which the gradient of each optimizer step is clipped, if any."""
+    clips_in_blocks: bool = True
+    """False only in the replay of an earlier release; see `gradient_norm`."""
 
     round: int = 0
     """Number of `step` or `serve` calls that this node has completed."""
@@ -411,7 +413,7 @@ class Node:
         mixes = self._mixes - self._mixes_at_snapshot
         optimizer = self._optimizer or self.optimizer
         if self.clip_norm is not None:
-            values = clip_dense_gradient(values, self.clip_norm)
+            values = clip_dense_gradient(values, self.clip_norm, in_blocks=self.clips_in_blocks)
         optimizer.step(values, self.schedule.factor(self.samples) * lr_scale)
         # On an asynchronous worker, count each `mix` since the gradient's request as one step of
         # staleness. A synchronous method's averaging is part of its step, so it does not count.

@@ -30,6 +30,13 @@ MAX_OUTPUT_BYTES = 32 << 20
 """Outputs are reduced to metrics whenever they reach this size."""
 
 
+class SeparateBatches(Split):
+    """A split whose metrics are computed after each forward pass, as those of a dataset are."""
+
+    def take(self, indices: Tensor) -> Split:
+        return SeparateBatches(*self.batch(indices))
+
+
 @torch.no_grad()
 def evaluate_model(
     problem: Problem,
@@ -38,14 +45,16 @@ def evaluate_model(
     batch_size: int | None = None,
     *,
     notes: list[str] | None = None,
+    checked_size: int | None = None,
 ) -> dict[str, float]:
     """Return all metrics of `problem` for `model` on `samples`. Call `model.eval()` first.
 
-    If `notes` is given, a note is appended when the result depends on the batch size.
+    If `notes` is given, a note is appended when the result depends on the batch size. That is
+    tested on batches of `checked_size`, by default the batch size.
     """
     size = batch_size or evaluation_batch_size(problem, model, samples)
     accumulators = problem.accumulators()
-    means = mean_metrics(problem, model, samples, size, accumulators.values(), notes)
+    means = mean_metrics(problem, model, samples, size, accumulators.values(), notes, checked_size)
     others = {name: accumulator.compute() for name, accumulator in accumulators.items()}
     others |= problem.derived_metrics(means) | problem.model_metrics(model, samples)
     return means | {name: as_number(name, value) for name, value in others.items()}
@@ -71,6 +80,7 @@ def mean_metrics(
     batch_size: int,
     accumulators: Iterable[Accumulator] = (),
     notes: list[str] | None = None,
+    checked_size: int | None = None,
 ) -> dict[str, float]:
     """Return the weighted means of `problem.evaluate`, and update the accumulators."""
     parts: list[BatchMean[dict[str, float]] | None] = []
@@ -90,7 +100,8 @@ def mean_metrics(
             "one, and at least one target must not be ignored"
         )
     if notes is not None and len(parts) > 1:
-        checked = samples.sample(CHECKED_BATCHES * batch_size).batches(batch_size)
+        size = checked_size or batch_size
+        checked = samples.sample(CHECKED_BATCHES * size).batches(size)
         if reason := batch_dependence(model, problem.evaluate, checked):
             notes.append(
                 f"evaluation depends on the batch size: {reason}; return a mean instead of a sum, "
@@ -121,7 +132,8 @@ def _output_chunks(model: nn.Module, samples: Samples, size: int) -> Iterator[tu
     for inputs, targets in samples.batches(size):
         stop = min(stop + size, len(samples))
         outputs = call_model(model, inputs)
-        if isinstance(samples, Split) and (nbytes := _concatenable_bytes(outputs)) is not None:
+        nbytes = None if isinstance(samples, SeparateBatches) else _concatenable_bytes(outputs)
+        if isinstance(samples, Split) and nbytes is not None:
             pending.append(outputs)
             pending_bytes += nbytes
             # Keep collecting while another batch of this size would fit.

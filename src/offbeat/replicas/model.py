@@ -17,13 +17,12 @@ from torch.func import functional_call, vmap
 
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
-from ..experiments.training.vmap import TRACE_TOLERANCE
+from ..experiments.training.trial import MINIBATCHES, Sketch, Trial, sketch
 from ..problems import Problem, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.fast_paths import gradients
-from ..tensors.parameters import trained_parameters
 from ..util.torch_private import Convolution, tree_leaves
 from .layers import forward, stackable_layers
 
@@ -46,11 +45,11 @@ class StackedModel:
             raise ValueError("replicas require a model that draws no random numbers")
         if setup.model_dtype not in (torch.float32, torch.float64):
             raise ValueError(f"replicas require float32 or float64, got {setup.model_dtype}")
-        if setup.behavior.untraceable:
-            raise ValueError(f"replicas cannot be used: {setup.behavior.untraceable}")
+        if reason := setup.behavior.untraceable or setup.speedups.state:
+            raise ValueError(f"replicas cannot be used: {reason}")
         if unused := setup.behavior.unused:
             raise ValueError(f"replicas cannot skip the unused parameter {unused[0]}")
-        inputs, targets = train.batch(torch.arange(setup.batch_size) % len(train))
+        inputs, _ = train.batch(torch.arange(setup.batch_size) % len(train))
         self.layers = stackable_layers(module, inputs.ndim)
         slow = (*SERIAL_UNDER_VMAP, Convolution)
         if self.layers is None and (
@@ -66,21 +65,20 @@ class StackedModel:
         with torch.no_grad():
             self.working_bytes = setup.initial.nbytes + _activation_bytes(module, inputs.clone())
             """The size of one replica's parameters and its activations for one minibatch."""
-        if self.layers is None or not self.is_cross_entropy:  # In these cases, `losses` uses vmap.
-            self._check_gradient(setup, inputs, targets)
-
-    def _check_gradient(self, setup: ExperimentSetup, inputs: Tensor, targets: Tensor) -> None:
-        """Fail now if `vmap` rejects the model or changes its gradient."""
-        trained = [parameter for _, parameter in trained_parameters(self._module)]
-        loss = self._loss(self._module(inputs.clone()), targets.clone())
-        expected = setup.layout.flatten(gradients(loss, trained))
         # Drop the statistics only after a forward pass, which may freeze some batch norm layers.
-        drop_running_statistics(self._module)
-        single_replica = [nn.Parameter(parameter.detach()[None, None]) for parameter in trained]
-        losses = self.losses(single_replica, inputs[None], targets[None])
-        actual = torch.cat([part.flatten() for part in gradients(losses.sum(), single_replica)])
-        if (actual - expected).norm() > TRACE_TOLERANCE * expected.norm() + 1e-7:
-            raise ValueError("this model's gradients under vmap differ from autograd's")
+        drop_running_statistics(module)
+        speedups = setup.speedups
+        if not speedups.passes("replicas", lambda: self._agrees(speedups.trial), self.fuse):
+            raise ValueError(f"replicas cannot be used: {speedups.dropped['replicas']}")
+
+    def _agrees(self, trial: Trial) -> bool:
+        """Return whether a replica gets plain PyTorch's gradients beside a different one."""
+        pair = [nn.Parameter(torch.stack([p / 2, p])[None]) for p in trial.parameters()]
+        found: list[Sketch] = []
+        for inputs, targets in map(trial.batch, MINIBATCHES):
+            losses = self.losses(pair, inputs[None], targets[None])
+            found.append(sketch(part[0, 1] for part in gradients(losses.sum(), pair)))
+        return trial.agrees(found)
 
     def losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         """Return losses (k, R) for parameters (k, R, ...), and inputs and targets (k, b, ...)."""

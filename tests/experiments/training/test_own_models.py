@@ -161,7 +161,7 @@ def test_model_that_vmap_cannot_batch_falls_back_to_serial():
     run = trained(problem(make))
     assert run.resolved["evaluator"] == "serial"
     assert torch.equal(run.vector, trained(problem(make), evaluator="serial").vector)
-    with pytest.raises(AssertionError, match=r"cannot be batched with vmap .*; use --evaluato"):
+    with pytest.raises(ValueError, match="evaluator vmap cannot be used: it fails"):
         trained(problem(make), evaluator="vmap")
 
 

@@ -157,6 +157,7 @@ HOOK, COUNTER = "0.weight has a gradient hook", "the forward pass changes calls"
 REFUSED = {
     **{(model, b): HOOK for model in MODELS if "hook" in model for b in ("vmap", "replicas")},
     **{("counting", backend): COUNTER for backend in ("vmap", "replicas")},
+    ("counting", "pool"): COUNTER,
     ("recurrent", "replicas"): "vmap cannot batch",
     ("unused parameter", "replicas"): "unused parameter spare",
 }
@@ -226,7 +227,7 @@ def assert_equals_plain_loop(run, experiment):
     if any(getattr(layer, "momentum", None) == 0 for layer in model.modules()):
         del saved["1.num_batches_tracked"], wanted["1.num_batches_tracked"]
     torch.testing.assert_close(saved, wanted, rtol=1e-4, atol=1e-5)
-    harmless = ("created in eval mode", "share one initialization", "the loss rose")
+    harmless = ("created in eval mode", "share one initialization", "the loss rose", COUNTER)
     assert [note for note in run.notes if not any(text in note for text in harmless)] == []
 
 
@@ -343,8 +344,9 @@ class DifferentUnderVmap(nn.Linear):
 
 def test_vmap_gradients_that_differ_from_autograd_are_an_error():
     experiment = experiment_of(partial(DifferentUnderVmap, 4, 4), evaluator="vmap")
-    assert "differ from those computed one at a time" in Simulation(experiment).run().error
-    with pytest.raises(ValueError, match="gradients under vmap differ from autograd's"):
+    with pytest.raises(ValueError, match="evaluator vmap cannot be used: its results differ"):
+        Simulation(experiment)
+    with pytest.raises(ValueError, match="replicas cannot be used: its results differ"):
         runs_on("replicas", partial(DifferentUnderVmap, 4, 4), F.cross_entropy)
 
 
@@ -394,10 +396,11 @@ def own_weights(outputs, targets):
     )
 
 
-def test_loss_that_depends_on_the_batch_size_gets_one_note(monkeypatch):
+def test_loss_that_depends_on_the_batch_size_gets_a_note(monkeypatch):
     experiment = experiment_of(mlp, own_weights, full_batch=True)
     run = Simulation(experiment).run()
-    (note,) = run.notes
+    dropped, note = run.notes
+    assert dropped.startswith("an evaluation batch size of 512 is not used")
     assert note.startswith("evaluation depends on the batch size: loss is")
     torch.testing.assert_close(run.state_dict, dict(plain_loop(experiment)[0].state_dict()))
     monkeypatch.setattr(full_batch, "MAX_SAVED_BYTES", 0)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from ...tensors.clipping import gradient_norm
 from ...tensors.missing import missing_tensors
 from ...tensors.parameters import COPIED, PiecewiseVector
 from ...util.errors import RunError
@@ -137,7 +138,7 @@ class UserGradients:
         """Return the L2 norm of the worker's gradient, over all of its shards."""
         trained = self._trained
         if trained.mesh is None:
-            return torch.linalg.vector_norm(vector)
+            return gradient_norm(vector, vector.dtype)
         gradients = map(like_parameter, trained.parameters, trained.layout.views(vector))
         squares = [gradient.float().square().sum() for gradient in gradients]
         return torch.stack([s.full_tensor() if is_dtensor(s) else s for s in squares]).sum().sqrt()

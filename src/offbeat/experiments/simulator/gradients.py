@@ -27,6 +27,7 @@ from ..training.gradient_backends import (
     PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
+    seed_generators,
 )
 from ..training.vmap import VmapEvaluator, programs_of
 
@@ -40,6 +41,7 @@ class Gradients:
         self.evaluator: EvaluatorName = setup.evaluator_name()
         """The name of the backend in use. `_evaluator` is the backend itself."""
         self._setup = setup
+        self._device = setup.initial.device
         self._fell_back = False
         """Whether the serial backend has replaced one that failed on this model."""
         self._is_large = setup.initial.nbytes >= LARGE
@@ -93,13 +95,17 @@ class Gradients:
             return job  # `vmap` computed it before the fallback below, and kept no snapshot.
         try:
             self._evaluator.answer(job)
-        except EvaluatorError:
+        except EvaluatorError as error:
             if self._setup.experiment.evaluator != "auto":
                 raise
-            # The automatically selected backend does not support this model.
+            # The backend passed its trial, but not with minibatches of this size.
+            self._setup.notes.append(f"evaluator serial took over, because {error}")
             self.evaluator, self._fell_back = "serial", True
             self._evaluator = self._make_evaluator()
             self._evaluator.answer(job)
+        if self.evaluator == "vmap":
+            # Leave the global generator as a serial run would, in case the optimizer samples.
+            seed_generators(job.seed, self._device)
         if self._is_large and isinstance(self._evaluator, SerialEvaluator):
             # To lower peak memory, free the parameters before flattening the gradient.
             self._evaluator.buffer.release()
@@ -141,7 +147,8 @@ class Gradients:
                 deque(islice(self._compute_times[rank], count), maxlen=0)
         no_samples = torch.empty(0, dtype=torch.int64)
         for request, *result in saved["computed"]:
-            job = self._jobs[request] = PendingGradient(request.snapshot, no_samples, 0)
+            seed = self._setup.seed_of(request.node.rank, request.step)
+            job = self._jobs[request] = PendingGradient(request.snapshot, no_samples, seed)
             job.vector, job.loss, job.known_finite = result
         for request, snapshot in saved["queued"]:
             if request is None:  # Cancelled, but it still occupies a row of the batch.

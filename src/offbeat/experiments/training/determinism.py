@@ -10,12 +10,23 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import deterministic
 
+from ...problems.seeding import GlobalRandomState
+from .gradient_backends import seed_generators
+
 
 def fork_generators(device: torch.device) -> AbstractContextManager[None]:
     """Restore the generators of the CPU and of `device` after the `with` block."""
     if device.type == "cpu":
         return torch.random.fork_rng(devices=[])
     return torch.random.fork_rng(devices=[device], device_type=device.type)
+
+
+@contextmanager
+def seeded(seed: int, device: torch.device) -> Generator[None]:
+    """Seed the global generators of torch, NumPy and `random` for the `with` block only."""
+    with fork_generators(device), GlobalRandomState(seed).active(advance=False):
+        seed_generators(seed, device)
+        yield
 
 
 def configure_cublas(device: str) -> None:

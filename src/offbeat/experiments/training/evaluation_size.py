@@ -10,72 +10,100 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ...problems import DatasetSplit, Problem, Samples, Split, call_model
+from ...problems.batch import leaves
 from ...problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
+from ...util.devices import is_out_of_memory
 from .thread_checks import is_compiled
 
 ACTIVATION_BYTES = 8 << 20
 """The size that the largest tensor of a forward pass should have."""
+DEVICE_ACTIVATION_BYTES = 256 << 20
+"""The same on an accelerator, where each batch waits for the device."""
 MIN_BATCH = 64
 """Smaller batches would use each weight too rarely to repay loading it."""
-CHECKED_BATCH = 16
-"""The size of the batches that test whether the metrics depend on the size."""
+SHARPENING = 16
+"""The factor on the last layer's weights in a comparison of two sizes."""
 TOLERANCE = 1e-5
 """The relative change of a metric that counts as rounding."""
+DEVICE_TOLERANCE = 1e-3
+"""The same on an accelerator, whose kernels depend on the size and may use TF32."""
 
 
 class _LargestResult(TorchFunctionMode):
     """Finds the size in bytes of the largest tensor that an operation returns."""
 
-    nbytes = 1
+    def __init__(self, *, sees_tuples: bool) -> None:
+        super().__init__()
+        self.nbytes = 1
+        self._sees_tuples = sees_tuples
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        if isinstance(result, Tensor):
-            self.nbytes = max(self.nbytes, result.numel() * result.itemsize)
+        for value in leaves(result) if self._sees_tuples else [result]:
+            if isinstance(value, Tensor):
+                self.nbytes = max(self.nbytes, value.numel() * value.itemsize)
         return result
 
 
-def fastest_batch_size(problem: Problem, module: nn.Module, samples: Samples) -> int:
-    """Return the size that suits the model, or `evaluation_batch_size` if the metrics would change.
+@torch.no_grad()
+def proposed_batch_size(
+    problem: Problem, module: nn.Module, samples: Samples, is_built_in: bool
+) -> int:
+    """Return the size that suits the model's activations. Leaves the module in eval mode."""
+    module.eval()
+    try:
+        return _fitting_size(problem, module, samples, is_built_in)
+    except Exception as error:  # The evaluation itself reports what is wrong.
+        if is_out_of_memory(error):
+            raise
+        return problem.batch_size
 
-    Call this in eval mode and without gradients. It changes the module's trainable parameters.
-    """
+
+def _fitting_size(problem: Problem, module: nn.Module, samples: Samples, is_built_in: bool) -> int:
     usual = evaluation_batch_size(problem, module, samples)
     is_uniform = isinstance(samples, DatasetSplit) and samples.is_uniform(problem.batch_size)
-    is_on_cpu = all(parameter.is_cpu for parameter in module.parameters())
-    if not (is_uniform or isinstance(samples, Split)) or not is_on_cpu or is_compiled(module):
+    if not (is_uniform or isinstance(samples, Split)) or is_compiled(module):
         return usual
     count = min(problem.batch_size, len(samples))
-    try:
-        with _LargestResult() as largest:
-            call_model(module, next(samples.batches(count))[0])
-        fitting = max(ACTIVATION_BYTES * count // largest.nbytes, min(MIN_BATCH, usual))
-        size = min(fitting, MAX_BATCH if is_uniform else usual)
-        if min(size, len(samples)) == min(usual, len(samples)):
-            return usual
-        return size if _ignores_batch_size(problem, module, samples) else usual
-    except Exception:  # The model, the loss or the data needs batches of the usual size.
-        return usual
-
-
-def _ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples) -> bool:
-    """Return whether a few samples give the same metrics in one batch as in several."""
-    for parameter in module.parameters():
-        if parameter.requires_grad and not parameter.any():
-            parameter.normal_(std=0.1)  # A last layer of zeros would hide any dependence.
-    size = min(problem.batch_size, CHECKED_BATCH)
-    few = samples.sample(3 * size)
-    whole, parts = (mean_metrics(problem, module, few, each) for each in (3 * size, size))
+    inputs, targets = next(samples.batches(count))
+    # The built-in problems keep the sizes of their published results.
+    with _LargestResult(sees_tuples=not is_built_in) as largest:
+        outputs = call_model(module, inputs)
     # A dataset's metrics are means over its batches. Others than these may agree by chance, as the
     # recall of a rare class does. A split's metrics are computed from the outputs of all batches.
-    if not isinstance(samples, Split) and whole.keys() - {"loss", "accuracy"}:
-        return False
-    return len(few) > size and all(
-        math.isclose(whole[name], parts[name], rel_tol=TOLERANCE) for name in whole
-    )
+    if is_uniform and problem.evaluate(outputs, targets).keys() - {"loss", "accuracy"}:
+        return usual
+    limit = ACTIVATION_BYTES if next(module.parameters()).is_cpu else DEVICE_ACTIVATION_BYTES
+    fitting = max(limit * count // largest.nbytes, min(MIN_BATCH, usual))
+    size = min(fitting, MAX_BATCH if is_uniform else usual)
+    return usual if min(size, len(samples)) == min(usual, len(samples)) else size
+
+
+@torch.no_grad()
+def ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples, size: int) -> bool:
+    """Return whether batches of `size` give the loss and accuracy of the training batch size.
+
+    This changes the module's trainable parameters.
+    """
+    module.eval()
+    # Initially, all samples have similar losses, and any way of averaging them gives the same.
+    for weight in [p for p in module.parameters() if p.requires_grad and p.ndim > 1][-1:]:
+        weight.mul_(SHARPENING)
+    few, parameter = samples.sample(max(size, problem.batch_size)), next(module.parameters())
+    expected = mean_metrics(problem, module, few, problem.batch_size)
+    found = mean_metrics(problem, module, few, size)
+    if not math.isfinite(expected["loss"]):
+        return not math.isfinite(found["loss"])
+    tolerance = TOLERANCE if parameter.is_cpu else DEVICE_TOLERANCE
+    if parameter.is_floating_point():
+        tolerance = max(tolerance, torch.finfo(parameter.dtype).eps)
+    # Rounding may change the class of one sample.
+    flipped = abs(found.get("accuracy", 0) - expected.get("accuracy", 0)) * len(few)
+    return flipped < 1.5 and math.isclose(found["loss"], expected["loss"], rel_tol=tolerance)

@@ -20,21 +20,25 @@ from ...core.node import LocalData, Node, Runtime, Shard, SharedParameters, mean
 from ...core.suspensions import GradientRequest
 from ...problems import (
     IID,
+    AllData,
     Batches,
     ByGroup,
+    Data,
+    Objective,
     Partition,
     Split,
     StreamSplit,
-    Supervised,
     shard,
     top_up,
 )
-from ...problems.batch import Batch
+from ...problems.evaluation import SeparateBatches
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
+from ...problems.supervised import penalty_of
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.clipping import clip_gradient
 from ...tensors.conv_pool import MAX_THREADS, is_fused
+from ...tensors.fused_model import deferrable
 from ...tensors.parameters import COPIED, Layout, Values, trained_parameters
 from ...util.lazy_list import LazyList
 from ..experiment import Experiment
@@ -47,14 +51,13 @@ from .gradient_backends import (
     EvaluatorName,
     PendingGradient,
     SerialEvaluator,
-    choose_evaluator,
     has_sparse_gradients,
-    require_suitable,
 )
 from .loading import BatchLoader
 from .models import Models
 from .optimizers import make_optimizer, takes_names
-from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
+from .speedups import Speedups
+from .trial import Trial
 from .validation import probe_model, require_device, require_no_self_updates, require_own_parameters
 
 UNEQUAL_RATIO = 4
@@ -67,14 +70,21 @@ class ExperimentSetup:
     Args:
         legacy: train like earlier releases, in order to replay their recordings. They did not call
             the model's `train()`, read class weights or skip unused parameters.
-        defer_conv: whether to also fuse convolutions outside an `nn.Sequential`.
+        defer_conv: whether to also fuse convolutions outside an `nn.Sequential`. Replicas do not.
+        recorded: for a replay, the convolutions that the recording deferred. Training then uses
+            the recording's fusion without a trial.
 
     Raises:
         ValueError: if any part of the experiment is invalid or unsupported.
     """
 
     def __init__(
-        self, experiment: Experiment, *, legacy: bool = False, defer_conv: bool = True
+        self,
+        experiment: Experiment,
+        *,
+        legacy: bool = False,
+        defer_conv: bool = True,
+        recorded: Sequence[str] | None = None,
     ) -> None:
         began = time.monotonic()
         self.experiment = experiment
@@ -89,7 +99,7 @@ class ExperimentSetup:
         self._is_indexed = is_in_memory and self.data.augment is None
         """Whether gradient backends can index the training data directly."""
         device = torch.device(experiment.device)
-        fuse = experiment.fuse_conv and experiment.threads <= MAX_THREADS
+        fuse = experiment.fuse_conv and experiment.threads <= MAX_THREADS and not experiment.plain
         self.models = Models(self.problem, experiment.seed, device, fuse=fuse, legacy=legacy)
         self._has_fused_sequential = any(map(is_fused, self.module.modules()))
         self._has_batch_norm = any(map(is_batch_norm, self.module.modules()))
@@ -108,8 +118,9 @@ class ExperimentSetup:
         """Whether to mark missing gradients, so that steps skip them; see `tensors.missing`."""
         if self.models.are_copies:
             require_own_parameters(self.problem, self.behavior)
-        if defer_conv:
-            self.models.choose_deferred(self.module, lambda: self._first_batch()[0])
+        self._is_for_replicas = not defer_conv
+        self.clips_in_blocks = True
+        """False only in the replay of an earlier release; see `gradient_norm`."""
         cluster = experiment.cluster
         self.workers = range(cluster.workers)
         servers = experiment.method.server_count
@@ -129,6 +140,13 @@ class ExperimentSetup:
         self.schedule = experiment.schedule.in_samples(self.epoch_size, experiment.sample_budget)
         self.notes = [*partition_notes, *self.models.notes, *self._weight_decay_notes()]
         """One-line messages for the user about this experiment."""
+        trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
+        self.speedups = Speedups(experiment, trial, self.module, self.behavior, self.notes)
+        if recorded is None:
+            self.speedups.examine()
+            self.speedups.choose_fusion(self.module, defer=defer_conv)
+        else:
+            self.models.deferred = [name for name in deferrable(self.module) if name in recorded]
         self._chunk_size = self._full_batch_chunk_size() if experiment.full_batch else None
         self.loading = time.monotonic() - began
         """The time that the setup took, in seconds."""
@@ -141,11 +159,7 @@ class ExperimentSetup:
     @property
     def fused_conv(self) -> bool:
         """Whether any convolution is fused."""
-        return self._has_fused_sequential or bool(self.models.deferred)
-
-    def _first_batch(self) -> Batch:
-        count = min(self.problem.batch_size, len(self.data.train))
-        return self._loader.read(torch.arange(count), seed=0)
+        return self.models.fuse and (self._has_fused_sequential or bool(self.models.deferred))
 
     @property
     def hosts(self) -> list[int]:
@@ -222,6 +236,7 @@ class ExperimentSetup:
             dtypes=[self.model_dtype] * len(layout.names) if is_widened else (),
             skips_missing=self.marks,
             clip_norm=self.experiment.clip_norm if self.experiment.clips_mean else None,
+            clips_in_blocks=self.clips_in_blocks,
         )
 
     def minibatch(self, number: int) -> Tensor:
@@ -247,6 +262,11 @@ class ExperimentSetup:
                     "IterableDataset lacks; use a map-style Dataset or partition IID"
                 )
             return [StreamBatches(len(train), size, workers, rank) for rank in range(workers)], []
+        seed = self.experiment.seed
+        if type(partition) is AllData or isinstance(self.problem, Objective):
+            everything = torch.arange(len(train))
+            Batches(everything, size, seed, rank=0)  # Raises if the batch size is too large.
+            return LazyList(workers, lambda rank: Batches(everything, size, seed, rank)), []
         # A shard with fewer than `min_size` samples is topped up from the largest shards.
         keeps_small = self.experiment.method.keeps_small_shards or isinstance(partition, ByGroup)
         min_size = 1 if full_batch or keeps_small else size
@@ -260,7 +280,6 @@ class ExperimentSetup:
         notes = [_top_up_note(topped_up, min_size)] if topped_up else []
         smallest = min(sizes)
         notes += self._partition_notes(partition, smallest, max(sizes))
-        seed = self.experiment.seed
 
         def batches(rank: int) -> Batches:
             worker_batch_size = sizes[rank] if full_batch else max(min_size, min(size, sizes[rank]))
@@ -328,50 +347,23 @@ class ExperimentSetup:
 
     def evaluator_name(self) -> EvaluatorName:
         """Return the simulator's gradient backend, or raise ValueError if it is unsuitable."""
-        name, train = self.experiment.evaluator, self.data.train
-        is_one_tensor = self._is_indexed and train.is_one_tensor
-        if self.experiment.full_batch:
-            if name not in ("auto", "serial"):
-                raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
-            return "serial"
-        if not is_one_tensor and (name == "vmap" or (name == "pool" and not self.initial.is_cpu)):
-            raise ValueError(
-                f"evaluator {name} needs minibatches of one in-memory tensor, without "
-                "augmentation; use serial or auto"
-            )
-        draws, untraceable = self.behavior.draws, self.behavior.untraceable
-        if name == "vmap" and untraceable:
-            raise ValueError(f"evaluator vmap cannot be used: {untraceable}; use serial or auto")
-        if name == "auto":
-            # Choose by the model's layers, and then adjust for its data, behavior and size.
-            kind, workers = type(self.problem), len(self.workers)
-            is_built_in = kind.__module__.startswith("offbeat.") and kind is not Supervised
-            name = choose_evaluator(self.module, workers, draws=draws, is_built_in=is_built_in)
-            if name == "serial" or not is_one_tensor or (name == "vmap" and untraceable):
-                name = "pool" if self._pool_replaces_serial else "serial"
-            if name == "pool" and self._is_too_large_for_pool:
-                name = "serial"
-        require_suitable(name, self.module, draws=draws)
-        return name
-
-    @property
-    def _is_too_large_for_pool(self) -> bool:
-        """Whether to use serial instead. Never with `threads` > 1, where it rounds differently."""
-        return self.initial.nbytes > MAX_POOL_MODEL_BYTES and self.experiment.threads == 1
-
-    @cached_property
-    def _pool_replaces_serial(self) -> bool:
-        """Whether the pool gives the serial backend's results in less time."""
-        if len(self.workers) == 1 or self.experiment.threads > 1 or not self.initial.is_cpu:
-            return False
-        batch = self._loader.read(torch.arange(self.batch_size), seed=0)
-        return benefits_from_threads(self.module, batch)
+        if self._is_for_replicas:  # They have their own backend, with its own trial.
+            return self.speedups.proposed_evaluator(self.module)
+        return self.speedups.evaluator(self.module)
 
     def serial_evaluator(self, new: Callable[[Tensor], Tensor] | None = None) -> Evaluator:
         """Return a backend that computes one job at a time; see `SerialEvaluator` for `new`."""
         module, problem, train = self.models.make(), self.problem, self.data.train
         if self._chunk_size is None:
-            return SerialEvaluator(module, problem.loss, train, new, marks=self.marks)
+            return SerialEvaluator(
+                module,
+                problem.loss,
+                train,
+                new,
+                marks=self.marks,
+                penalty=penalty_of(problem),
+                seeds_python=self.behavior.draws_in_python,
+            )
         return FullBatchEvaluator(
             module, problem, self._loader, self._chunk_size, self._legacy, marks=self.marks
         )
@@ -389,22 +381,23 @@ class ExperimentSetup:
             indices = self.batches[rank].array(step)
             if self._has_batch_norm and len(indices) == 1 and self.batch_size > 1:
                 indices = indices.repeat(2)  # Repeat it, because batch norm rejects one sample.
-        job = PendingGradient(request.snapshot, indices, self._seed(rank, step))
+        job = PendingGradient(request.snapshot, indices, self.seed_of(rank, step))
         if not (self._is_indexed or self.experiment.full_batch):
             loader = self._loader
             if loader.processes and request.batch is None:
                 for ahead in range(step, step + loader.processes + 1):
-                    loader.prefetch(self.batches[rank].indices(ahead), self._seed(rank, ahead))
+                    loader.prefetch(self.batches[rank].indices(ahead), self.seed_of(rank, ahead))
             job.batch = loader.read(job.indices, job.seed)
         return job
 
     def gradient_of(self, job: PendingGradient) -> Values:
         """Return a finished job's gradient as the method receives it."""
         assert job.vector is not None
-        experiment = self.experiment
-        return clip_gradient(job.vector, None if experiment.clips_mean else experiment.clip_norm)
+        max_norm = None if self.experiment.clips_mean else self.experiment.clip_norm
+        return clip_gradient(job.vector, max_norm, in_blocks=self.clips_in_blocks)
 
-    def _seed(self, rank: int, step: int) -> int:
+    def seed_of(self, rank: int, step: int) -> int:
+        """Return the seed of a worker's gradient."""
         seed = (self.experiment.seed * 1_000_003 + rank) * 1_000_003 + step
         return seed & 0x7FFF_FFFF_FFFF_FFFF
 
@@ -416,7 +409,18 @@ class ExperimentSetup:
 
     @cached_property
     def evaluation(self) -> Evaluation:
-        return Evaluation(self.experiment, self.models.make(), self.data, self.initial, self.notes)
+        data, size = self.evaluation_batches()
+        return Evaluation(self.experiment, self.models, data, self.initial, self.notes, size)
+
+    def evaluation_batches(self) -> tuple[Data, int]:
+        """Return the data as evaluations read it, and the samples in each forward pass."""
+        data, name = self.data, self.experiment.evaluate_on
+        splits = {key: getattr(data, key) for key in ("train", name)}
+        joined = {key: split for key, split in splits.items() if type(split) is Split}
+        if joined and not self.speedups.may_join_batches():
+            separate = {k: SeparateBatches(s.inputs, s.targets) for k, s in joined.items()}
+            return replace(data, **separate), self.problem.batch_size
+        return data, self.speedups.evaluation_size(splits[name])
 
     def evaluate(self, vector: Tensor) -> dict[str, float]:
         """Return the problem's metrics for the parameters (d,)."""

@@ -9,12 +9,19 @@ from ...problems import Problem, Samples, call_model
 from ...problems.evaluation import evaluation_batch_size
 from ...problems.means import CHECKED_BATCHES, batch_dependence, batch_mean
 from ...problems.seeding import GlobalRandomState
+from ...problems.supervised import penalty_of
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.fast_paths import gradients
-from ...tensors.missing import MISSING, marked_gradients, missing_parameters
+from ...tensors.missing import mark_missing, marked_gradients, missing_parameters
 from ...util.torch_private import Dropout
 from .determinism import fork_generators
-from .gradient_backends import EvaluationBuffer, Evaluator, PendingGradient, seed_generators
+from .gradient_backends import (
+    EvaluationBuffer,
+    Evaluator,
+    PendingGradient,
+    seed_generators,
+    seed_python_generators,
+)
 from .loading import BatchLoader
 from .thread_checks import MAX_SAVED_BYTES, saved_sizes
 
@@ -79,6 +86,8 @@ class FullBatchEvaluator(Evaluator):
         buffer = self._buffer
         buffer.hold(job.snapshot)
         seed_generators(job.seed, job.snapshot.device)
+        seed_python_generators(job.seed)
+        penalty = penalty_of(self._problem)
         dtype = torch.promote_types(job.snapshot.dtype, torch.float32)
         mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
         # The parameters that no chunk has used so far. They are marked, so that steps skip them.
@@ -90,6 +99,8 @@ class FullBatchEvaluator(Evaluator):
             chunk_loss = batch_mean(self._problem.loss, outputs, targets, len(chunk))
             if chunk_loss is not None and chunk_loss.weight:
                 loss, weight = chunk_loss.value, chunk_loss.weight
+                if penalty is not None:  # The mean over the chunks counts it once.
+                    loss = loss + penalty(buffer.module)
                 if self._legacy:
                     weight = self._problem.evaluation_weight(outputs, targets) or len(chunk)
                 total_weight += weight
@@ -99,5 +110,5 @@ class FullBatchEvaluator(Evaluator):
                 mean.lerp_(gradient.to(dtype), weight / total_weight)
                 job.loss += (loss.item() - job.loss) * weight / total_weight
         for index in missing:
-            mean[buffer.layout.spans[index]] = MISSING
+            mark_missing(mean[buffer.layout.spans[index]])
         job.vector = mean.to(job.snapshot.dtype)

@@ -7,6 +7,7 @@ of parameters. The simulator submits a job with `ask` when a worker requests a g
 
 from __future__ import annotations
 
+import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -23,6 +24,7 @@ from torch import Tensor, nn
 from ...problems import Samples, call_model
 from ...problems.batch import Batch, map_tensors
 from ...problems.seeding import GlobalRandomState
+from ...problems.supervised import Penalty
 from ...tensors.fast_paths import gradients
 from ...tensors.missing import marked_gradients
 from ...tensors.parameters import (
@@ -96,6 +98,12 @@ def seed_generators(seed: int, device: torch.device) -> None:
     if device.type != "cpu":
         accelerator: Any = torch.get_device_module(device)
         getattr(accelerator, "manual_seed_all", accelerator.manual_seed)(seed)
+
+
+def seed_python_generators(seed: int) -> None:
+    """Seed NumPy and `random`. This is too slow to do for gradients that do not use them."""
+    random.seed(seed)
+    np.random.seed(random.getrandbits(32))
 
 
 class EvaluationBuffer:
@@ -181,6 +189,8 @@ class SerialEvaluator(Evaluator):
         new: an allocator such as `torch.empty_like`. If it is given, a large gradient stays one
             read-only tensor per parameter, and is flattened into new memory only when needed.
         marks: whether to mark the gradients of unused parameters as missing.
+        penalty: a function of the module to add to the loss.
+        seeds_python: whether to also seed NumPy and `random` for each gradient.
     """
 
     def __init__(
@@ -191,7 +201,11 @@ class SerialEvaluator(Evaluator):
         new: Callable[[Tensor], Tensor] | None = None,
         *,
         marks: bool = False,
+        penalty: Penalty | None = None,
+        seeds_python: bool = False,
     ) -> None:
+        self._penalty = penalty
+        self._seeds_python = seeds_python
         self._gradients = marked_gradients if marks else gradients
         self.buffer = EvaluationBuffer(module)
         self._loss = loss
@@ -201,12 +215,16 @@ class SerialEvaluator(Evaluator):
     def answer(self, job: PendingGradient) -> None:
         # Seed the global generators, so that dropout and any other sampling is reproducible.
         seed_generators(job.seed, job.snapshot.device)
+        if self._seeds_python:
+            seed_python_generators(job.seed)
         self.evaluate_unseeded(job)
 
     def evaluate_unseeded(self, job: PendingGradient) -> None:
         self.buffer.hold(job.snapshot)
         inputs, targets = job.batch or self._train.batch(job.indices)
         loss = self._loss(call_model(self.buffer.module, inputs), targets)
+        if self._penalty is not None:
+            loss = loss + self._penalty(self.buffer.module)
         tensors = self._gradients(loss, self.buffer.parameters)
         layout, new = self.buffer.layout, self._allocate
         if job.snapshot.dtype != self.buffer.flat.dtype:
@@ -332,6 +350,10 @@ MAX_BATCHED_PARAMETERS = 64_000
 """On CPU, batching larger models costs more in memory traffic than it saves in overhead."""
 MAX_BATCHED_BUILT_IN = 200_000
 """The limit for the built-in problems, which keep the backend of their published results."""
+BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
+"""The numbers of gradients that `vmap` computes at once."""
+MAX_BATCHED_BYTES = 2 << 30
+"""On an accelerator, the limit on the estimated memory of one batch of gradients."""
 
 
 def has_sparse_gradients(module: nn.Module) -> bool:
@@ -357,13 +379,20 @@ def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool
 
 
 def choose_evaluator(
-    module: nn.Module, jobs_in_flight: int, *, draws: bool = False, is_built_in: bool = False
+    module: nn.Module,
+    jobs_in_flight: int,
+    *,
+    draws: bool = False,
+    is_built_in: bool = False,
+    saved_bytes: int = 0,
 ) -> EvaluatorName:
     """Select a gradient backend from the module and the number of concurrent gradients.
 
     Batching speeds up small models but slows down convolutions on CPU, for which threads are
     faster. Recurrent layers and sparse gradients cannot be batched. The backend affects rounding,
     so it is selected by rule instead of by timing, which keeps results bitwise reproducible.
+
+    `saved_bytes` is the size of the tensors that one gradient saves for backward.
     """
     if draws or jobs_in_flight < 4:
         return "serial"
@@ -371,7 +400,13 @@ def choose_evaluator(
     layers = list(module.modules())
     if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
         return "pool" if on_cpu else "serial"
+    if not on_cpu:
+        # Each job has its parameters and two copies of its gradient. Tracing also keeps the graph
+        # of the backward pass.
+        job_bytes = 3 * sum(p.nbytes for _, p in trained_parameters(module)) + 2 * saved_bytes
+        jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
+        return "vmap" if jobs * job_bytes <= MAX_BATCHED_BYTES else "serial"
     convolutional = any(isinstance(m, Convolution) for m in layers)
     limit = MAX_BATCHED_BUILT_IN if is_built_in else MAX_BATCHED_PARAMETERS
     large = sum(p.numel() for p in module.parameters()) > limit
-    return "pool" if on_cpu and (convolutional or large) else "vmap"
+    return "pool" if convolutional or large else "vmap"

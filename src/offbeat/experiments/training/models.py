@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+import warnings
 from functools import partial
 from typing import Any
 
@@ -12,13 +12,14 @@ from torch import Tensor, nn
 
 from ...problems import Problem, call_model
 from ...problems.seeding import GlobalRandomState
+from ...tensors.batch_norm import is_batch_norm
 from ...tensors.checks import require_same_dtype_and_device
 from ...tensors.conv_pool import fuse_sequentials
 from ...tensors.fused_model import defer, deferrable, stop_deferring, worth_deferring
 from ...tensors.parameters import trained_parameters
+from ...util.patches import replace
 from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
-from .determinism import fork_generators
-from .gradient_backends import seed_generators
+from .determinism import seeded
 from .thread_checks import is_compiled
 from .validation import require_trainable
 
@@ -31,7 +32,7 @@ class Models:
     originals are left unchanged: each instance is a copy that shares only the frozen parameters.
 
     As in a plain loop, the model's own `train()` decides which layers are in training mode. `fuse`
-    fuses each instance's convolutions; see `choose_deferred`. See `ExperimentSetup` for `legacy`.
+    fuses each instance's convolutions; see `to_defer`. See `ExperimentSetup` for `legacy`.
 
     Raises:
         ValueError: if the model's parameters cannot be trained separately on each node.
@@ -47,7 +48,7 @@ class Models:
         legacy: bool = False,
     ) -> None:
         self._legacy = legacy
-        self._fuse = fuse
+        self.fuse = fuse
         self._problem = problem
         self._seed = seed
         self._device = device
@@ -58,6 +59,15 @@ class Models:
         pair = [self._from_problem(), self._from_problem()]
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
         self._prebuilt = [] if self.are_copies else pair
+        first, second = ({t.data_ptr() for t in _mutable_tensors(module)} for module in pair)
+        self._shared_memory = first & second
+        """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
+        elsewhere = {p.device.type for p in pair[0].parameters()} - {"cpu", "meta"}
+        if elsewhere and device.type == "cpu":
+            self.notes.append(
+                f"model: the factory returns a model on {min(elsewhere)}, but it runs on the CPU; "
+                f"pass --device {min(elsewhere)}"
+            )
         first_ids, second_ids = ({id(p) for _, p in trained_parameters(module)} for module in pair)
         if first_ids and first_ids == second_ids:
             self.notes.append(
@@ -65,11 +75,19 @@ class Models:
                 "one initialization; to vary it, create the model inside the factory"
             )
 
-    def make(self) -> nn.Module:
+    @property
+    def fusion(self) -> tuple[bool, tuple[str, ...]]:
+        return self.fuse, tuple(self.deferred)
+
+    def make(self, *, plain: bool = False) -> nn.Module:
+        """Return a new instance. With `plain`, none of its convolutions are fused."""
         original = self._prebuilt.pop() if self._prebuilt else self._from_problem()
         try:
             require_trainable(original)
             module = (_copy_of(original) if self.are_copies else original).to(self._device)
+            for tensor in _mutable_tensors(module):
+                if tensor.data_ptr() in self._shared_memory:
+                    tensor.data = tensor.detach().clone()
             if not self._legacy:
                 _copy_hooks(original, module)
                 self._enter_training_mode(module)
@@ -78,18 +96,23 @@ class Models:
             raise ValueError(f"{type(self._problem).__name__}: {error}") from None
         # After `fuse_conv` in the factory, rounding would depend on an instance's past calls.
         stop_deferring(module)
-        if self._fuse and not is_compiled(module):
+        _keep_recurrent_weights_in_place(module)
+        if self.fuse and not plain and not is_compiled(module):
             defer(fuse_sequentials(module), self.deferred)
         return module
 
-    def choose_deferred(self, module: nn.Module, inputs: Callable[[], Any]) -> None:
-        """Select the convolutions that later instances defer, from one forward pass.
+    def can_defer(self, module: nn.Module) -> bool:
+        """Return whether an instance has convolutions that `to_defer` could select."""
+        return self.fuse and not is_compiled(module) and bool(deferrable(module))
 
-        Deciding once makes all instances round alike. `module` is an instance, and is not changed.
+    def to_defer(self, inputs: Any) -> list[str]:
+        """Return the convolutions that are worth deferring, from one forward pass.
+
+        Deciding once makes all instances round alike.
         """
-        if self._fuse and not is_compiled(module) and deferrable(module):
-            with fork_generators(self._device), GlobalRandomState(0).active():
-                self.deferred = worth_deferring(self.make(), partial(call_model, inputs=inputs()))
+        module = fuse_sequentials(self.make(plain=True))
+        with GlobalRandomState(0).active():
+            return worth_deferring(module, partial(call_model, inputs=inputs))
 
     def _enter_training_mode(self, module: nn.Module) -> None:
         """Call `train()`. Add a note, or raise, if that takes a layer out of eval mode."""
@@ -114,8 +137,7 @@ class Models:
                     )
 
     def _from_problem(self) -> nn.Module:
-        with fork_generators(self._device):
-            seed_generators(self._seed, self._device)
+        with seeded(self._seed, self._device):
             return self._problem.model()
 
 
@@ -123,6 +145,27 @@ def _mutable_object_ids(module: nn.Module) -> set[int]:
     """Return the ids of the objects that training changes: layers, parameters and buffers."""
     trained = [parameter for _, parameter in trained_parameters(module)]
     return {*map(id, module.modules()), *map(id, trained), *map(id, module.buffers())}
+
+
+def _mutable_tensors(module: nn.Module) -> list[Tensor]:
+    """Return the trainable parameters and the batch norm statistics."""
+    tensors: list[Tensor] = [parameter for _, parameter in trained_parameters(module)]
+    for layer in filter(is_batch_norm, module.modules()):
+        tensors += layer.buffers()
+    return [t for t in tensors if not (nn.parameter.is_lazy(t) or t.is_sparse)]
+
+
+def _keep_recurrent_weights_in_place(module: nn.Module) -> None:
+    """Disable `flatten_parameters`, which with cuDNN moves the weights out of the flat vector."""
+    for layer in module.modules():
+        if isinstance(layer, nn.RNNBase):
+            replace(layer, "flatten_parameters", _do_nothing, "Keep the weights in the flat vector")
+            if any(parameter.is_cuda for parameter in layer.parameters()):
+                warnings.filterwarnings("ignore", "RNN module weights are not part of single")
+
+
+def _do_nothing() -> None:
+    pass
 
 
 def _copy_of(module: nn.Module) -> nn.Module:

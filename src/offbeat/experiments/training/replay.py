@@ -18,11 +18,11 @@ from ...core.node import Node
 from ...core.suspensions import GradientRequest
 from ...runtime.engine.clock import SECOND
 from ...runtime.recording.elastic_replay import executor_type
-from ...runtime.recording.journal import FUSED_CONV, JournalError, are_legacy
+from ...runtime.recording.journal import BLOCKWISE_NORM, FUSED_CONV, JournalError, are_legacy
 from ...tensors.parameters import Values
 from ..experiment import Experiment
 from ..runs import Run, load_parameters
-from .determinism import deterministic_kernels
+from .determinism import deterministic_kernels, seeded
 from .experiment_setup import ExperimentSetup
 
 
@@ -34,11 +34,13 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             surviving node holds a model.
     """
     fused_conv = (journals / FUSED_CONV).exists()
+    deferred = (journals / FUSED_CONV).read_text(encoding="utf-8") if fused_conv else ""
     setup = ExperimentSetup(
         replace(experiment, fuse_conv=fused_conv),
         legacy=are_legacy(journals),
-        defer_conv=fused_conv and (journals / FUSED_CONV).stat().st_size > 0,
+        recorded=deferred.splitlines(),
     )
+    setup.clips_in_blocks = (journals / BLOCKWISE_NORM).exists()
     if fused_conv and not setup.fused_conv:
         raise JournalError(
             "the run used fused convolutions, which are not available; reinstall offbeat with a "
@@ -63,7 +65,10 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
     torch.set_num_threads(experiment.threads)
     began = time.perf_counter()
     try:
-        with deterministic_kernels(experiment.device):
+        with (
+            deterministic_kernels(experiment.device),
+            seeded(experiment.seed, setup.initial.device),
+        ):
             ranks = [*setup.workers, *setup.servers]
             replay.add_all(ranks, lambda rank: setup.node(rank, replay, setup.initial))
             replay.run()

@@ -77,14 +77,30 @@ def python_numbers(module: nn.Module) -> dict[str, str]:
     }
 
 
-def gradient_leaves(loss: Tensor) -> list[Tensor]:
-    """Return the tensors whose gradients a backward pass would accumulate."""
-    seen, stack, leaves = set[Any](), [loss.grad_fn], list[Tensor]()
+def integers(owner: object) -> dict[str, int]:
+    """Return the integer attributes, including scalar tensors, of an object and its layers."""
+    parts = owner.named_modules() if isinstance(owner, nn.Module) else [("", owner)]
+    return {
+        f"{prefix}.{name}".lstrip("."): int(value)
+        for prefix, part in parts
+        for name, value in (vars(type(part)) | getattr(part, "__dict__", {})).items()
+        if type(value) is int
+        or (isinstance(value, Tensor) and value.dtype == torch.int64 and value.ndim == 0)
+    }
+
+
+def graph_nodes(loss: Tensor) -> list[Any]:
+    """Return the nodes of the graph that a backward pass would run."""
+    seen, stack = dict[Any, None](), [loss.grad_fn]
     while stack:
         node: Any = stack.pop()
         if node is not None and node not in seen:
-            seen.add(node)
+            seen[node] = None
             stack += [parent for parent, _ in node.next_functions]
-            if hasattr(node, "variable"):  # An AccumulateGrad node, which belongs to a leaf.
-                leaves.append(node.variable)
-    return leaves
+    return list(seen)
+
+
+def gradient_leaves(loss: Tensor) -> list[Tensor]:
+    """Return the tensors whose gradients a backward pass would accumulate."""
+    # Only AccumulateGrad nodes, which belong to the leaves, have this attribute.
+    return [node.variable for node in graph_nodes(loss) if hasattr(node, "variable")]

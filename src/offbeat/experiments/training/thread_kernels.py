@@ -20,6 +20,9 @@ from typing import Any
 import torch
 from torch.library import Library, fallthrough_kernel
 
+from ...util.private_names import require
+from ...util.torch_private import DISPATCHER_NAMES
+
 _DISPATCH_KEY = "DeferredInit"
 """A key for out-of-tree use, for which PyTorch registers no kernels."""
 _C: Any = torch._C
@@ -48,6 +51,7 @@ def thread_kernels(generator: torch.Generator) -> Generator[None]:
 def _libraries() -> tuple[Library, ...]:
     """Register the kernels. They stay registered as long as the returned objects exist."""
     try:
+        require(*DISPATCHER_NAMES)
         keys = _C.DispatchKeySet(_C._parse_dispatch_key(_DISPATCH_KEY))
         fallbacks, aten = Library("_", "IMPL"), Library("aten", "IMPL")
         fallbacks.fallback(fallthrough_kernel, _DISPATCH_KEY)

@@ -12,19 +12,29 @@ from torch import Tensor, nn
 from ...problems import Data, Problem, Samples, call_model
 from ...problems.classification import first_invalid_class
 from ...problems.seeding import GlobalRandomState
+from ...problems.supervised import penalty_of
 from ...tensors.batch_norm import is_batch_norm, require_reestimable
 from ...tensors.checks import require_initialized, require_separate_memory
 from ...tensors.parameters import trained_parameters
+from ...util.devices import require_cpu_as_default
 from ...util.errors import user_code_location
 from ...util.random_state import comparable_random_state
 from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
 from .determinism import fork_generators
 from .loading import BatchLoader
-from .side_effects import ValueReads, gradient_leaves, python_numbers, written_parameters
+from .side_effects import (
+    ValueReads,
+    gradient_leaves,
+    graph_nodes,
+    integers,
+    python_numbers,
+    written_parameters,
+)
 
 
 def require_device(device: str) -> None:
     """Raise ValueError unless this machine can compute on `device`."""
+    require_cpu_as_default()
     try:
         torch.empty(0, device=device)
     except (RuntimeError, AssertionError, ImportError) as error:
@@ -49,6 +59,9 @@ class Behavior:
 
     Args:
         draws: whether it drew random numbers from PyTorch, as dropout does.
+        draws_in_python: whether it drew them from NumPy or `random`.
+        counter: a description of an attribute of the model or the loss that keeps changing.
+        operations: the names of the nodes in its autograd graph.
         untraceable: a description of any behavior that tracing it with `vmap` would omit.
         written: the trainable parameters that it wrote to.
         changed: the numeric attributes that its forward pass changed.
@@ -58,6 +71,9 @@ class Behavior:
     """
 
     draws: bool
+    draws_in_python: bool
+    counter: str | None
+    operations: tuple[str, ...]
     untraceable: str | None
     changed: list[str]
     written: list[str]
@@ -79,26 +95,36 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     with _preserving_generators(module), GlobalRandomState(0).active():
         states_before, constants_before = _generator_states(module), _copy_constants(module)
         numpy_and_python_states = comparable_random_state()[1:]
-        # The first pass shows whether the model draws from PyTorch's generators.
         with written_parameters(module) as written:
             _checked_forward(problem, module, inputs)
-        draws = not all(map(torch.equal, states_before, _generator_states(module)))
         # The first pass may create buffers, such as a mask. They must not change afterwards.
         constants_after_first, numbers = _copy_constants(module), python_numbers(module)
         _require_unchanged(name, constants_before, constants_after_first)
+        owners = {"the forward pass": module, "the loss": getattr(problem, "loss_function", None)}
+        counts = {subject: integers(owner) for subject, owner in owners.items()}
         # The second pass shows which attributes keep changing, and whether values are read.
         with written_parameters(module) as written_later, ValueReads() as reads:
             outputs = _checked_forward(problem, module, second_inputs)
         _require_unchanged(name, constants_after_first, _copy_constants(module))
         changed = sorted(python_numbers(module).items() - numbers.items())
-        # Collect the side effects that a program traced with `vmap` would omit.
-        untraceable = [f"the forward pass changes {attribute}" for attribute, _ in changed]
-        if comparable_random_state()[1:] != numpy_and_python_states:
-            untraceable.append("the forward pass draws from Python's or NumPy's generator")
-        with torch.no_grad():
+        with torch.no_grad(), GlobalRandomState(0).active():
             for part in (data.train, data.validation, data.test):
                 _require_classes(problem, module, outputs, part)
         loss = _checked_loss(problem, outputs, targets, reads)
+        if (penalty := penalty_of(problem)) is not None:
+            with reads:
+                loss = loss + penalty(module)
+        draws = not all(map(torch.equal, states_before, _generator_states(module)))
+        draws_in_python = comparable_random_state()[1:] != numpy_and_python_states
+    # A counter may act only later in training, so no trial can show its effect.
+    counters = [f"the forward pass changes {attribute}" for attribute, _ in changed]
+    for subject, owner in owners.items():
+        differing = sorted(counts[subject].items() - integers(owner).items())
+        counters += [f"{subject} changes {attribute}" for attribute, _ in differing]
+    # Collect the side effects that a program traced with `vmap` would omit.
+    untraceable = list(counters)
+    if draws_in_python:
+        untraceable.append("the forward pass draws from Python's or NumPy's generator")
     trained = trained_parameters(module)
     # The model can branch on tensor values, on attributes that change, or on random numbers.
     branches = reads.has_read_values or bool(untraceable)
@@ -110,6 +136,9 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     model_parameter_ids = {*map(id, module.parameters())}
     return Behavior(
         draws=draws,
+        draws_in_python=draws_in_python,
+        counter=next(iter(counters), None),
+        operations=tuple(node.name() for node in graph_nodes(loss)),
         changed=[attribute for attribute, _ in changed],
         untraceable=next(iter(untraceable), None),
         written=written + written_later,
@@ -133,9 +162,9 @@ def _require_data_and_batch_norm(name: str, module: nn.Module, data: Data) -> No
 def _two_minibatches(problem: Problem, module: nn.Module, data: Data) -> tuple[Any, Any, Any]:
     """Return the inputs of the first two training minibatches, and the targets of the second."""
     loader = BatchLoader(data, str(_device(module)))
-    inputs, _ = loader.read(_minibatch_indices(problem, data.train), seed=0)
+    inputs, _ = loader.read(minibatch_indices(problem, data.train), seed=0)
     second_inputs, targets = loader.read(
-        _minibatch_indices(problem, data.train, problem.batch_size), seed=0
+        minibatch_indices(problem, data.train, problem.batch_size), seed=0
     )
     return inputs, second_inputs, targets
 
@@ -225,7 +254,7 @@ def _error_text(error: Exception) -> str:
     return (str(error) or type(error).__name__) + user_code_location(error)
 
 
-def _minibatch_indices(problem: Problem, part: Samples, start: int = 0) -> Tensor:
+def minibatch_indices(problem: Problem, part: Samples, start: int = 0) -> Tensor:
     """Return indices (b,) from `start`. They wrap around, as a loss may need a whole batch."""
     if part.sequential and start + problem.batch_size > len(part):
         start = 0
@@ -255,14 +284,14 @@ def _generator_states(module: nn.Module) -> list[Tensor]:
 
 def _require_classes(problem: Problem, module: nn.Module, outputs: object, part: Samples) -> None:
     """Raise ValueError if a target class has no output in the model and the loss rejects it."""
-    labels = part.known_labels()
+    labels = part.labels_to_check()
     if labels is None or not isinstance(outputs, Tensor):
         return
     beyond = first_invalid_class(outputs, labels)
     if beyond is None:
         return
     sample, wrong_class = beyond
-    inputs, targets = part.batch(_minibatch_indices(problem, part, start=sample))
+    inputs, targets = part.batch(minibatch_indices(problem, part, start=sample))
     # Use the CPU: on a GPU, an index out of range would end the process.
     logits, targets = call_model(module, inputs).cpu(), targets.cpu()
     try:

@@ -21,12 +21,18 @@ from ...tensors.fast_paths import gradients
 from ...tensors.missing import MISSING
 from ...tensors.parameters import Layout, trained_parameters
 from ...tensors.vectors import copy_into
-from .gradient_backends import Evaluator, EvaluatorError, Loss, PendingGradient, read_losses
+from ...util.devices import is_out_of_memory
+from .gradient_backends import (
+    BATCH_SIZES,
+    Evaluator,
+    EvaluatorError,
+    Loss,
+    PendingGradient,
+    read_losses,
+)
 
 REUSE_TOLERANCE = 1e-4
 """The relative error against autograd that a shared program may have. It allows for rounding."""
-TRACE_TOLERANCE = 0.02
-"""The same for a new program. It also allows for reduced precision and flipped ReLU signs."""
 Programs = dict[tuple[Any, ...], Callable[..., Any]]
 """Traced programs, keyed by the shapes and dtypes of their arguments."""
 
@@ -59,7 +65,7 @@ class VmapEvaluator(Evaluator):
     If `unused` is given, the zero gradients of those parameters are marked as missing.
     """
 
-    SIZES = (4, 8, 16, 32, 64, 96, 128)
+    SIZES = BATCH_SIZES
     copies_snapshots = True
 
     def __init__(
@@ -210,9 +216,10 @@ class VmapEvaluator(Evaluator):
         key += (self.layout.names, self.layout.shapes)
         try:
             shared = self._shared_programs.get(key)
-            differs = self._make_autograd_check(parameters, inputs, targets)
-            if shared is not None and not differs(shared, REUSE_TOLERANCE):
+            if shared is not None and self._is_current(shared, parameters, inputs, targets):
                 return shared
+            # Run the model first, since it may freeze batch norm layers or create a mask.
+            self._last_loss(parameters, inputs, targets)
             drop_running_statistics(self._module)
             with warnings.catch_warnings():
                 # vmap loops over operators that have no batching rule, such as fused attention.
@@ -220,10 +227,9 @@ class VmapEvaluator(Evaluator):
                 program = make_fx(self._batched)(
                     parameters, inputs.clone(), targets.clone()
                 ).forward
-            tolerance = max(TRACE_TOLERANCE, 16 * torch.finfo(self._dtype).eps)
-            if not self._programs and differs(program, tolerance):  # Check only the first one.
-                raise ValueError("they differ from those computed one at a time")
         except Exception as error:
+            if is_out_of_memory(error):  # Free memory must not decide how a run rounds.
+                raise
             raise EvaluatorError(
                 "this model's gradients cannot be batched with vmap "
                 f"({shorten(str(error), 200)}); use --evaluator serial"
@@ -231,18 +237,23 @@ class VmapEvaluator(Evaluator):
         self._shared_programs[key] = program
         return program
 
-    def _make_autograd_check(
+    def _last_loss(
         self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
-    ) -> Callable[[Callable[..., Any], float], bool]:
-        """Return a test of whether a program's last gradient differs from ordinary autograd's."""
+    ) -> tuple[Tensor, list[nn.Parameter]]:
+        """Return the last job's loss without `vmap`, and the parameters that it depends on."""
         last = {name: nn.Parameter(rows[-1].clone()) for name, rows in parameters.items()}
-        loss = self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone())
-        expected = self.layout.flatten(gradients(loss, [*last.values()])).float()
+        return self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone()), [*last.values()]
 
-        def differs(program: Callable[..., Any], tolerance: float) -> bool:
-            actual, _ = self._flatten_output(program(parameters, inputs.clone(), targets.clone()))
-            error = (actual[-1] - expected).norm().nan_to_num(math.inf, math.inf)
-            # If the run has diverged, `expected` is not finite and this is False.
-            return bool(error > tolerance * expected.norm() + 1e-7)
-
-        return differs
+    def _is_current(
+        self,
+        program: Callable[..., Any],
+        parameters: dict[str, Tensor],
+        inputs: Tensor,
+        targets: Tensor,
+    ) -> bool:
+        """Return whether a program's last gradient is that of the model's present code."""
+        expected = self.layout.flatten(gradients(*self._last_loss(parameters, inputs, targets)))
+        actual, _ = self._flatten_output(program(parameters, inputs.clone(), targets.clone()))
+        error = (actual[-1] - expected.float()).norm().nan_to_num(math.inf, math.inf)
+        # If the run has diverged, `expected` is not finite and the program is kept.
+        return not error > REUSE_TOLERANCE * expected.float().norm() + 1e-7

@@ -48,6 +48,8 @@ FUSED_CONV = "fused-conv"
 
 It lists those that were fused outside an `nn.Sequential`. Up to 0.5.0, it was always empty.
 """
+BLOCKWISE_NORM = "blockwise-norm"
+"""A file that marks the journals of a run that clips large gradients by an accurate norm."""
 
 
 class JournalError(RunError, ValueError):
@@ -224,7 +226,9 @@ class Journals:
         self._backup = folder.with_name(f"{folder.name}.earlier")
         self._has_made_folder = False
 
-    def make(self, *, fused_conv: bool = False, deferred: Iterable[str] = ()) -> None:
+    def make(
+        self, *, fused_conv: bool = False, deferred: Iterable[str] = (), clips: bool = False
+    ) -> None:
         """Back up the existing folder, if any, and create an empty one.
 
         Raises:
@@ -238,6 +242,8 @@ class Journals:
                 self.folder.rename(self._backup)
             self._has_made_folder = True
             self.folder.mkdir(parents=True)
+            if clips:
+                (self.folder / BLOCKWISE_NORM).touch()
             if fused_conv:
                 (self.folder / FUSED_CONV).write_text("\n".join(deferred), encoding="utf-8")
         except OSError as error:

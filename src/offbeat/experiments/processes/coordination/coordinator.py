@@ -87,7 +87,11 @@ class Coordinator:
             with self.members.open():
                 if journals is not None:
                     setup = state.setup
-                    journals.make(fused_conv=setup.fused_conv, deferred=setup.models.deferred)
+                    journals.make(
+                        fused_conv=setup.fused_conv,
+                        deferred=setup.models.deferred,
+                        clips=setup.experiment.clip_norm is not None,
+                    )
                 error = self._execute()
         finally:
             if journals is not None and not state.began:

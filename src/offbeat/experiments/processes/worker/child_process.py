@@ -42,6 +42,7 @@ from ...experiment import Experiment
 from ...training.determinism import deterministic_kernels
 from ...training.divergence import require_finite
 from ...training.experiment_setup import ExperimentSetup
+from ...training.gradient_backends import seed_generators, seed_python_generators
 from . import control
 from .assignment import Assignment
 from .budget_tokens import LeasedTokens
@@ -68,6 +69,10 @@ class Child:
         set_current_device(experiment.device)
         self.experiment = experiment
         self.setup = ExperimentSetup(self.experiment)
+        # A server computes no gradient, which would seed these, but its optimizer may draw noise.
+        seed = self.setup.seed_of(assignment.host, step=-1)
+        seed_generators(seed, self.setup.initial.device)
+        seed_python_generators(seed)
         self.delays = DelayInjector(self.experiment)
         self.tokens = assignment.tokens or LeasedTokens(
             request=lambda count: self.send(control.RequestTokens(count=count)),
@@ -262,7 +267,7 @@ class Child:
                 job = self.setup.job(rank, request)
                 evaluator.answer(job)
                 if self.elastic is None:  # With `min_workers`, the worker checks this itself.
-                    require_finite(job, rank, request.step, began_ns / 1e9)
+                    require_finite(job, rank, request.step, began_ns / 1e9, self.setup.data.train)
             except Exception as error:
                 host.fail(error)
                 return

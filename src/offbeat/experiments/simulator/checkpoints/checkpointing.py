@@ -24,7 +24,7 @@ from ....system.interrupts import Deferral, deferred_signals
 from ....util.errors import CaptureError
 from ....util.files import Content
 from ....util.notices import say
-from ...inputs import changed_inputs, inputs_of
+from ...input_record import InputRecord, check_inputs, record_inputs
 from ...runs import versions
 from ...serialization import to_config
 from ...training.checkpoint import (
@@ -72,7 +72,7 @@ class Checkpointing:
         self.notes: list[str] = []
         """The messages that were printed while resuming."""
         self._say_once: Callable[[str], None] = _say_once_per_process if is_optional else cache(say)
-        self.inputs: dict[str, int] = {}
+        self.inputs: InputRecord = {}
         """Checksums of the experiment's files, code and data, which must not change on resume."""
 
     @classmethod
@@ -104,8 +104,8 @@ class Checkpointing:
             CheckpointError: if it cannot be resumed, or required checkpoints are impossible.
         """
         history = History(self.directory / "checkpoints" / HISTORY_FILE, simulation.series())
-        if not self.is_optional:  # A grid checks the inputs of its cells itself.
-            self.inputs = inputs_of([simulation.experiment])
+        if not (self.is_optional or self.resumed):  # A grid checks the inputs of its cells itself.
+            self.inputs = record_inputs([simulation.experiment])
         with deferred_signals(after=SHORT if self.is_optional else 0.0) as signals:
             if self.resumed is None:
                 simulation.begin()
@@ -222,14 +222,17 @@ class Checkpointing:
         """Load a checkpoint into the simulation, and warn if it may not resume exactly."""
         assert saved.history is not None
         saved.require_same(simulation.experiment)
-        if not self.is_optional and (change := changed_inputs(saved.inputs, self.inputs)):
-            raise CheckpointError(
-                f"the checkpoint {saved.path} is from before {change}; undo the change, or start "
-                "a new run"
-            )
-        if simulation.setup.models.deferred and saved.versions.get(_FUSION) != _DEFERRED:
-            simulation.setup.models.deferred = []  # Keep rounding as the saved run did.
-            vars(simulation.setup).pop("evaluation", None)
+        if not self.is_optional:
+            self.inputs, change = check_inputs(saved.inputs, [simulation.experiment])
+            if change:
+                raise CheckpointError(
+                    f"the checkpoint {saved.path} is from before {change}; undo the change, or "
+                    "start a new run"
+                )
+        setup, fusion = simulation.setup, saved.versions.get(_FUSION)
+        if fusion != _versions(simulation)[_FUSION]:  # Keep rounding as the saved run did.
+            setup.speedups.restore_fusion(fuse=fusion != "off", defer=fusion == _DEFERRED)
+            vars(setup).pop("evaluation", None)
             simulation.gradients.renew()
         try:
             differing = state.load(simulation, saved)
@@ -245,6 +248,10 @@ class Checkpointing:
             if saved.versions.get(name) != version
         ]
         inexact = "the result may differ from that of an uninterrupted run"
+        for name, reason in setup.speedups.failed_in_use(simulation.gradients.evaluator).items():
+            self._note(f"the checkpoint uses {name}, although {reason}; start a new run")
+        if setup.speedups.state is not None:
+            self._note(f"{setup.speedups.state}, and checkpoints omit that state; {inexact}")
         if changes:
             self._note(f"the checkpoint was written with {', '.join(changes)}; {inexact}")
         elif differing:

@@ -1,0 +1,316 @@
+"""Choose a run's speed-ups: fusion, the gradient backend, replicas and the evaluation size.
+
+Rules that count sizes propose a speed-up. `Speedups.passes` then keeps it only if it agrees with
+plain PyTorch in a `Trial`. No choice depends on measured time or on free memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from contextlib import closing, suppress
+from functools import partial
+from textwrap import shorten
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+
+from ...problems import Problem, Samples, call_model
+from ...problems.supervised import penalty_of
+from ...tensors.conv_pool import is_fused
+from ...tensors.parameters import as_flat_tensor
+from ...util.devices import is_out_of_memory
+from ..experiment import Experiment
+from .determinism import deterministic_kernels, seeded
+from .evaluation_size import ignores_batch_size, proposed_batch_size
+from .gradient_backends import (
+    Evaluator,
+    EvaluatorName,
+    PendingGradient,
+    choose_evaluator,
+    require_suitable,
+)
+from .lockstep import LockstepPool
+from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads, saved_sizes
+from .trial import (
+    MINIBATCHES,
+    OUTPUT_TOLERANCE,
+    REPEAT_TOLERANCE,
+    Findings,
+    Sketch,
+    Trial,
+    are_close,
+    sketch,
+)
+from .validation import Behavior
+from .vmap import VmapEvaluator, programs_of
+
+T = TypeVar("T")
+FUSION, DEFERRAL = "convolution fusion", "convolution fusion outside nn.Sequential"
+_ANSWERS = WeakKeyDictionary[Problem, dict[Hashable, Any]]()
+"""The results of trials in this process, so that the cells of a sweep do not repeat them."""
+
+
+class Speedups:
+    """Decides which speed-ups an experiment uses, and appends its reasons to `notes`."""
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        trial: Trial,
+        module: nn.Module,
+        behavior: Behavior,
+        notes: list[str],
+    ) -> None:
+        self.trial = trial
+        self.dropped: dict[str, str] = {}
+        """The reason for each speed-up that failed its trial."""
+        self.findings = Findings()
+        self._experiment, self._behavior, self._notes = experiment, behavior, notes
+        is_ours = type(experiment.problem).__module__.startswith("offbeat.")
+        self._is_built_in = is_ours and experiment.problem.summary is not None
+        self._is_exempt = self._is_built_in and trial.initial.is_cpu
+        # A problem stays equal when a notebook redefines its model, so also key by what it ran.
+        code = tuple(getattr(type(layer), "forward", None) for layer in module.modules())
+        self._key = experiment.device, trial.layout, code, behavior.operations
+        self._answers: dict[Hashable, Any] = {}
+        with suppress(TypeError):  # The problem may be unhashable.
+            self._answers = _ANSWERS.setdefault(experiment.problem, {})
+
+    def passes(self, name: str, agrees: Callable[[], bool], variant: Hashable = None) -> bool:
+        """Return whether to use a speed-up. If `agrees` is false or raises, note the reason."""
+        if self._is_exempt:
+            return True
+        reason = self._once((name, variant), partial(_failure, agrees))
+        if reason is not None and name not in self.dropped:
+            self.dropped[name] = reason
+            self._notes.append(f"{name} is not used, because {reason}")
+        return reason is None
+
+    def failed_in_use(self, evaluator: EvaluatorName) -> dict[str, str]:
+        """Return the part of `dropped` that a checkpoint of an earlier release turned on again."""
+        models = self.trial.models
+        in_use = {FUSION: models.fuse, DEFERRAL: models.deferred, f"evaluator {evaluator}": True}
+        return {name: reason for name, reason in self.dropped.items() if in_use.get(name)}
+
+    def _once(self, question: Hashable, answer: Callable[[], T]) -> T:
+        """Compute an answer on one thread, unless this process has it for the same problem."""
+        key, threads = (self._key, question), torch.get_num_threads()
+        if key not in self._answers:
+            torch.set_num_threads(1)
+            device = self._experiment.device
+            try:
+                with deterministic_kernels(device), seeded(0, torch.device(device)):
+                    self._answers[key] = answer()
+            finally:
+                torch.set_num_threads(threads)
+        return self._answers[key]
+
+    # What holds for every backend
+
+    def examine(self) -> None:
+        """Set `findings`. Raise ValueError if no backend can train the model."""
+        if not self._is_exempt:
+            self.findings = self._once("findings", self.trial.examine)
+        if outside := self.findings.outside:
+            self._notes.append(
+                f"model: the loss uses a trainable tensor of shape {outside[0]} that is not a "
+                "parameter of the model, so it is never updated; move it into the model, or "
+                "freeze it"
+            )
+
+    @property
+    def state(self) -> str | None:
+        """The sign that the model or the loss keeps state between calls, if there is one."""
+        if self._behavior.counter is None and self.findings.keeps_state:
+            return "a gradient depends on earlier calls"
+        return self._behavior.counter
+
+    # Fusion
+
+    def choose_fusion(self, module: nn.Module, *, defer: bool) -> None:
+        """Set the fusion of the trial's `Models`, of which `module` is an instance."""
+        models = self.trial.models
+        if any(map(is_fused, module.modules())):
+            models.fuse = self.passes(FUSION, self._fusion_agrees)
+        if defer and models.can_defer(module):
+
+            def deferral_agrees() -> bool:
+                models.deferred = self._deferred()
+                return not models.deferred or self._fusion_agrees()
+
+            models.deferred = self._deferred() if self.passes(DEFERRAL, deferral_agrees) else []
+
+    def restore_fusion(self, *, fuse: bool, defer: bool) -> None:
+        """Set the fusion that a checkpoint recorded."""
+        self.trial.models.fuse = fuse and (self.trial.models.fuse or FUSION in self.dropped)
+        self.trial.models.deferred = self._deferred() if defer else []
+
+    def _deferred(self) -> list[str]:
+        return self._once("deferred", lambda: self.trial.models.to_defer(self.trial.batch(0)[0]))
+
+    def _fusion_agrees(self) -> bool:
+        trial = self.trial
+        with trial.model(plain=False) as fused:
+            if not trial.agrees([trial.gradient(fused, number) for number in MINIBATCHES]):
+                return False
+        with trial.model() as plain:
+            expected = trial.outputs(plain)
+        with trial.model(plain=False) as fused:
+            return are_close(expected, trial.outputs(fused), OUTPUT_TOLERANCE)
+
+    # The gradient backend
+
+    def evaluator(self, module: nn.Module) -> EvaluatorName:
+        """Return the simulator's backend. Raise ValueError if the one asked for is unsuitable."""
+        name, asked = self.proposed_evaluator(module), self._experiment.evaluator
+        if self.state is not None:
+            if asked != "auto" and name != "serial" and self.findings.keeps_state:
+                raise _unusable(name, self.state)
+            note = (
+                f"model: {self.state}, so gradients are computed one at a time; all workers share "
+                "this state, and evaluation uses a separate instance of the model"
+            )
+            self._notes += [] if note in self._notes else [note]
+            return "serial"
+        agrees = self._vmap_agrees if name == "vmap" else self._pool_agrees
+        if name == "serial" or self.passes(f"evaluator {name}", agrees):
+            return name
+        if asked != "auto":
+            raise _unusable(name, self.dropped[f"evaluator {name}"])
+        return "serial"
+
+    def proposed_evaluator(self, module: nn.Module) -> EvaluatorName:
+        """Return the backend that was asked for, or that suits the model, without trying it."""
+        experiment, behavior, data = self._experiment, self._behavior, self.trial.data
+        name, is_on_cpu = experiment.evaluator, self.trial.initial.is_cpu
+        if experiment.plain or name == "serial":
+            return "serial"
+        if experiment.full_batch or penalty_of(experiment.problem) is not None:
+            if name != "auto":
+                need = "minibatches" if experiment.full_batch else "a problem without a penalty"
+                raise ValueError(f"evaluator {name} needs {need}; use serial or auto")
+            return "serial"
+        is_one_tensor = data.train.is_one_tensor and data.augment is None
+        if not is_one_tensor and (name == "vmap" or (name == "pool" and not is_on_cpu)):
+            raise ValueError(
+                f"evaluator {name} needs minibatches of one in-memory tensor, without "
+                "augmentation; use serial or auto"
+            )
+        if name == "vmap" and behavior.untraceable:
+            raise _unusable(name, behavior.untraceable)
+        if name == "auto":
+            name = self._automatic_evaluator(module, is_one_tensor)
+        require_suitable(name, module, draws=behavior.draws)
+        # Threads would share the generators of NumPy and Python.
+        return "serial" if name == "pool" and behavior.draws_in_python else name
+
+    def _automatic_evaluator(self, module: nn.Module, is_one_tensor: bool) -> EvaluatorName:
+        """Choose by the model's layers, and then adjust for its data, behavior and size."""
+        trial, behavior, workers = self.trial, self._behavior, self._experiment.cluster.workers
+        is_on_cpu = trial.initial.is_cpu
+        saved = []
+        if not is_on_cpu:
+            saved = self._once("saved", lambda: saved_sizes(module, trial.batch(0)))
+        name = choose_evaluator(
+            module,
+            workers,
+            draws=behavior.draws,
+            is_built_in=self._is_built_in,
+            saved_bytes=sum(count * itemsize for count, itemsize in saved),
+        )
+        # With more than one thread, the serial backend rounds differently from the pool.
+        is_interchangeable = self._experiment.threads == 1 and is_on_cpu
+        if name == "serial" or not is_one_tensor or (name == "vmap" and behavior.untraceable):
+            may_gain = is_interchangeable and workers > 1
+            name = (
+                "pool" if may_gain and benefits_from_threads(module, trial.batch(0)) else "serial"
+            )
+        if name == "pool" and is_interchangeable and trial.initial.nbytes > MAX_POOL_MODEL_BYTES:
+            return "serial"
+        return name
+
+    def _vmap_agrees(self) -> bool:
+        trial, experiment = self.trial, self._experiment
+        # Use one job per worker, so that the run can reuse the traced program.
+        programs = programs_of(trial.problem, experiment.seed)
+        count = min(max(experiment.cluster.workers, 2), VmapEvaluator.SIZES[-1])
+        backend = VmapEvaluator(trial.models.make(), trial.problem.loss, trial.data.train, programs)
+        return trial.agrees(self._gradients(backend, count))
+
+    def _pool_agrees(self) -> bool:
+        trial = self.trial
+        make = partial(trial.models.make, plain=True)
+        backend = LockstepPool(make, trial.problem.loss, trial.data.train)
+        return trial.agrees(self._gradients(backend, 3), REPEAT_TOLERANCE)
+
+    def _gradients(self, backend: Evaluator, count: int) -> list[Sketch]:
+        """Give a backend `count` jobs, and return its last gradient of each minibatch."""
+        trial = self.trial
+        snapshot = trial.layout.flatten(list(trial.parameters()))
+        numbers = (MINIBATCHES * count)[:count]
+        jobs = [PendingGradient(snapshot, trial.indices(number), number) for number in numbers]
+        if not isinstance(backend, VmapEvaluator):  # It indexes the data itself.
+            for job in jobs:
+                job.batch = trial.batch(job.seed)
+        with closing(backend):
+            for job in jobs:
+                backend.ask(job)
+            for job in jobs:
+                backend.answer(job)
+        last: dict[int, Any] = {job.seed: job.vector for job in jobs}
+        return [sketch(trial.layout.views(as_flat_tensor(last[number]))) for number in MINIBATCHES]
+
+    # Evaluation
+
+    def evaluation_size(self, samples: Samples) -> int:
+        """Return the number of samples in each forward pass of an evaluation."""
+        trial, problem, split = self.trial, self.trial.problem, self._experiment.evaluate_on
+        if self._experiment.plain:
+            return problem.batch_size
+
+        def propose() -> int:
+            with trial.model(plain=False) as module:
+                return proposed_batch_size(problem, module, samples, self._is_built_in)
+
+        def agrees() -> bool:
+            with trial.model(plain=False) as module:
+                return ignores_batch_size(problem, module, samples, size)
+
+        size = self._once(("evaluation size", split, trial.models.fusion), propose)
+        name = f"an evaluation batch size of {size}"
+        is_kept = size == problem.batch_size or self.passes(name, agrees, split)
+        return size if is_kept else problem.batch_size
+
+    def may_join_batches(self) -> bool:
+        """Return whether one loss may cover the outputs of several forward passes.
+
+        It may not if it also reads what the last one stored, such as the features of a hook.
+        """
+        trial = self.trial
+
+        def agrees() -> bool:
+            with trial.model() as module:
+                expected = trial.outputs(module)
+            with trial.model() as module:
+                inputs = trial.data.train.batch(trial.indices(1))[0]
+                found = trial.outputs(module, lambda: call_model(module, inputs))
+            return are_close(expected[:1], found[:1], REPEAT_TOLERANCE)
+
+        return self.passes("one evaluation loss for several batches", agrees)
+
+
+def _failure(agrees: Callable[[], bool]) -> str | None:
+    """Return why a speed-up fails its trial, or None if it passes."""
+    try:
+        return None if agrees() else "its results differ from plain PyTorch's for this model"
+    except Exception as error:
+        cause = error.__cause__ or error
+        if is_out_of_memory(cause):  # Free memory must not decide how a run rounds.
+            raise
+        return f"it fails for this model ({type(cause).__name__}: {shorten(str(cause), 120)})"
+
+
+def _unusable(name: str, reason: str) -> ValueError:
+    return ValueError(f"evaluator {name} cannot be used: {reason}; use serial or auto")

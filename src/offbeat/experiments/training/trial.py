@@ -1,0 +1,230 @@
+"""Compare ways of computing a model's results with plain PyTorch, on a few minibatches.
+
+The reference is the user's unchanged model with `loss.backward()`. Every comparison uses new
+instances of the model and private random state, so a trial does not affect the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from ...problems import Data, Problem, call_model
+from ...problems.batch import Batch, leaves
+from ...problems.supervised import penalty_of
+from ...tensors.fast_paths import gradients
+from ...tensors.parameters import Layout, trained_parameters
+from ...tensors.vectors import LARGE
+from .determinism import seeded
+from .loading import BatchLoader
+from .models import Models
+from .side_effects import gradient_leaves
+from .validation import minibatch_indices
+
+MINIBATCHES = (0, 1)
+"""The numbers of the minibatches that are tried, which are also their seeds."""
+GRADIENT_TOLERANCE = 0.02
+"""The relative error of a gradient that counts as rounding, which can flip a ReLU or a maximum."""
+OUTPUT_TOLERANCE = 1e-3
+"""The same for outputs, in which such a flip causes no jump."""
+REPEAT_TOLERANCE = 1e-5
+"""The same if the operations are identical."""
+SKETCH_SIZE = 1021
+"""A prime, so that it does not line up with the dimensions of a tensor."""
+
+Sketch = list[Tensor]
+"""A short linear summary of each of several tensors. It takes their place to save memory."""
+
+
+class Findings(NamedTuple):
+    """What a trial found out about a model, whichever backend runs it.
+
+    Args:
+        keeps_state: whether a gradient depends on earlier calls.
+        outside: the shapes of the trainable tensors that the loss uses and the model does not own.
+    """
+
+    keeps_state: bool = False
+    outside: Sequence[tuple[int, ...]] = ()
+
+
+class Trial:
+    """Computes a problem's gradients and outputs near its initial parameters (d,)."""
+
+    def __init__(
+        self, problem: Problem, models: Models, data: Data, layout: Layout, initial: Tensor
+    ) -> None:
+        self.problem, self.models, self.data = problem, models, data
+        self.layout, self.initial = layout, initial
+        self._outside: list[set[Tensor]] = []
+        """For each backward pass, the tensors outside the model that it would train."""
+
+    def parameters(self) -> Generator[Tensor]:
+        """Yield copies of the initial parameters, with noise in place of tensors of zeros.
+
+        A layer of zeros would hide every difference in the layers before it.
+        """
+        generator = torch.Generator().manual_seed(0)
+        for value in self.layout.views(self.initial):
+            if value.any():
+                yield value.clone()
+            else:
+                yield torch.rand(value.shape, generator=generator).mul_(0.1).to(value)
+
+    @contextmanager
+    def model(self, *, plain: bool = True) -> Generator[nn.Module]:
+        """Yield a new instance with the trial's parameters."""
+        module = self.models.make(plain=plain)
+        for parameter, value in zip(_trained(module), self.parameters(), strict=True):
+            parameter.data = value.to(parameter.dtype)
+        yield module
+        if self.initial.nbytes >= LARGE:  # A reference cycle may keep the module alive.
+            for parameter in _trained(module):
+                parameter.data = parameter.new_zeros(()).expand_as(parameter)
+
+    def indices(self, number: int) -> Tensor:
+        return minibatch_indices(self.problem, self.data.train, number * self.problem.batch_size)
+
+    def batch(self, number: int) -> Batch:
+        return BatchLoader(self.data, str(self.initial.device)).read(self.indices(number), seed=0)
+
+    @cached_property
+    def reference(self) -> list[Sketch]:
+        """The gradient of each minibatch in plain PyTorch."""
+        with self.model() as module:
+            return [self._backward(module, number) for number in MINIBATCHES]
+
+    def gradient(self, module: nn.Module, number: int) -> Sketch:
+        """Return the gradient of a minibatch as the serial backend computes it."""
+        with seeded(number, self.initial.device):
+            return sketch(gradients(self._loss(module, number), _trained(module)))
+
+    def outputs(self, module: nn.Module, meanwhile: Callable[[], object] = lambda: None) -> Sketch:
+        """Return the loss and the outputs in eval mode. `meanwhile` runs before the loss."""
+        module.eval()
+        with seeded(0, self.initial.device), torch.no_grad():
+            inputs, targets = next(self.data.test.batches(self.problem.batch_size))
+            outputs = call_model(module, inputs)
+            with seeded(1, self.initial.device):
+                meanwhile()
+            values = [self.problem.loss(outputs, targets), *leaves(outputs)]
+            found = sketch(v for v in values if isinstance(v, Tensor) and v.is_floating_point())
+        module.train()
+        return found
+
+    def agrees(self, found: Sequence[Sketch], tolerance: float = GRADIENT_TOLERANCE) -> bool:
+        """Return whether these gradients of `MINIBATCHES` equal the reference up to rounding."""
+        return all(are_close(*pair, tolerance) for pair in zip(self.reference, found, strict=True))
+
+    def examine(self) -> Findings:
+        """Compare the serial backend with the reference, and explain any difference.
+
+        Raises:
+            ValueError: if no backend would train the model as a plain loop does.
+        """
+        first, _ = self.reference
+        outside = sorted(tuple(tensor.shape) for tensor in self._outside[0] & self._outside[1])
+        try:
+            found = self._in_reverse(self.gradient)
+        except RuntimeError as error:
+            if "use_reentrant" not in str(error):
+                raise
+            raise self._needs_backward("the model") from error
+        if self.agrees(found, REPEAT_TOLERANCE):
+            return Findings(outside=outside)
+        if self.agrees(self._in_reverse(self._backward), REPEAT_TOLERANCE):
+            if not are_close(first, found[0], GRADIENT_TOLERANCE):
+                raise self._needs_backward("the model")
+            return Findings(outside=outside)
+        self._require_equal_instances()
+        return Findings(keeps_state=True, outside=outside)
+
+    def _in_reverse(self, compute: Callable[[nn.Module, int], Sketch]) -> list[Sketch]:
+        """Compute the last minibatch first, which changes the results of a model with state."""
+        with self.model() as module:
+            return [compute(module, number) for number in reversed(MINIBATCHES)][::-1]
+
+    def _require_equal_instances(self) -> None:
+        """Raise ValueError if two instances each repeat their gradient, but not the other's."""
+        with self.model() as one, self.model() as other:
+            a, b, b_again, a_again = (self.gradient(m, 0) for m in (one, other, other, one))
+        repeat = are_close(a, a_again, REPEAT_TOLERANCE) and are_close(b, b_again, REPEAT_TOLERANCE)
+        if repeat and not are_close(a, b, OUTPUT_TOLERANCE):
+            raise ValueError(
+                f"{type(self.problem).__name__}: two models from the factory have different "
+                "gradients at the same parameters; draw fixed layers from the global generator of "
+                "torch, NumPy or random, and use `penalty` instead of a global model in the loss"
+            )
+
+    def _loss(self, module: nn.Module, number: int) -> Tensor:
+        inputs, targets = self.batch(number)
+        loss = self.problem.loss(call_model(module, inputs), targets)
+        penalty = penalty_of(self.problem)
+        return loss if penalty is None else loss + penalty(module)
+
+    def _backward(self, module: nn.Module, number: int) -> Sketch:
+        """Return a plain loop's gradient. Tensors outside the model keep their `grad`."""
+        module.zero_grad()
+        with seeded(number, self.initial.device):
+            loss = self._loss(module, number)
+            in_graph = set(gradient_leaves(loss))
+            outside = {tensor: tensor.grad for tensor in in_graph - set(module.parameters())}
+            try:
+                for tensor in outside:
+                    tensor.grad = None
+                loss.backward()
+            finally:
+                for tensor, grad in outside.items():
+                    tensor.grad = grad
+        self._outside.append(set(outside))
+        for name, parameter in trained_parameters(module):
+            if parameter.grad is not None and parameter not in in_graph:
+                raise self._needs_backward(name)
+        found = sketch(torch.zeros_like(p) if p.grad is None else p.grad for p in _trained(module))
+        module.zero_grad()
+        return found
+
+    def _needs_backward(self, subject: str) -> ValueError:
+        return ValueError(
+            f"{type(self.problem).__name__}: {subject} gets gradients from backward() that "
+            "torch.autograd.grad does not compute, as under reentrant checkpointing; call "
+            "torch.utils.checkpoint.checkpoint with use_reentrant=False"
+        )
+
+
+def sketch(tensors: Iterable[Tensor]) -> Sketch:
+    """Fold each tensor into a short vector, by summing the elements `SKETCH_SIZE` apart."""
+    folded: Sketch = []
+    for tensor in tensors:
+        flat = tensor.detach().to_dense().flatten()
+        whole = len(flat) - len(flat) % SKETCH_SIZE
+        folded.append(torch.cat([flat[:whole].view(-1, SKETCH_SIZE).sum(dim=0), flat[whole:]]))
+    return folded
+
+
+def are_close(expected: Sketch, found: Sketch, tolerance: float) -> bool:
+    """Return whether the relative error is within `tolerance`, and no one tensor is far off.
+
+    Values that are not finite must be so on both sides.
+    """
+    if [part.shape for part in expected] != [part.shape for part in found]:
+        return False
+    rows: list[Tensor] = []
+    for one, other in zip(expected, found, strict=True):
+        wide = one.to(torch.promote_types(one.dtype, torch.float32))
+        error = (wide - other).where(one.isfinite() | other.isfinite(), 0)
+        rows.append(torch.stack([error.norm(), wide.where(one.isfinite(), 0).norm()]))
+    errors, norms = torch.stack(rows).cpu().unbind(dim=1)
+    tolerance = max(tolerance, 16 * torch.finfo(expected[0].dtype).eps)
+    # A small tensor matters too, as Adam rescales it. A tiny one may be nothing but rounding.
+    limits = 10 * tolerance * (norms + 0.01 * norms.norm())
+    return bool(errors.norm() <= tolerance * norms.norm() and (errors <= limits).all())
+
+
+def _trained(module: nn.Module) -> list[nn.Parameter]:
+    return [parameter for _, parameter in trained_parameters(module)]

@@ -1,0 +1,226 @@
+"""A speed-up runs only if it agrees with plain PyTorch, and the seed determines the run."""
+
+import random
+import threading
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import TensorDataset
+
+from offbeat.cli.output import summary_lines
+from offbeat.experiments.training import evaluation_size
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
+from offbeat.experiments.training.gradient_backends import PendingGradient
+from offbeat.experiments.training.trial import Trial, are_close, sketch
+from offbeat.replicas import group_experiments
+from offbeat.tensors import conv_pool
+from offbeat.util.random_state import comparable_random_state
+from offbeat.util.torch_private import without_subclass_overrides
+from tests.support import habits
+from tests.support.habits import assert_agree, convolutional, dense, problem, simulate
+
+NEEDS_KERNELS = pytest.mark.skipif(not conv_pool.LANES, reason="offbeat.tensors._conv_pool")
+
+
+@pytest.mark.parametrize(
+    ("habit", "body", "backend", "note"),
+    [
+        ("features for the loss", convolutional, "pool", "evaluator pool is not used"),
+        ("global skip", convolutional, "pool", "evaluator pool is not used"),
+        ("carried state", convolutional, "pool", "model: a gradient depends on earlier calls"),
+        ("late counter", dense, "vmap", "model: the forward pass changes calls"),
+    ],
+)
+def test_a_backend_that_differs_is_dropped_unless_it_was_asked_for(habit, body, backend, note):
+    own = problem(habit, body)
+    run = simulate(own)
+    assert run.resolved["evaluator"] == "serial"
+    assert [text.startswith(note) for text in run.notes] == [True]
+    assert_agree(run, simulate(own, plain=True))
+    with pytest.raises(ValueError, match=f"evaluator {backend} cannot be used"):
+        simulate(own, evaluator=backend)
+
+
+class Reading(nn.Module):
+    """Reads a convolution's result as TorchScript does, without `__torch_function__`."""
+
+    def __init__(self, read):
+        super().__init__()
+        self.conv, self.read = nn.Conv2d(2, 3, 3), read
+
+    def forward(self, x):
+        maps = self.conv(x)
+        with without_subclass_overrides():
+            extra = self.read(self, maps.detach())
+        return F.max_pool2d(F.relu(maps), 2) + extra
+
+
+@NEEDS_KERNELS
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda layer, maps: F.avg_pool2d((maps > 0).float(), 2),
+        lambda layer, maps: 0 if layer.training else F.avg_pool2d(maps, 2),
+        lambda layer, maps: torch.distributions.Normal(F.avg_pool2d(maps, 2), 1).mean,
+    ],
+    ids=["threshold", "in eval mode", "raises"],
+)
+def test_fusion_that_differs_is_dropped(read):
+    own = problem(body=partial(Reading, read))
+    run = simulate(own)
+    assert not run.fused_conv
+    assert [text.startswith("convolution fusion") for text in run.notes] == [True]
+    assert_agree(run, simulate(own, plain=True))
+
+
+def test_plain_calls_the_model_on_the_main_thread_with_training_batches():
+    calls = set()
+    own = problem(lambda net, x: calls.add((threading.get_ident(), len(x))) or x, convolutional)
+    run = simulate(own, plain=True)
+    assert {thread for thread, _ in calls} == {threading.get_ident()}
+    assert max(size for _, size in calls) == habits.BATCH
+    assert not run.fused_conv
+    assert ("evaluator", "plain PyTorch") in summary_lines(run)
+
+
+@pytest.mark.parametrize(
+    ("habit", "plain", "groups"),
+    [("none", False, 1), ("none", True, 2), ("carried state", False, 2)],
+)
+def test_replicas_need_a_model_without_state(habit, plain, groups):
+    first = replace(simulate(problem(habit), plain=True).experiment, plain=plain)
+    second = replace(first, optimizer=partial(torch.optim.SGD, lr=0.01))
+    assert len(group_experiments([first, second])) == groups
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        lambda net, x: checkpoint(net.middle, x, use_reentrant=True),
+        lambda net, x: checkpoint(net.middle, x.detach().requires_grad_(), use_reentrant=True),
+    ],
+    ids=["later layers", "tied first layer"],
+)
+def test_reentrant_checkpointing_is_refused(habit):
+    with pytest.raises(ValueError, match="use_reentrant=False"):
+        simulate(problem(habit))
+
+
+def test_a_fixed_layer_that_the_seed_does_not_determine_is_refused():
+    generator = torch.Generator().manual_seed(0)
+
+    def factory():
+        net = habits.Net("NumPy layer", dense)
+        net.fixed.normal_(generator=generator)
+        return net
+
+    with pytest.raises(ValueError, match="two models from the factory have different gradients"):
+        simulate(replace(problem(), model_factory=factory))
+
+
+def test_a_trainable_tensor_of_the_loss_gets_a_note_and_no_gradient():
+    shift = torch.zeros(3, requires_grad=True)
+    (note,) = simulate(problem(loss=lambda o, t: F.cross_entropy(o + shift, t)), plain=True).notes
+    assert "trainable tensor of shape (3,)" in note
+    assert shift.grad is None
+
+
+def test_a_loss_that_counts_its_calls_is_not_traced():
+    class Annealed:
+        calls = 0
+
+        def __call__(self, outputs, targets):
+            self.calls += 1
+            return F.cross_entropy(outputs, targets) * (1 + (self.calls > 1000))
+
+    run = simulate(problem(loss=Annealed()))
+    assert run.resolved["evaluator"] == "serial"
+    assert run.notes[0].startswith("model: the loss changes calls")
+
+
+class Langevin(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.add_(torch.randn_like(parameter), alpha=0.01 * np.random.rand())
+        return super().step(closure)
+
+
+def test_the_seed_determines_the_factory_and_the_optimizers_noise_under_every_backend():
+    runs = []
+    for number, name in enumerate(["serial", "vmap", "pool"]):
+        torch.manual_seed(number), np.random.seed(number), random.seed(number)
+        before, optimizer = comparable_random_state(), partial(Langevin, lr=0.1)
+        runs.append(simulate(problem("NumPy layer"), evaluator=name, optimizer=optimizer))
+        assert comparable_random_state() == before
+        assert_agree(runs[-1], runs[0])
+    other = simulate(problem("NumPy layer"), plain=True, seed=1)
+    assert not torch.equal(other.state_dict["fixed"], runs[0].state_dict["fixed"])
+
+
+def test_a_gradient_that_draws_from_numpy_depends_only_on_its_seed():
+    setup = ExperimentSetup(simulate(problem("NumPy noise")).experiment)
+    backend = setup.serial_evaluator()
+    jobs = [PendingGradient(setup.initial, torch.arange(4), seed) for seed in (1, 2, 1)]
+    for job in jobs:
+        backend.answer(job)
+    assert [torch.equal(job.vector, jobs[0].vector) for job in jobs] == [True, False, True]
+
+
+def test_the_tensors_that_a_model_was_loaded_from_are_not_written_to():
+    make = partial(habits.Net, "none", lambda: nn.Sequential(dense(), nn.BatchNorm2d(3)))
+    pretrained = make()
+    before = {name: value.clone() for name, value in pretrained.state_dict().items()}
+
+    def factory():
+        (net := make()).load_state_dict(pretrained.state_dict(), assign=True)
+        return net
+
+    simulate(replace(problem(), model_factory=factory), evaluator="serial")
+    torch.testing.assert_close(dict(pretrained.state_dict()), before, rtol=0, atol=0)
+
+
+def test_a_problem_is_tried_once_until_its_model_changes(monkeypatch):
+    trials, examine = [], Trial.examine
+    monkeypatch.setattr(Trial, "examine", lambda trial: trials.append(1) or examine(trial))
+    own = problem(body=convolutional)
+    assert [simulate(own, seed=seed).resolved["evaluator"] for seed in (0, 1)] == ["pool"] * 2
+    assert len(trials) == 1
+    monkeypatch.setitem(habits.HABITS, "none", habits.global_skip)
+    assert simulate(own).resolved["evaluator"] == "serial"
+
+
+@pytest.mark.parametrize("habit", ["features for the loss", "largest batch", "batch statistics"])
+@pytest.mark.parametrize("data", habits.DATASETS[:2], ids=["Split", "TensorDataset"])
+def test_an_evaluation_equals_a_loop_over_training_batches(habit, data):
+    own = problem(habit, data=data)
+    run, model = simulate(own, evaluator="serial"), own.model().eval()
+    model.load_state_dict(run.state_dict)
+    losses = [own.loss(model(x), y).item() for x, y in own.test.batches(habits.BATCH)]
+    assert run.metrics[-1].loss == pytest.approx(np.mean(losses), rel=1e-6)
+
+
+def test_the_evaluation_size_sees_outputs_in_tuples():
+    class Recurrent(nn.LSTM):
+        def forward(self, x):
+            return super().forward(x)[0][:, -1]
+
+    own = problem(data=TensorDataset(torch.zeros(512, 256, 1), torch.zeros(512).long()))
+    model = Recurrent(1, 64, batch_first=True)
+    assert evaluation_size.proposed_batch_size(own, model, own.test, False) == 128
+
+
+def test_the_comparison_sees_one_element_a_small_tensor_and_nan():
+    large, small = torch.ones(5000), torch.ones(30)
+    expected = sketch([large, small])
+    assert are_close(expected, sketch([large * (1 + 1e-6), small]), 1e-5)
+    assert not are_close(expected, sketch([large, small / 2]), 0.02)
+    for value in 100.0, torch.nan:
+        changed = large.index_fill(0, torch.tensor(1234), value)
+        assert not are_close(expected, sketch([changed, small]), 0.02)
