@@ -4,6 +4,7 @@ import importlib
 import io
 import json
 import pickle
+import random
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -101,6 +102,20 @@ def test_a_setting_read_from_a_file_is_an_edit_but_rounding_and_a_failed_read_ar
     assert "a file that the model reads changed" in check_inputs(saved, [notebook()])[1]
 
 
+def test_recording_leaves_the_generator_and_files_of_a_dataset_alone():
+    class Noisy(list):
+        def __getitem__(self, index):
+            self.file = "open"
+            return torch.full((3,), self.rng.random()), torch.ones(3)
+
+    data = Noisy(range(8))
+    data.rng = random.Random(0)
+    problem = replace(notebook().problem, train=data, validation=data)
+    assert record_inputs([experiment_of(problem)])["parts"][0]["fingerprint"] == []
+    assert data.rng.getstate() == random.Random(0).getstate()
+    assert not hasattr(data, "file")
+
+
 def test_a_record_grows_by_new_values_of_the_same_code():
     def larger(experiment):
         return replace(experiment, problem=replace(experiment.problem, batch_size=8))
@@ -138,7 +153,7 @@ def test_runs_from_before_and_after_an_edit_are_not_averaged_as_seeds(old, new, 
     [ranking] = rankings(runs)
     assert ranking.groups == {"AsyncSGD, version 1": runs[:2], "AsyncSGD, version 2": runs[2:]}
     comparison = offbeat.compare_runs(runs)
-    assert [entry.runs for entry in comparison.entries] == [runs[:2], runs[2:]]
+    assert {entry.label: entry.runs for entry in comparison.entries} == ranking.groups
     assert "changed" in comparison.notes[-1]
     assert "changed" in ranking.notes[-1]
     runs[2].inputs = None  # As in a run of an earlier release.

@@ -129,7 +129,7 @@ def test_corrupt_or_mismatched_model_file_is_named(run: Run, tmp_path: Path):
         load_parameters(tmp_path, run.layout)
 
 
-def test_interrupted_save_leaves_no_run_json_and_no_truncated_file(
+def test_interrupted_save_keeps_the_earlier_run(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     run.save(tmp_path)
@@ -144,10 +144,7 @@ def test_interrupted_save_leaves_no_run_json_and_no_truncated_file(
         with pytest.raises(KeyboardInterrupt):
             run.save(tmp_path)
     assert (tmp_path / "trace.npz").read_bytes() == before
-    assert sorted(p.name for p in tmp_path.iterdir()) == sorted(set(FILES) - {"run.json"})
-    with pytest.raises(ValueError, match=r"has no run\.json"):
-        load_run(tmp_path)
-    run.save(tmp_path)
+    assert sorted(p.name for p in tmp_path.iterdir()) == sorted(FILES)
     assert load_run(tmp_path).metrics == run.metrics
 
 
@@ -163,7 +160,7 @@ def test_a_model_that_does_not_fit_the_disk_is_named(run: Run, tmp_path: Path):
             large.save(tmp_path)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
-    assert {path.name for path in tmp_path.iterdir()} == set(FILES[:3])
+    assert {path.name for path in tmp_path.iterdir()} == set(FILES[:2])
 
 
 @pytest.mark.parametrize("release", ["0.2.0", "current"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -80,7 +80,7 @@ def compare_runs(
     # Settings that a saved comparison varied or tuned may differ too.
     saved_varying = [name for entry in stored.values() for name in entry.varying]
     _require_alike(loaded, [*varying, *saved_varying])
-    groups = _group_by_experiment(loaded)
+    groups, versions = _group_by_experiment(loaded)
     if not edits and not any(is_within("seed", field) for field in varying):
         _require_same_seeds(groups)
     varied_names = [
@@ -91,6 +91,10 @@ def compare_runs(
     entries = [
         _build_entry(group, varied_names, goal, stored.get(Path(group[0].where)))
         for group in groups
+    ]
+    entries = [
+        replace(entry, label=f"{entry.label}, {version}") if version else entry
+        for entry, version in zip(entries, versions, strict=True)
     ]
     entries += without_runs
     minor_differences = [
@@ -174,12 +178,13 @@ def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
         )
 
 
-def _group_by_experiment(loaded: Sequence[_SavedRun]) -> list[list[_SavedRun]]:
-    """Group the runs that differ only in their seed and in the `MINOR_SETTINGS` settings."""
-    runs = [saved.run for saved in loaded]
-    groups = [
-        [loaded[k] for k in group.members] for group in group_runs(runs, ignored=MINOR_SETTINGS)
-    ]
+def _group_by_experiment(loaded: Sequence[_SavedRun]) -> tuple[list[list[_SavedRun]], list[str]]:
+    """Group the runs that differ only in their seed and in the `MINOR_SETTINGS` settings.
+
+    Also return each group's `Group.version`.
+    """
+    found = group_runs([saved.run for saved in loaded], ignored=MINOR_SETTINGS)
+    groups = [[loaded[k] for k in group.members] for group in found]
     for group in groups:
         by_seed: dict[int, Path | str] = {}
         for saved in group:
@@ -187,7 +192,7 @@ def _group_by_experiment(loaded: Sequence[_SavedRun]) -> list[list[_SavedRun]]:
             # Only simulations are deterministic, so real runs may repeat a seed.
             if earlier is not saved.where and saved.run.mode == "simulated":
                 raise ValueError(f"{earlier} and {saved.where} have the same experiment and seed")
-    return groups
+    return groups, [group.version for group in found]
 
 
 def _require_same_seeds(groups: Sequence[Sequence[_SavedRun]]) -> None:

@@ -232,7 +232,7 @@ class PortableDigester(Digester):
 
     def __init__(self) -> None:
         super().__init__()
-        script = getattr(sys.modules["__main__"], "__file__", "notebook")
+        script = getattr(sys.modules["__main__"], "__file__", None) or "notebook"
         self._folders = {os.path.dirname(os.path.abspath(script))}
         """The directories of the user's code. Paths in them are hashed as relative paths."""
 

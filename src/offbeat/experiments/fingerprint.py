@@ -5,9 +5,12 @@ from __future__ import annotations
 import copy
 import logging
 import math
+import random
 import warnings
 from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -24,6 +27,7 @@ MAX_HASHED_BYTES = 16 << 20
 TOLERANCE = 1e-3
 """The relative difference that another processor's rounding may cause."""
 
+_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _log = logging.getLogger(__name__)
 
 
@@ -35,8 +39,9 @@ def fingerprint(problem: Problem) -> list[float]:
         with warnings.catch_warnings(action="ignore"), torch.no_grad():
             with GlobalRandomState(0).active():
                 data = problem.data()
-            numbers = _measure_model(problem, data.train)
-            if not are_close(numbers, _measure_model(problem, data.train)):
+            train = _private_copy(data.train)
+            numbers = _measure_model(problem, train)
+            if not are_close(numbers, _measure_model(problem, train)):
                 return []
             return [*numbers, *map(_checksum, (data.train, data.validation, data.test))]
     except Exception as error:  # The user's code may raise anything; each run reports it.
@@ -52,6 +57,20 @@ def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
         a == b if isinstance(a, int) else math.isclose(a, b, rel_tol=TOLERANCE, abs_tol=1e-7)
         for a, b in zip(one, other, strict=True)
     )
+
+
+def _private_copy(source: Any) -> Any:
+    """Copy a split or dataset, so that reading it opens no file and draws no number in `source`."""
+    if hasattr(source, "__del__"):  # A copy would close the files that both share.
+        return source
+    source = copy.copy(source)
+    attributes: dict[str, Any] = getattr(source, "__dict__", {})
+    for name, value in attributes.items():
+        if name == "dataset":
+            attributes[name] = _private_copy(value)
+        elif isinstance(value, _GENERATORS):
+            attributes[name] = copy.deepcopy(value)
+    return source
 
 
 def _measure_model(problem: Problem, train: Samples) -> list[float]:

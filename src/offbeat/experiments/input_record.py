@@ -11,6 +11,7 @@ import os
 import platform
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext, suppress
 from typing import Any, Literal, TypedDict
 
 import torch
@@ -55,7 +56,11 @@ class _Part(TypedDict):
 
 def record_inputs(experiments: Iterable[Experiment], depth: Depth = "all") -> InputRecord:
     """Return the record of the experiments' inputs."""
-    described = [(part, _describe(name, part, depth)) for name, part in distinct_parts(experiments)]
+    described: list[tuple[Any, _Part | None]] = []
+    for name, part in distinct_parts(experiments):
+        # An object that cannot be inspected must not stop a run that reuses no work.
+        with nullcontext() if depth == "all" else suppress(Exception):
+            described.append((part, _describe(name, part, depth)))
     entries: list[_Part] = []
     for part, entry in described:  # Run the models last, since that may change their variables.
         if entry is not None:

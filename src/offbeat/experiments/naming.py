@@ -47,12 +47,14 @@ class Group:
         members: the indices of the group's runs among the given runs.
         values: the settings that differ between groups with the same problem, as text.
         problem: a key that is equal for groups that are shown together.
+        version: such as "version 2", if other runs have these settings but other code or data.
     """
 
     name: str
     problem: str
     members: list[int]
     values: dict[str, str]
+    version: str = ""
 
 
 def group_runs(
@@ -93,10 +95,11 @@ def group_runs(
         names, values = _name_groups(firsts, shown, base_names, tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
             versions = split_at_edits(runs, members)
-            for number, version in enumerate(versions, 1):
-                edit = {"version": f"v{number}"} if len(versions) > 1 else {}
-                title = _with_mode(f"{name}, version {number}" if edit else name, run.mode)
-                groups.append(Group(title, problem, version, varied | edit))
+            for number, indices in enumerate(versions, 1):
+                version = f"version {number}" if len(versions) > 1 else ""
+                title = _with_mode(f"{name}, {version}" if version else name, run.mode)
+                edited = {"code": version} if version else {}
+                groups.append(Group(title, problem, indices, varied | edited, version))
     return sorted(groups, key=lambda group: group.members[0])
 
 

@@ -205,8 +205,9 @@ def test_resume_is_refused_after_the_training_data_changes(tmp_path):
         if row.samples == 32:
             signal.raise_signal(signal.SIGTERM)
 
-    with interrupted_by_sigterm():
-        run = simulate_experiment(experiment, interrupt, tmp_path, checkpoint=1e3)
+    with interrupted_by_sigterm(), pytest.raises(KeyboardInterrupt) as caught:
+        simulate_experiment(experiment, interrupt, tmp_path, checkpoint=1e3)
+    run = caught.value.run
     assert run.stop == "interrupted"
     assert checkpoints(tmp_path)[-1] == run.metrics[-1].samples > 32
     edited = replace(problem(), train=Split(DATA.inputs + 1, DATA.targets))

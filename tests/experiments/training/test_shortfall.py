@@ -110,7 +110,9 @@ def test_an_interrupted_simulation_does_not_blame_a_later_fault():
                 raise KeyboardInterrupt
 
     late = (Fault(kind="slow", rank=0, at=50, factor=2),)
-    run = simulate(Interrupted(), late, 2, LeastSquares(), seconds=100)
+    with pytest.raises(KeyboardInterrupt) as caught:
+        simulate(Interrupted(), late, 2, LeastSquares(), seconds=100)
+    run = caught.value.run
     assert (run.stop, list(run.notes)) == ("interrupted", [])
 
 
