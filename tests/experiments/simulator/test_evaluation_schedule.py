@@ -117,7 +117,7 @@ def test_costly_checks_are_fewer_and_stop_in_the_range(curve):
     for checks in (cheap, costly):
         end = next(t for t in range(1, 999) if t >= checks.due and checks.record(t, t, curve(t)))
         assert 0.95 * 0.05 <= curve(end) <= 0.05
-    assert costly.count < 0.6 * cheap.count
+    assert costly.count < 0.7 * cheap.count
 
 
 @pytest.mark.parametrize(

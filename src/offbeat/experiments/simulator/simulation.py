@@ -151,7 +151,8 @@ class Simulation(Executor):
         self._next_evaluation = experiment.evaluation_interval
         self._tracker = Tracker(self.setup, on_demand=self._on_demand)
         self._loss_checks = self._make_loss_checks()
-        self.gradients = Gradients(self.setup)
+        with explain_out_of_memory(experiment.evaluator):  # This tries the backend.
+            self.gradients = Gradients(self.setup)
         if self._is_large:
             del self.setup.module  # Free this cached copy of the model.
         prebuilt_nodes = 0 if self._on_demand else cluster.workers + len(self.setup.servers)

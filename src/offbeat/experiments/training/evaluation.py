@@ -29,7 +29,7 @@ from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
 from ..metrics import COLUMNS
 from .determinism import fork_generators, seeded
-from .forward_cost import ForwardCost
+from .forward_cost import ForwardCost, uncompiled
 from .gradient_backends import EvaluationBuffer
 from .models import Models
 from .validation import require_evaluable
@@ -41,6 +41,8 @@ CHECKED_EVALUATIONS = 2
 
 One is not enough: the initial model may give every sample the same loss, which hides wrong weights.
 """
+CHECKED_BATCH_SIZE = 32
+"""The batch size that suffices for those checks."""
 SMALL_ACTIVATION_BYTES = 64 << 20
 """Up to this size, activations may be larger than those of training."""
 _NORM_BLOCK_ELEMENTS = 1 << 18
@@ -61,10 +63,7 @@ class Evaluation:
         notes: list[str],
         batch_size: int | None = None,
     ) -> None:
-        if isinstance(models, nn.Module):  # TRANSITION
-            module, models = models, Models(experiment.problem, experiment.seed, initial.device)
-        else:
-            module = models.make()
+        module = models.make()
         self._models = models
         self._problem = problem = experiment.problem
         self.is_legacy = experiment._evaluations == "legacy"
@@ -110,9 +109,15 @@ class Evaluation:
     def one_time_samples(self) -> int:
         """The most samples that a run needs besides `columns`, for checks and final buffers."""
         sizes = len(self._split), self.train_samples
-        checked = sum(min(size, CHECKED_BATCHES * self._batch_size) for size in sizes)
+        checked = sum(min(size, CHECKED_BATCHES * self._checked_size) for size in sizes)
         optimal = 0 if self._optimum is None else len(self._train)
         return 2 * CHECKED_EVALUATIONS * checked + self.estimation_samples + optimal
+
+    @property
+    def _checked_size(self) -> int:
+        """The batch size at which the metrics are checked for dependence on it."""
+        smaller = min(self._batch_size, max(self._problem.batch_size, CHECKED_BATCH_SIZE))
+        return smaller if self.adapts_to_model else self._batch_size
 
     def exceeds(self, samples: int, work: float) -> bool:
         """Return whether this many samples take more than `work` multiplications."""
@@ -142,7 +147,12 @@ class Evaluation:
         with self._model_with(vector) as module, _eval_mode(module):
             with self._restoring_generators():
                 held_out = evaluate_model(
-                    problem, module, self._split, self._batch_size, notes=new_notes
+                    problem,
+                    module,
+                    self._split,
+                    self._batch_size,
+                    notes=new_notes,
+                    checked_size=self._checked_size,
                 )
             if sample is self._split:  # Do not evaluate it twice.
                 train = self._with_penalty(module, held_out)
@@ -213,7 +223,14 @@ class Evaluation:
         self, module: nn.Module, sample: Samples, notes: list[str] | None = None
     ) -> dict[str, float]:
         size = self._batch_size_for(sample)
-        means = mean_metrics(self._problem, module, sample, size, notes=notes)
+        means = mean_metrics(
+            self._problem,
+            module,
+            sample,
+            size,
+            notes=notes,
+            checked_size=min(size, self._checked_size),
+        )
         return self._with_penalty(module, means)
 
     def _with_penalty(self, module: nn.Module, means: dict[str, float]) -> dict[str, float]:
@@ -259,7 +276,9 @@ class Evaluation:
         self._buffer.load(vector)
         with self._seeded_without_grad():
             if layers := updated_layers(module):
-                with average_statistics(layers):
+                # Averaging would break a compiled graph at every layer.
+                eagerly = uncompiled(module) if self.adapts_to_model else nullcontext()
+                with eagerly, average_statistics(layers):
                     for inputs, _ in self._statistics_batches():
                         call_model(module, inputs)
             yield module

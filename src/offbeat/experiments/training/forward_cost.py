@@ -7,7 +7,7 @@ reproducible.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -25,6 +25,11 @@ READ_WORK = 3e5
 _CONVOLUTIONS = (torch.conv1d, torch.conv2d, torch.conv3d)
 
 
+def uncompiled(module: nn.Module) -> AbstractContextManager[Any]:
+    """Return a context in which `torch.compile` has no effect on the module."""
+    return torch.compiler.set_stance("force_eager") if is_compiled(module) else nullcontext()
+
+
 class ForwardCost(TorchFunctionMode):
     """The cost per sample of a model without fused layers, counted on a batch of `samples`."""
 
@@ -36,11 +41,8 @@ class ForwardCost(TorchFunctionMode):
         """The size of the largest activation, and of all of them."""
         self._count = min(batch_size, len(samples))
         inputs, _ = next(samples.batches(self._count))
-        with ExitStack() as stack:
-            if is_compiled(module):
-                stack.enter_context(torch.compiler.set_stance("force_eager"))
-            with self:
-                call_model(module, inputs)
+        with uncompiled(module), self:
+            call_model(module, inputs)
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
