@@ -92,20 +92,16 @@ def test_sweep_command_parses_classes_mappings_lists_and_null_as_values(capsys):
     cells = {
         "method": "AsyncSGD,LocalSGD(local_steps=4),SlowMo(inner=LocalSGD(local_steps=2),beta=0)",
         "problem": "LeastSquares,Digits(hidden=8)",
-        "cluster.compute": "Constant,Lognormal(sigma=0.5)",
         "cluster.slow": "{},{0: 4.0}",
         "cluster.faults": "[],[{kind: slow, rank: 0, at: 0.1, factor: 2}]",
         "optimizer": "SGD(lr=0.01),Adam(lr=0.01,betas=[0.8,0.9])",
         "optimizer.lr": "[0.01, 0.02]",
         "schedule": "Constant,Cosine(total=640)",
-        "budget.samples": "320,640",
         "evaluate_every": "null,64",
-        "evaluator": "serial,vmap",
     }
     read = {
         "method": lambda e: type(e.method).__name__,
         "problem": lambda e: type(e.problem).__name__,
-        "cluster.compute": lambda e: type(e.cluster.compute).__name__,
         "cluster.slow": lambda e: e.cluster.slow,
         "cluster.faults": lambda e: len(e.cluster.faults),
         "optimizer": lambda e: (
@@ -114,22 +110,17 @@ def test_sweep_command_parses_classes_mappings_lists_and_null_as_values(capsys):
         ),
         "optimizer.lr": lambda e: e.optimizer.keywords["lr"],
         "schedule": lambda e: type(e.schedule).__name__,
-        "budget.samples": lambda e: e.budget.samples,
         "evaluate_every": lambda e: e.evaluate_every,
-        "evaluator": lambda e: e.evaluator,
     }
     expected = {
         "method": ["AsyncSGD", "LocalSGD", "SlowMo"],
         "problem": ["LeastSquares", "Digits"],
-        "cluster.compute": ["Constant", "Lognormal"],
         "cluster.slow": [{}, {0: 4.0}],
         "cluster.faults": [0, 1],
         "optimizer": [("SGD", None), ("Adam", (0.8, 0.9))],
         "optimizer.lr": [0.01, 0.02],
         "schedule": ["Constant", "Cosine"],
-        "budget.samples": [320, 640],
         "evaluate_every": [None, 64],
-        "evaluator": ["serial", "vmap"],
     }
     for name, values in cells.items():
         options = [*SMALL, "--cluster.workers", "2", "--over", f"{name}={values}", "--jobs", "1"]

@@ -132,7 +132,9 @@ class Call:
     cloudpickle would replace their methods with copies that no longer see a notebook's globals.
     """
 
-    def __init__(self, function: Callable[[Any], Any], item: Any, arrays: SharedArrays) -> None:
+    def __init__(
+        self, function: Callable[[Any], Any], item: Any, arrays: SharedArrays | None = None
+    ) -> None:
         self._call = functools.partial(function, item)
         self._arrays = arrays
         self._sent: list[Any] = []
@@ -141,7 +143,8 @@ class Call:
         with pickling_errors():
             found = list(map(weakref.ref, self._dump(io.BytesIO()).tensors))
         # The arrays that were created only for pickling are gone by now.
-        arrays.add([value for reference in found if (value := reference()) is not None])
+        if arrays is not None:
+            arrays.add([value for reference in found if (value := reference()) is not None])
 
     def __call__(self) -> Any:
         return self._call()
@@ -150,7 +153,9 @@ class Call:
         file = io.BytesIO()
         pickler = self._dump(file)
         self._sent = [*(definition.value for definition in pickler.definitions), *pickler.tensors]
-        shared = list(map(self._arrays.reference, pickler.tensors))
+        shared = pickler.tensors
+        if self._arrays is not None:
+            shared = list(map(self._arrays.reference, shared))
         # The worker unpickles this as `partial(execute, request, tensors)`, and calls it.
         return functools.partial, (RemoteCall.execute, file.getvalue(), shared)
 
