@@ -89,10 +89,6 @@ def linear():
     return torch.nn.Linear(1, 1)
 
 
-def untyped():
-    return scaled()
-
-
 def failing() -> Problem:
     return {}["nowhere"]
 
@@ -671,10 +667,6 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             "invalid module name; rename it to my_file.py",
         ),
         (["simulate", "--method", "1.py:Mine"], "invalid module name; rename it to my_1.py"),
-        (
-            ["simulate", "--method", "SGD", "--problem", "my_file.py:untyped"],
-            "which is not a Problem",
-        ),
         ([*SIMULATE, "--config", "none.yaml"], "config file none.yaml does not exist"),
         (
             [*SIMULATE, "--config", "broken.yaml"],

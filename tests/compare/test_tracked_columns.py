@@ -36,5 +36,5 @@ def test_suboptimality_is_minimized_and_plots_on_a_log_scale_even_if_it_reaches_
     )
     result = compare([AllReduceSGD()], experiment, rates=[0.1, 0.5], target="suboptimality")
     assert result.entries[0].runs[0].metrics[-1]["suboptimality"] == 0
-    assert "worker loss" in str(result)
+    assert "worker_loss" in result.summary.own
     assert result.plot(ax=Figure().add_subplot()).get_yscale() == "log"

@@ -84,9 +84,10 @@ class _Point(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         x, noise = self.x, self.problem.noise
         value = self.problem.function(x)
+        needs_gradient = torch.is_grad_enabled() and x.requires_grad
+        if needs_gradient and not getattr(value, "requires_grad", False):
+            raise ValueError("function has no gradient; compute it with PyTorch operations")
         if self.training and noise:
-            if torch.is_grad_enabled() and not getattr(value, "requires_grad", False):
-                raise ValueError("function has no gradient; compute it with PyTorch operations")
             # This term is zero, and its gradient is the noise.
             value = value + ((x - x.detach()) * torch.empty_like(x).normal_(std=noise)).sum()
         return value

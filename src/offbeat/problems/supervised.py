@@ -23,12 +23,20 @@ from offbeat.problems.partition import group_numbers
 from offbeat.problems.problem import Accumulator, Data, Problem
 from offbeat.problems.samples import Samples, Split
 from offbeat.util.errors import user_code_location
-from offbeat.util.fields import OMIT_DEFAULT, OVERRIDABLE, is_overridden, overridable_argument
+from offbeat.util.fields import (
+    OMIT_DEFAULT,
+    OVERRIDABLE,
+    allow_assignment,
+    assigned_attributes,
+    is_overridden,
+    overridable_argument,
+)
 
 Source = Samples | Dataset[Any] | Sequence[Any]
 Penalty = Callable[[nn.Module], Tensor]
 
 
+@allow_assignment
 @dataclass(frozen=True, kw_only=True)
 class Supervised(Problem):
     """Trains any module on a `Dataset`, an `IterableDataset` or a `Split` of tensors.
@@ -119,6 +127,7 @@ class Supervised(Problem):
                 raise ValueError(
                     f"{type(self).__name__} defines {name}(); rename it or omit the argument {name}"
                 )
+        vars(self).update(assigned_attributes(self))
         optimum = overridable_argument(self, "optimum")
         if optimum is not None and not isinstance(optimum, Mapping):
             object.__setattr__(self, "optimum", as_finite_tensor("optimum", optimum))

@@ -1,7 +1,9 @@
 """Markers for the dataclass fields of saved settings, as in `field(metadata=OMIT_DEFAULT)`."""
 
 import dataclasses
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 OMIT_DEFAULT = {"omit_default": True}
 """Leaves a field out of saved configs while it has its default value.
@@ -15,8 +17,30 @@ OVERRIDABLE = OMIT_DEFAULT | {"overridable": True}
 
 
 def is_overridden(value: Any, field: dataclasses.Field[Any]) -> bool:
-    """Return whether a subclass's method, property or constant hides an `OVERRIDABLE` field."""
-    return "overridable" in field.metadata and getattr(type(value), field.name) is not None
+    """Return whether a subclass's own attribute or method hides an `OVERRIDABLE` field."""
+    if "overridable" not in field.metadata:
+        return False
+    return field.name in assigned_attributes(value) or getattr(type(value), field.name) is not None
+
+
+def allow_assignment(cls: type[T]) -> type[T]:
+    """Let plain subclasses of a frozen dataclass assign to the names of `OVERRIDABLE` fields."""
+    frozen_setattr: Any = cls.__setattr__
+
+    def assign(self: Any, name: str, value: Any) -> None:
+        field = self.__dataclass_fields__.get(name)
+        if type(self) is cls or field is None or "overridable" not in field.metadata:
+            frozen_setattr(self, name, value)
+        else:
+            vars(self).update({name: value, "_assigned": assigned_attributes(self) | {name: value}})
+
+    cls.__setattr__ = assign
+    return cls
+
+
+def assigned_attributes(value: Any) -> dict[str, Any]:
+    """Return the attributes that were set through `allow_assignment`."""
+    return vars(value).get("_assigned", {})
 
 
 def overridable_argument(value: Any, name: str) -> Any:
