@@ -203,7 +203,10 @@ def _parse_settings(parsed: argparse.Namespace) -> Settings:
             "peer's step; call offbeat.distribute() in the script"
         )
     if not runs_in_script(method):
-        raise UsageError(f"{type(method).__name__} cannot run in a script; use `offbeat run`")
+        option = " with stop_outdated" if method.restarts_gradients else ""
+        raise UsageError(
+            f"{type(method).__name__}{option} cannot run in a script; use `offbeat run`"
+        )
     names = ("all_reduce", "seed", "timeout", "patience", "ranks_per_worker", "offload_outer")
     values = {name: getattr(parsed, name) for name in names}
     options = {name: value for name, value in values.items() if value is not None}
