@@ -11,10 +11,12 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ..problems.batch import Batch, call_model
+from ..problems.supervised import Penalty
 from ..tensors.mixed_precision import cast_nested
 
 CHECK_TOLERANCE = 5e-3
@@ -107,15 +109,22 @@ class BatchLoss(nn.Module):
     """The loss of a batch as a function of named parameters, in a given dtype. Call `at`."""
 
     def __init__(
-        self, model: nn.Module, loss: Callable[[Any, Any], Tensor], batch: Batch, dtype: torch.dtype
+        self,
+        model: nn.Module,
+        loss: Callable[[Any, Any], Tensor],
+        batch: Batch,
+        dtype: torch.dtype,
+        penalty: Penalty | None = None,
     ) -> None:
         super().__init__()
         self.model, self.loss, self.dtype = model, loss, dtype
+        self.penalty = penalty
         self.mode = _DtypePromotion(dtype)
         self.batch = cast_nested(batch, torch.float32, dtype)
 
     def forward(self) -> Tensor:
-        return self.loss(call_model(self.model, self.batch[0]), self.batch[1]).sum()
+        loss = self.loss(call_model(self.model, self.batch[0]), self.batch[1]).sum()
+        return loss if self.penalty is None else loss + self.penalty(self.model)
 
     def at(self, parameters: dict[str, Tensor]) -> Tensor:
         """Return the loss with these parameters, leaving the model unchanged."""
@@ -126,12 +135,17 @@ class BatchLoss(nn.Module):
             return torch.func.functional_call(self, model_tensors | overrides)
 
 
-class ElementaryWeightNorm(TorchFunctionMode):
-    """Replaces PyTorch's fused weight norm, whose second derivative treats the norm as constant."""
+class TwiceDifferentiable(TorchFunctionMode):
+    """Replaces operators whose second derivative is wrong or missing.
+
+    That of fused weight norm treats the norm as constant, and max pooling on MPS has none.
+    """
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(func, "__name__", None) == "_weight_norm":
             func = _weight_norm
+        elif func is F.max_pool2d and not args[0].is_cpu:
+            return F.max_pool2d_with_indices(*args, **(kwargs or {}))[0]
         return func(*args, **(kwargs or {}))
 
 

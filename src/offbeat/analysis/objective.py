@@ -15,6 +15,7 @@ import warnings
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -24,13 +25,16 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from ..experiments.training.determinism import fork_generators
 from ..problems.batch import Batch, as_batch, call_model, to_device
 from ..problems.means import BatchMean, batch_dependence, batch_mean, combine, sample_count
+from ..problems.supervised import Penalty
+from ..util.devices import is_out_of_memory
 from ..util.patches import replace
 from .differences import (
     CHECK_TOLERANCE,
     BatchLoss,
-    ElementaryWeightNorm,
+    TwiceDifferentiable,
     difference_product,
     first_samples,
     hessian_error,
@@ -39,6 +43,17 @@ from .differences import (
 LossFunction = Callable[[Any, Any], Tensor]
 Batches = Iterable[Any]
 Array = NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Penalized:
+    """A loss function, to whose mean an `Objective` adds `penalty(model)`."""
+
+    loss: LossFunction
+    penalty: Penalty
+
+    def __call__(self, outputs: Any, targets: Any) -> Tensor:
+        return self.loss(outputs, targets)
 
 
 class NotFinite(ValueError):
@@ -86,6 +101,9 @@ class Objective:
     """
 
     def __init__(self, model: nn.Module, loss_function: LossFunction, batches: Batches) -> None:
+        self._penalty: Penalty | None = None
+        if isinstance(loss_function, Penalized):
+            loss_function, self._penalty = loss_function.loss, loss_function.penalty
         self.model, self.loss_function = model, loss_function
         self.parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
         if not self.parameters:
@@ -98,7 +116,7 @@ class Objective:
         self.center = torch.cat([p.detach().reshape(-1) for p in self.parameters.values()])
         self.size = self.center.numel()
         self.batches = [as_batch(batch) for batch in batches]
-        self._seed, self._gpus = torch.initial_seed(), _gpu_indices(model)
+        self._seed, self._accelerators = torch.initial_seed(), accelerators_of(model)
         self._is_hessian_checked = False
         self._failed_op: str | None = None
         """The name of an operator found to have no second derivative, or None."""
@@ -135,9 +153,13 @@ class Objective:
         for index, batch in enumerate(self.batches):
             inputs, targets = to_device(batch, str(point.device))
             # Seed each batch, so that a model that samples draws the same numbers at every point.
-            with _fork_rng_with_seed(self._seed + 1 + index, self._gpus):
+            with seeded_generators(self._seed + 1 + index, self._accelerators):
                 outputs = call_model(self.model, inputs)
                 mean = batch_mean(self.loss_function, outputs, targets, sample_count(batch))
+                if mean is not None and self._penalty is not None:
+                    mean = BatchMean(
+                        mean.value + self._penalty(self.model), mean.weight, mean.count
+                    )
             if mean is None or not mean.weight:
                 continue
             if mean.value.numel() != 1:
@@ -168,12 +190,14 @@ class Objective:
         if self._failed_op is None:
             if (product := self._autograd_product(vector)) is not None:
                 return product
+            product = self._difference_product(vector)  # Warn only if this succeeds.
             warnings.warn(
                 f"PyTorch cannot differentiate {self._failed_op}, so the Hessian is computed from "
                 "finite differences of the gradient in float64",
                 FiniteDifferenceWarning,
                 stacklevel=2,
             )
+            return product
         return self._difference_product(vector)
 
     def _difference_product(self, vector: Tensor) -> Tensor:
@@ -183,7 +207,9 @@ class Objective:
         total = torch.zeros_like(self.center)
         for index, weight in weights.items():
             batch = to_device(self.batches[index], str(self.center.device))
-            batch_loss = BatchLoss(self.model, self.loss_function, batch, torch.float64)
+            batch_loss = BatchLoss(
+                self.model, self.loss_function, batch, torch.float64, self._penalty
+            )
             loss = partial(self._seeded_loss, batch_loss, self._seed + 1 + index)
             product = difference_product(loss, self.center, vector)
             if product is None or batch_loss.mode.has_rounded:
@@ -198,22 +224,22 @@ class Objective:
         return total
 
     def _seeded_loss(self, batch_loss: BatchLoss, seed: int, point: Tensor) -> Tensor:
-        with _fork_rng_with_seed(seed, self._gpus):
+        with seeded_generators(seed, self._accelerators):
             return batch_loss.at(self.views(point))
 
     def _autograd_product(self, vector: Tensor) -> Tensor | None:
         """Return the Hessian-vector product, or None if autograd has no second derivative."""
         total_weight, product = 0.0, torch.zeros_like(self.center)
         # Avoid fused attention and weight norm, whose second derivatives are missing or wrong.
-        with sdpa_kernel(SDPBackend.MATH), ElementaryWeightNorm():
+        with sdpa_kernel(SDPBackend.MATH), TwiceDifferentiable():
             for loss, weight in self.batch_losses(self.center):
                 slope = self.differentiate(loss, create_graph=True) @ vector
                 try:
                     if slope.requires_grad:
                         product.add_(self.differentiate(slope), alpha=weight)
-                except torch.OutOfMemoryError:
-                    raise
                 except RuntimeError as error:
+                    if is_out_of_memory(error):
+                        raise
                     first_line = str(error).partition("\n")[0]
                     match = re.search(r"derivative for '?([\w:]+)", first_line)
                     self._failed_op = match[1] if match else f"the gradient ({first_line})"
@@ -255,9 +281,9 @@ class Objective:
         with (
             suppress(RuntimeError, TypeError, ValueError, IndexError),
             sdpa_kernel(SDPBackend.MATH),
-            ElementaryWeightNorm(),
+            TwiceDifferentiable(),
         ):
-            batch_loss = BatchLoss(self.model, self.loss_function, batch, dtype)
+            batch_loss = BatchLoss(self.model, self.loss_function, batch, dtype, self._penalty)
             loss = partial(self._seeded_loss, batch_loss, self._seed)
             return hessian_error(loss, self.center.to(dtype))
         return None
@@ -289,7 +315,7 @@ def objective(
             stack.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, value)
 
-        stack.enter_context(_fork_rng_with_seed(seed, _gpu_indices(model)))
+        stack.enter_context(seeded_generators(seed, accelerators_of(model)))
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.enable_grad())
         for parameter in model.parameters():
@@ -306,16 +332,21 @@ def objective(
         yield Objective(model, loss_function, batches)
 
 
-def _gpu_indices(model: nn.Module) -> list[int]:
-    return sorted({p.get_device() for p in model.parameters() if p.is_cuda})
+def accelerators_of(model: nn.Module) -> set[torch.device]:
+    return {parameter.device for parameter in model.parameters() if not parameter.is_cpu}
 
 
 @contextmanager
-def _fork_rng_with_seed(seed: int, gpus: list[int]) -> Generator[None]:
-    with torch.random.fork_rng(devices=gpus):
+def seeded_generators(seed: int, accelerators: Iterable[torch.device]) -> Generator[None]:
+    """Seed the generators of the CPU and of these devices, and restore them afterwards."""
+    with torch.random.fork_rng(devices=[]), ExitStack() as stack:
         torch.default_generator.manual_seed(seed)
-        for k in gpus:
-            torch.cuda.default_generators[k].manual_seed(seed)
+        for device in accelerators:
+            stack.enter_context(fork_generators(device))
+            if device.type == "cuda":
+                torch.cuda.default_generators[device.index].manual_seed(seed)
+            else:
+                torch.get_device_module(device).manual_seed(seed)
         yield
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+import warnings
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Any, Literal, TypeVar, get_args
 
@@ -17,17 +18,30 @@ from ..experiments.training.models import Models
 from ..experiments.training.thread_checks import saved_sizes
 from ..problems.batch import Batch
 from ..problems.datasets import DatasetSplit
-from ..problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
+from ..problems.evaluation import MAX_BATCH, evaluation_batch_size
 from ..problems.means import CHECKED_BATCHES, batch_dependence
 from ..problems.problem import Problem
 from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
+from ..problems.supervised import penalty_of
 from ..tensors.mixed_precision import cast_nested
+from ..util.devices import is_out_of_memory, require_cpu_as_default
 from .ball import BallSharpness, ball_sharpness
 from .coordinates import sensitivity
 from .hessian import Estimate, SpectralDensity, hessian_eigenvalues, hessian_trace, spectral_density
 from .noise import GradientNoise, gradient_noise_scale
-from .objective import Array, NotFinite, collect_warnings, require_at_least, require_positive
+from .objective import (
+    Array,
+    LossFunction,
+    NotFinite,
+    Penalized,
+    accelerators_of,
+    collect_warnings,
+    require_at_least,
+    require_positive,
+    seeded_generators,
+)
+from .recorded_loss import ChangedProblemWarning, describe_change, mean_loss
 from .slices import LossPath, LossSlice, loss_path, loss_slice
 
 T = TypeVar("T")
@@ -138,7 +152,9 @@ def analyze(
 
     A measure that needs a missing package, or a derivative that the model lacks, is skipped and
     explained in `notes`, which also hold the measures' warnings. `progress` receives the name of
-    each measure before it starts.
+    each measure before it starts. A measure that fails on an accelerator is computed on the CPU.
+
+    Warns if the model no longer has its recorded loss, because the code or data has changed.
 
     Raises:
         ValueError: if the run diverged, or its parameters no longer fit its problem's model.
@@ -146,12 +162,15 @@ def analyze(
     settings = settings or Settings()
     problem, seed = run.experiment.problem, settings.seed
     model, samples, batch_size = load_model_and_samples(run, settings)
-    with torch.no_grad(), GlobalRandomState(seed).active():
-        loss = mean_metrics(problem, model, samples, batch_size)["loss"]
+    notes: list[str] = []
+    if change := describe_change(run, model, settings.device):
+        notes.append(change)
+        warnings.warn(change, ChangedProblemWarning, stacklevel=2)
+    loss = mean_loss(problem, model, samples, batch_size, seed, train=settings.split == "train")
     if not math.isfinite(loss):
         raise NotFinite(f"the loss is {loss}; a diverged model cannot be analyzed")
     batches = seeded_batches(samples, batch_size, seed)
-    notes: list[str] = []
+    loss_function = loss_function_of(problem, settings.split)
 
     def measure(name: Measure, function: Callable[..., T], **options: Any) -> T | None:
         """Compute a measure. Return None if it was not requested or it fails."""
@@ -161,11 +180,23 @@ def analyze(
             progress(name)
         data = batches
         if name == "noise":  # The noise scale needs many small batches.
+            if len(samples) == 1:  # As for a problem without data.
+                notes.append("skipped noise: it needs at least two samples")
+                return None
             data = seeded_batches(
                 samples, min(batch_size, math.ceil(len(samples) / NOISE_BATCHES)), seed
             )
         try:
-            return function(model, problem.loss, _to_float32(model, data), **options)
+            try:
+                return function(model, loss_function, _to_float32(model, data), **options)
+            except (RuntimeError, TypeError) as error:  # MPS raises TypeError for float64.
+                if torch.device(settings.device).type == "cpu" or is_out_of_memory(error):
+                    raise
+                reason = str(error).partition("\n")[0]
+            on_cpu, _, _ = load_model_and_samples(run, replace(settings, device="cpu"))
+            result = function(on_cpu, loss_function, _to_float32(on_cpu, data), **options)
+            notes.append(f"computed {name} on the CPU, as it failed on {settings.device}: {reason}")
+            return result
         except (RuntimeError, NotFinite) as error:
             notes.append(f"skipped {name}: {' '.join(str(error).split())}")
             return None
@@ -195,11 +226,19 @@ def path_between(first: Run, second: Run, settings: Settings | None = None) -> L
     settings = settings or Settings()
     model, samples, batch_size = load_model_and_samples(first, settings)
     batches = _to_float32(model, seeded_batches(samples, batch_size, settings.seed))
-    return loss_path(model, first.experiment.problem.loss, batches, second.state_dict)
+    loss_function = loss_function_of(first.experiment.problem, settings.split)
+    return loss_path(model, loss_function, batches, second.state_dict)
+
+
+def loss_function_of(problem: Problem, split: SplitName = "train") -> LossFunction:
+    """Return the loss to measure. On the training split, it includes the problem's penalty."""
+    penalty = penalty_of(problem) if split == "train" else None
+    return problem.loss if penalty is None else Penalized(problem.loss, penalty)
 
 
 def load_model_and_samples(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
     """Return the final model, a shuffled sample of the data and the batch size."""
+    require_cpu_as_default()
     problem = run.experiment.problem
     with GlobalRandomState(settings.seed).active():
         model = Models(problem, run.experiment.seed, torch.device(settings.device)).make()
@@ -217,7 +256,9 @@ def load_model_and_samples(run: Run, settings: Settings) -> tuple[nn.Module, Sam
         if not samples.sequential:
             samples = samples.take(torch.randperm(len(samples)))
         samples = samples.to(settings.device)
-        return model, samples, settings.batch_size or _default_batch_size(problem, model, samples)
+        with seeded_generators(settings.seed, accelerators_of(model)):
+            size = settings.batch_size or _default_batch_size(problem, model, samples)
+        return model, samples, size
 
 
 def _default_batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
@@ -275,7 +316,7 @@ def sharpness(run: Run) -> dict[str, float]:
     model, samples, batch_size = load_model_and_samples(run, settings)
     arguments = (
         model,
-        run.experiment.problem.loss,
+        loss_function_of(run.experiment.problem),
         seeded_batches(samples, batch_size, settings.seed),
     )
     with collect_warnings(analysis.notes):

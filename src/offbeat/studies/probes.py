@@ -15,7 +15,14 @@ from torch import Tensor, nn
 
 from ..analysis.coordinates import sensitivity
 from ..analysis.objective import objective
-from ..analysis.runs import Settings, analyze, load_model_and_samples, seeded_batches, sharpness
+from ..analysis.runs import (
+    Settings,
+    analyze,
+    load_model_and_samples,
+    loss_function_of,
+    seeded_batches,
+    sharpness,
+)
 from ..experiments.runs import Run
 from ..topology import noise
 from ..topology.spectra import contraction
@@ -54,7 +61,7 @@ def layer_sensitivity(run: Run) -> dict[str, float]:
     """
     model, samples, batch_size = load_model_and_samples(run, Settings())
     batches = seeded_batches(samples, batch_size, 0)
-    by_layer = sensitivity(model, run.experiment.problem.loss, batches, by="layer")
+    by_layer = sensitivity(model, loss_function_of(run.experiment.problem), batches, by="layer")
     weights = [by_layer[n] for n, p in model.named_parameters() if p.ndim > 1 and n in by_layer]
     first, last = (weights[0], weights[-1]) if weights else (math.nan, math.nan)
     return {"first": first, "last": last, "largest": max(by_layer.values())}
@@ -73,7 +80,7 @@ def stale_error(run: Run, delay: int) -> dict[str, float]:
     )
     batches = seeded_batches(samples, size, 0)
     cosines: list[Tensor] = []
-    with objective(model, problem.loss, batches[:1]) as loss_at:
+    with objective(model, loss_function_of(problem), batches[:1]) as loss_at:
 
         def gradient(x: Tensor, index: int) -> Tensor:
             loss_at.batches = [batches[index % len(batches)]]

@@ -107,8 +107,10 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
                 bar(len(results.analyses) / len(runs), measure)
 
         for name, run in runs.items():
+            changes: list[str] = []
             try:
-                result = results.analyses[name] = analysis.analyze(run, settings, show_progress)
+                with collect_warnings(changes):
+                    result = results.analyses[name] = analysis.analyze(run, settings, show_progress)
                 problem = problem_key(run)
                 same_problem = first_by_problem.setdefault(problem, name)
                 same_seed = first_by_seed.setdefault((problem, run.description.seed), name)
@@ -121,7 +123,9 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
                 reason = usage_error(error)
                 results.notes.append(f"cannot analyze {results.directories[name]}: {reason}")
                 continue
-            results.notes += [note for note in result.notes if note not in results.notes]
+            finally:
+                results.notes += [f"{results.directories[name]}: {change}" for change in changes]
+            results.notes += [note for note in result.notes if note not in results.notes + changes]
             if run.error:
                 results.notes.append(f"{name} ended with an error: {one_line(run.error)}")
     if len(first_by_problem) > 1:

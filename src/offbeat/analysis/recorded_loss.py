@@ -1,0 +1,109 @@
+"""Detect that a run's code or data has changed, by evaluating its final model again."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from statistics import fmean, stdev
+
+import torch
+from torch import nn
+
+from ..experiments.runs import Run
+from ..experiments.training.evaluation import training_sample
+from ..problems.evaluation import SeparateBatches, evaluation_batch_size, mean_metrics
+from ..problems.problem import Problem
+from ..problems.samples import Samples, Split
+from ..problems.seeding import GlobalRandomState
+from ..problems.supervised import penalty_of
+from .objective import AnalysisWarning, accelerators_of, seeded_generators
+
+TOLERANCE = 1e-3
+"""The relative change of a loss that counts as rounding."""
+COARSE_TOLERANCE = 3e-2
+"""The same for 16-bit models, and for accelerators, which may round their operands as much."""
+DRAWS = 8
+"""The evaluations that measure how much a random loss varies."""
+DEVIATIONS = 8
+"""The standard deviations by which a random loss may differ from their mean."""
+
+
+class ChangedProblemWarning(AnalysisWarning):
+    """A run's final model no longer has the loss that the run recorded."""
+
+
+def mean_loss(
+    problem: Problem, model: nn.Module, samples: Samples, size: int | None, seed: int, train: bool
+) -> float:
+    """Return the loss in batches of `size`, with the problem's penalty if `train` is set."""
+    with (
+        torch.no_grad(),
+        seeded_generators(seed, accelerators_of(model)),
+        GlobalRandomState(seed).active(),
+    ):
+        size = size or evaluation_batch_size(problem, model, samples)
+        loss = mean_metrics(problem, model, samples, size)["loss"]
+        penalty = penalty_of(problem) if train else None
+        return loss if penalty is None else loss + float(penalty(model))
+
+
+def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
+    """Return a warning if the run's final `model`, in eval mode, misses a recorded loss."""
+    if run.error or not run.metrics:  # A failed run may not have evaluated its last model.
+        return None
+    experiment, data = run.experiment, run.experiment.problem.data()
+    is_on_cpu = all(torch.device(each).type == "cpu" for each in (device, experiment.device))
+    is_precise = is_on_cpu and all(parameter.itemsize >= 4 for parameter in model.parameters())
+    tolerance = TOLERANCE if is_precise else COARSE_TOLERANCE
+    for column, name, samples in (
+        ("loss", experiment.evaluate_on, getattr(data, experiment.evaluate_on)),
+        ("train_loss", "training", training_sample(experiment, data)),
+    ):
+        initial, recorded = run.metrics[0][column], run.metrics[-1][column]
+        if not samples or not math.isfinite(recorded):
+            continue
+        # A loss near zero is mostly rounding, so the initial loss gives a smallest scale.
+        allowed = tolerance * max(abs(recorded), 1e-3 * abs(initial))
+        evaluate = partial(mean_loss, experiment.problem, model, train=column == "train_loss")
+        misses: list[str] = []
+        for batching in _batchings(samples.to(device), experiment.problem.batch_size):
+            try:
+                found = _differing_loss(partial(evaluate, *batching), recorded, allowed)
+            except (IndexError, RuntimeError, ValueError) as error:
+                reason = str(error).partition("\n")[0]
+                misses.append(f"cannot check whether the run's {name} loss has changed: {reason}")
+                continue
+            if found is None:
+                break
+            misses.append(
+                f"the code or data has changed since the run: its final model now has {name} loss "
+                f"{found:.5g}, but it recorded {recorded:.5g}; restore them, or train again"
+            )
+        else:
+            return misses[0]
+    return None
+
+
+def _batchings(samples: Samples, size: int) -> list[tuple[Samples, int | None]]:
+    """Return the ways in which a run may have evaluated these samples. Their losses may differ."""
+    if not isinstance(samples, Split):
+        return [(samples, size)]
+    separate = SeparateBatches(samples.inputs, samples.targets)
+    return [(samples, size), (samples, None), (separate, size)]
+
+
+def _differing_loss(
+    evaluate: Callable[[int], float], recorded: float, allowed: float
+) -> float | None:
+    """Return the mean of `evaluate(seed)`, or None if rounding or chance explains `recorded`."""
+    losses: list[float] = []
+    for seed in range(DRAWS):
+        loss = evaluate(seed)
+        if abs(loss - recorded) <= allowed:
+            return None
+        if not math.isfinite(loss) or losses == [loss]:  # The loss is not random.
+            return loss
+        losses.append(loss)
+    mean = fmean(losses)
+    return mean if abs(mean - recorded) > allowed + DEVIATIONS * stdev(losses) else None
