@@ -1,6 +1,7 @@
 """`offbeat doctor`."""
 
 import tomllib
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -53,6 +54,8 @@ def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
     assert "local updates ok, 1 of 1 methods match faulty FAILED, 0 of 1 methods match" in output
     assert output.endswith("Paste this output into a bug report.")
     assert "jobs untested" in output
+    assert "thread kernels ok" in output
+    assert "typical models" not in output
     assert "Unrepeatable: the parameters on cpu differ from the CPU's by" in output
 
 
@@ -72,6 +75,14 @@ def test_doctor_reports_its_launch_and_distribute_checks_and_rejects_a_single_ra
     assert "launch ok, DeMo distribute FAILED, DeMo: training hangs" in output
     assert main(["doctor", "--ranks", "1"]) == 2
     assert "--ranks is 1; it must be 0 or at least 2" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("without_optional_libraries")
+def test_doctor_finds_thread_kernels_without_effect(monkeypatch, capsys):
+    monkeypatch.setattr("offbeat.cli.commands.doctor.METHODS", {})
+    monkeypatch.setattr("offbeat.cli.commands.doctor.thread_kernels", nullcontext)
+    assert main(["doctor"]) == 1
+    assert "FAILED, dropout ignores the thread's generator" in capsys.readouterr().out
 
 
 def test_ranks_that_share_a_gpu_use_gloo(monkeypatch):

@@ -4,8 +4,7 @@ Each `TORCH.declare(owner, *names)` returns one `PrivateName` per name. Other mo
 attribute through it, as in `SCALE.of(scaler)`. `_find` does the same for module attributes.
 
 Where one is missing, a fast path is skipped, or the feature that needs it raises `MissingName`.
-Not listed are `Tensor._version`, the `torch._foreach` operators, and the dispatcher calls of
-`experiments.training.thread_kernels`, which has its own fallback.
+Not listed are `Tensor._version` and the `torch._foreach` operators.
 """
 
 from __future__ import annotations
@@ -76,6 +75,14 @@ GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
 (NODE_OUTPUTS,) = TORCH.declare("torch.autograd.graph:Node", "_input_metadata")
 (LOADER_ITERATOR,) = TORCH.declare("torch.utils.data.dataloader", "_BaseDataLoaderIter")
 (_ENGINE,) = TORCH.declare("torch.autograd:Variable", "_execution_engine")
+DISPATCHER_NAMES = [
+    *TORCH.declare("torch._C", "DispatchKey", "DispatchKeySet", "_parse_dispatch_key"),
+    *TORCH.declare("torch._C", "_IncludeDispatchKeyGuard", "_ExcludeDispatchKeyGuard"),
+    *TORCH.declare("torch._C", "_jit_get_all_schemas", "_dispatch_has_kernel"),
+    *TORCH.declare("torch._C", "_current_graph_task_id"),
+    *TORCH.declare("torch._ops:OpOverload", "has_kernel_for_dispatch_key"),
+]
+"""The names that `experiments.training.thread_kernels` needs."""
 
 
 def _find(path: str, fallback: Any = ...) -> Any:

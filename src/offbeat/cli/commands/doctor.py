@@ -1,7 +1,7 @@
 """`offbeat doctor`: check this installation, and print a summary to paste into a bug report.
 
-It checks that libraries still have the private names that offbeat uses, that every method gives the
-CPU's result on the device, and, with several ranks, that short training jobs finish.
+It checks that libraries still have the private names that offbeat uses, that typical models and
+every method give the CPU's result on the device, and that short jobs with several ranks finish.
 """
 
 from __future__ import annotations
@@ -11,16 +11,20 @@ import importlib.util
 import platform
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from importlib import metadata
 
 import torch
 from torch.cuda.nccl import version as nccl_version
 
+from ...experiments.training.thread_kernels import kernels_available, thread_kernels
 from ...experiments.training.validation import require_device
 from ...methods import METHODS
 from ...testing import check_device
 from ...testing.jobs import JOB_METHODS, backend_for, check_job
+from ...testing.own_models import OWN_MODELS, check_own_model
+from ...util.progress import progress_bar
 from ...util.torch_private import TORCH
 from ...util.version import __version__
 from ..errors import UsageError, one_line, usage_errors
@@ -65,7 +69,8 @@ def doctor(options: Sequence[str]) -> int:
     if ranks is None:
         ranks = 0 if device.type == "cpu" else min(4, max(2, torch.accelerator.device_count()))
     # Use `&` instead of `and`, so that every check runs.
-    passes = _check_private_names() & _check_methods(parsed.device)
+    passes = device.type == "cpu" or _check_own_models(parsed.device)
+    passes &= _check_private_names() & _check_thread_kernels() & _check_methods(parsed.device)
     if ranks and sys.platform == "linux":
         passes &= _check_jobs(device.type, ranks)
     elif sys.platform == "linux":
@@ -82,12 +87,62 @@ def report(name: str, text: str) -> None:
     print(f"{name:<18}{text}", flush=True)
 
 
+def _in_progress(label: str, names: Sequence[str]) -> Generator[str]:
+    """Yield the names, and show the current one in a progress bar."""
+    with progress_bar(label, transient=True) as bar:
+        for done, name in enumerate(names):
+            if bar:
+                bar(done / len(names), name)
+            yield name
+
+
+@contextmanager
+def _time_limit() -> Generator[None]:
+    faulthandler.dump_traceback_later(TIMEOUT, exit=True, file=2)
+    try:
+        yield
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
+def _check_own_models(device: str) -> bool:
+    print(f"\nSimulating typical models on {device} and comparing with the CPU:", flush=True)
+    passes = True
+    for name, factory in OWN_MODELS.items():
+        try:
+            with _time_limit():
+                report(name, f"ok, {check_own_model(factory, device)}")
+        except Exception as error:
+            report(name, f"FAILED, {one_line(error)}")
+            passes = False
+    print()
+    return passes
+
+
+def _check_thread_kernels() -> bool:
+    """Check that dropout draws the same mask from a thread's generator as from the global one."""
+    if not kernels_available():
+        report("thread kernels", "unavailable, so models with dropout run on one thread")
+        return True
+    generator = torch.default_generator.clone_state()
+    try:
+        expected = torch.dropout(torch.ones(64), 0.5, train=True)
+        with thread_kernels(generator):
+            mask = torch.dropout(torch.ones(64), 0.5, train=True)
+        failure = None if torch.equal(mask, expected) else "dropout ignores the thread's generator"
+    except (RuntimeError, TypeError) as error:
+        failure = one_line(error)
+    report("thread kernels", f"FAILED, {failure}" if failure else "ok")
+    return not failure
+
+
 def _check_private_names() -> bool:
     missing = [str(name.error()) for name in TORCH.missing()]
-    for package, module in PRIVATE_NAMES.items() if sys.platform == "linux" else ():
+    packages = list(PRIVATE_NAMES) if sys.platform == "linux" else []
+    for package in _in_progress("private names", packages):
         if importlib.util.find_spec(package) is not None:
             try:
-                importlib.import_module(module).LIBRARY.require_all()
+                importlib.import_module(PRIVATE_NAMES[package]).LIBRARY.require_all()
             except ImportError as error:
                 missing.append(one_line(error))
     report("private names", "FAILED" if missing else "ok")
@@ -103,7 +158,8 @@ def _check_methods(device: str) -> bool:
         families[method.family].append(name)
     passes = True
     for family, names in families.items():
-        failures = [f"{name}: {text}" for name in names if (text := _method_error(name, device))]
+        errors = {name: _method_error(name, device) for name in _in_progress(family, names)}
+        failures = [f"{name}: {text}" for name, text in errors.items() if text]
         passed = f"{len(names) - len(failures)} of {len(names)} methods match"
         report(family, f"{'FAILED' if failures else 'ok'}, {passed}")
         for failure in failures:
@@ -114,13 +170,11 @@ def _check_methods(device: str) -> bool:
 
 def _method_error(name: str, device: str) -> str | None:
     """Check one method on the device. Return the error message, or None if it passes."""
-    faulthandler.dump_traceback_later(TIMEOUT, exit=True, file=2)
     try:
-        check_device(METHODS[name](), device)
+        with _time_limit():
+            check_device(METHODS[name](), device)
     except (AssertionError, RuntimeError, TypeError, ValueError) as error:
         return one_line(error)
-    finally:
-        faulthandler.cancel_dump_traceback_later()
     return None
 
 
