@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import random
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -138,7 +139,11 @@ def test_augmented_runs_are_reproducible_regardless_of_prefetching_and_evaluatio
     assert set(multiprocessing.active_children()) <= children
 
 
-def test_prefetched_batches_get_new_random_numbers_for_each_gradient():
+@pytest.mark.parametrize("platform", ["linux", pytest.param("darwin", marks=pytest.mark.slow)])
+def test_prefetched_batches_get_new_random_numbers_for_each_gradient(platform, monkeypatch):
+    if platform != "linux":  # Readers are spawned, so the local function must be pickled.
+        spawning = SimpleNamespace(platform=platform)
+        monkeypatch.setattr("offbeat.experiments.training.loading.sys", spawning)
     seen = []
 
     def collate(rows):
@@ -164,9 +169,11 @@ def test_replay_reproduces_a_real_run_on_a_random_dataset(data, readers, tmp_pat
 
 
 def test_training_reads_only_the_dataset_samples_that_it_uses():
-    data = Noisy()
-    train(problem(data), samples=32, evaluate_train=0)
-    assert data.reads == 32 + 32  # Two batches check the model before training.
+    short, long = Noisy(), Noisy()
+    train(problem(short), samples=32, evaluate_train=0)
+    train(problem(long), samples=64, evaluate_train=0)
+    assert short.reads < len(short)  # A few batches check the model before training.
+    assert long.reads - short.reads == 32
 
 
 def test_a_stream_batch_does_not_depend_on_earlier_reads():

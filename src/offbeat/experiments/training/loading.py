@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Generator
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -19,6 +20,7 @@ from torch import Tensor
 from ...problems import Data, Samples
 from ...problems.batch import Batch, to_device
 from ...problems.seeding import GlobalRandomState
+from ...system.pickling import Call
 from .gradient_backends import seed_generators
 
 
@@ -44,10 +46,13 @@ class BatchLoader:
         if key in self._pending:
             return
         if self._pool is None:
-            context = multiprocessing.get_context("fork" if sys.platform == "linux" else "spawn")
-            self._pool = ProcessPoolExecutor(
-                self.processes, context, _start_reader, (self._data.train.to("cpu"),)
-            )
+            samples = self._data.train.to("cpu")
+            if sys.platform == "linux":
+                method, start = "fork", partial(_start_reader, samples)
+            else:
+                method, start = "spawn", Call(_start_reader, samples)  # It can pickle lambdas.
+            context = multiprocessing.get_context(method)
+            self._pool = ProcessPoolExecutor(self.processes, context, start)
         with _forking_allowed(), suppress(BrokenExecutor):
             self._pending[key] = self._pool.submit(_read_pickled, indices.tolist(), seed)
 
