@@ -48,7 +48,7 @@ def test_stand_in_rejects_cpu_operands_cpu_generators_float64_and_numpy():
         x.add(torch.ones(2))
     with pytest.raises(RuntimeError, match="CPU generator"):
         x.uniform_(generator=torch.Generator())
-    with pytest.raises(RuntimeError, match="float64"):
+    with pytest.raises(TypeError, match="float64"):
         x.double()
     with pytest.raises(TypeError, match="numpy"):
         x.numpy()

@@ -1,6 +1,7 @@
 // A PrivateUse1 device in host memory. Like CUDA, it rejects CPU tensors and CPU generators in its
-// operators, and follows the stream rules in streams.h. Like MPS, it has no float64. Everything
-// else falls back to the CPU kernels, with sums in another order (PyTorch, "Numerical accuracy").
+// operators, and follows the stream rules in streams.h. Like MPS, it has no float64, and its max
+// pooling has no second derivative. Everything else falls back to the CPU kernels, with sums in
+// another order (PyTorch, "Numerical accuracy").
 #include "streams.h"
 
 #include <ATen/EmptyTensor.h>
@@ -10,6 +11,8 @@
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/max_pool2d_with_indices.h>
+#include <ATen/ops/max_pool2d_with_indices_backward.h>
 #include <ATen/ops/unfold_native.h>
 #include <ATen/ops/view_native.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
@@ -18,6 +21,7 @@
 
 extern "C" {
 long downloads, uploads, downloaded_bytes, kernels, reverses_sums = 1;
+long fill_drops_sign; // Older MPS kernels fill with 0.0 when asked for -0.0.
 }
 
 namespace {
@@ -110,7 +114,7 @@ Tensor host_view(const Tensor &x) {
 }
 
 ScalarType supported(optional<ScalarType> dtype) {
-    TORCH_CHECK(dtype != kDouble, "float64 is not supported");
+    TORCH_CHECK_TYPE(dtype != kDouble, "float64 is not supported");
     return c10::dtype_or_default(dtype);
 }
 
@@ -195,6 +199,17 @@ Tensor &set_storage(Tensor &x, Storage data) {
     return set_view(x, data, 0, {int64_t(data.nbytes() / x.itemsize())}, {});
 }
 
+Tensor pool(const Tensor &x, IntArrayRef size, IntArrayRef stride, IntArrayRef padding,
+            IntArrayRef dilation, bool ceil) {
+    return std::get<0>(max_pool2d_with_indices(x, size, stride, padding, dilation, ceil));
+}
+
+Tensor pool_backward(const Tensor &slope, const Tensor &x, IntArrayRef size, IntArrayRef stride,
+                     IntArrayRef padding, IntArrayRef dilation, bool ceil) {
+    auto chosen = std::get<1>(max_pool2d_with_indices(x, size, stride, padding, dilation, ceil));
+    return max_pool2d_with_indices_backward(slope, x, size, stride, padding, dilation, ceil, chosen);
+}
+
 // Reverses the summed dimension of the operands of a matrix product or a sum.
 void reverse_sums(const c10::FunctionSchema &schema, c10::IValue *values) {
     auto &name = schema.name();
@@ -236,6 +251,8 @@ void checked_fallback(const c10::OperatorHandle &op, torch::jit::Stack *stack) {
         } scope;
         if (reverses_sums)
             reverse_sums(op.schema(), &*(stack->end() - arguments.size()));
+        if (fill_drops_sign && op.schema().name() == "aten::fill_" && stack->back().isDouble())
+            stack->back() = stack->back().toDouble() + 0.0;
         native::cpu_fallback(op, stack);
     }
     if (fallback_depth)
@@ -268,6 +285,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
     m.impl("as_strided", strided);
     m.impl("set_.source_Storage_storage_offset", set_view);
     m.impl("set_.source_Storage", set_storage);
+    m.impl("max_pool2d", pool);
+    m.impl("max_pool2d_backward", pool_backward);
     m.impl("view", native::view);
     m.impl("unfold", native::unfold);
     m.impl("_reshape_alias", native::_reshape_alias);

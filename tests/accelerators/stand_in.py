@@ -6,6 +6,7 @@ import os
 import types
 
 import torch
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 DEVICE = "standin"
 library = ctypes.CDLL(os.environ["OFFBEAT_STAND_IN"])
@@ -15,6 +16,7 @@ kernels, synchronizations, violations = map(
     _variable, ("kernels", "synchronizations", "violations")
 )
 patience, reverses_sums = map(_variable, ("patience", "reverses_sums"))
+fill_drops_sign = _variable("fill_drops_sign")
 generator = torch.Generator()
 """Records how the device is seeded. Its kernels draw from the CPU's generator."""
 
@@ -35,3 +37,43 @@ vars(_module).update(
 )
 torch.utils.rename_privateuse1_backend(DEVICE)
 torch._register_device_module(DEVICE, _module)
+
+
+def _convolution(inputs, weight, bias, *settings):
+    bias = None if bias is None else bias.cpu()
+    return torch.convolution(inputs.cpu(), weight.cpu(), bias, *settings).to(DEVICE)
+
+
+def _convolution_backward(slope, inputs, weight, *settings):
+    tensors = slope.cpu(), inputs.cpu(), weight.cpu()
+    gradients = torch.ops.aten.convolution_backward(*tensors, [slope.shape[1]], *settings)
+    return tuple(None if gradient is None else gradient.to(DEVICE) for gradient in gradients)
+
+
+def _lstm_cell(input_gates, hidden_gates, cell, input_bias=0, hidden_bias=0):
+    gates = input_gates + hidden_gates + input_bias + hidden_bias
+    admit, forget, candidate, emit = gates.chunk(4, dim=1)
+    cell = forget.sigmoid() * cell + admit.sigmoid() * candidate.tanh()
+    return emit.sigmoid() * cell.tanh(), cell, gates
+
+
+def _batch_norm(inputs, weight, bias, mean, variance, *settings):
+    """Call the variant that declares its writes, so that the fallback copies them back."""
+    statistics = () if mean is None else (mean.data, variance.data)
+    return torch.ops.aten._native_batch_norm_legit(inputs, weight, bias, *statistics, *settings)
+
+
+def _flatten_parameters(layer):
+    """Move a recurrent layer's weights to one new buffer, as cuDNN does."""
+    weights = list(layer.parameters())
+    if weights[0].device.type == DEVICE:
+        vector_to_parameters(parameters_to_vector(weights).detach(), weights)
+
+
+torch.nn.RNNBase.flatten_parameters = _flatten_parameters
+# The fallback to the CPU's kernels does not cover these operators.
+_operators = torch.library.Library("aten", "IMPL")
+_operators.impl("convolution_overrideable", _convolution, "PrivateUse1")
+_operators.impl("convolution_backward_overrideable", _convolution_backward, "PrivateUse1")
+_operators.impl("native_batch_norm", _batch_norm, "PrivateUse1")
+_operators.impl("_thnn_fused_lstm_cell", _lstm_cell, "AutogradPrivateUse1")

@@ -37,14 +37,24 @@ def test_memory_estimate_includes_optimizer_state(monkeypatch):
         Simulation(replace(plain, optimizer=partial(torch.optim.Adam, lr=0.1)))
 
 
-def test_running_out_of_memory_later_keeps_the_results():
+def exhaust_cpu():
+    torch.empty(1 << 60, dtype=torch.uint8)
+
+
+def exhaust_mps():
+    raise RuntimeError("MPS backend out of memory (MPS allocated: 9.00 GB)")
+
+
+@pytest.mark.parametrize(("exhaust", "backend"), [(exhaust_cpu, "serial"), (exhaust_mps, "vmap")])
+def test_running_out_of_memory_later_keeps_the_results(exhaust, backend):
     @dataclass(frozen=True, kw_only=True)
     class Greedy(AllReduceSGD):
         async def step(self, node):
             await super().step(node)
-            torch.empty(1 << 60, dtype=torch.uint8)
+            exhaust()
 
-    run = Simulation(small_experiment(Greedy())).run()
+    run = Simulation(replace(small_experiment(Greedy()), evaluator=backend)).run()
+    assert (f"--evaluator serial, because the {backend}" in run.error) == (backend == "vmap")
     assert run.error.startswith("the simulation ran out of memory; reduce cluster.workers")
     assert run.metrics
 

@@ -91,7 +91,7 @@ def explain_out_of_memory(backend: str = "serial") -> Generator[None]:
         advice = _ADVICE
         if backend != "serial":
             advice += (
-                f", or pass --evaluator serial, because the {backend} backend computes several "
+                f", or pass --evaluator serial, because the {backend} backend may compute several "
                 "gradients at once"
             )
         raise RunError(f"the simulation ran out of memory; {advice}") from error

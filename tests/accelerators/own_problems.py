@@ -1,0 +1,187 @@
+"""Users' own models and data on the stand-in device. `test_stand_in.py` runs these tests."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import Subset, TensorDataset
+
+import offbeat
+from offbeat import methods
+from offbeat.analysis import Settings, analyze
+from offbeat.cli import main
+from offbeat.cli.commands import doctor
+from offbeat.compare.tasks import FinalRun
+from offbeat.experiments.training import gradient_backends
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
+from offbeat.experiments.training.vmap import VmapEvaluator
+from offbeat.grid.tasks import Outcome
+from offbeat.problems import DataError, DatasetSplit, Supervised, datasets
+from offbeat.util.errors import RunError
+from tests.accelerators import stand_in
+from tests.accelerators.stand_in import DEVICE
+
+X = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
+Y = X[:, :3].argmax(1)
+PAIRS = TensorDataset(X, Y)
+TRACE = Settings(device=DEVICE, measures=("trace",), probes=2, samples=16)
+
+
+def normalized():
+    return nn.Sequential(nn.Linear(8, 3), nn.BatchNorm1d(3))
+
+
+def simulate(model=normalized, data=PAIRS, method=methods.AllReduceSGD, **settings):
+    problem = Supervised(
+        model_factory=model, train=data, test=data, loss_function=F.cross_entropy, batch_size=8
+    )
+    defaults = {"device": DEVICE, "evaluator": "serial", "budget": offbeat.Budget(samples=64)}
+    cluster = offbeat.Cluster(workers=2)
+    return offbeat.simulate(
+        method(), problem, cluster=cluster, evaluate_every=64, **defaults | settings
+    )
+
+
+@pytest.mark.parametrize(("place", "device"), [("cpu", DEVICE), (DEVICE, DEVICE), (DEVICE, "cpu")])
+def test_a_tensor_dataset_gives_the_same_run_wherever_it_is(place, device, tmp_path):
+    rows = torch.arange(60, 10, -1)
+    data = Subset(TensorDataset(X.to(place), Y.to(place)), rows.to(place))
+    run = simulate(data=data, device=device, evaluator="auto", directory=tmp_path)
+    expected = simulate(data=Subset(PAIRS, rows), device="cpu")
+    torch.testing.assert_close(run.state_dict, expected.state_dict, check_device=False)
+    assert run.metrics[-1].loss == pytest.approx(expected.metrics[-1].loss, rel=1e-5)
+    with pytest.raises(DataError, match="IndexError"):
+        DatasetSplit(Subset(data.dataset, [0, 64])).to(device).batch(torch.arange(2))
+
+
+@pytest.mark.parametrize(("limit", "uploads"), [(X.nbytes + Y.nbytes, 1), (X.nbytes, 2)])
+def test_a_batch_uploads_only_indices_unless_the_dataset_is_large(limit, uploads, monkeypatch):
+    monkeypatch.setattr(datasets, "MAX_DEVICE_BYTES", limit)
+    split = DatasetSplit(PAIRS).to(DEVICE).take(torch.arange(10, 20))
+    stand_in.uploads.value = 0
+    inputs, _ = split.batch(torch.arange(4))
+    assert stand_in.uploads.value == uploads
+    assert torch.equal(inputs.cpu(), X[10:14])
+    assert torch.equal(split.to("cpu").batch(torch.arange(4))[0], X[10:14])
+
+
+def test_evaluating_a_tensor_dataset_rarely_waits_for_the_device():
+    experiment = simulate(partial(nn.Linear, 8, 3)).experiment
+    problem = replace(experiment.problem, test=TensorDataset(X.repeat(16, 1), Y.repeat(16)))
+    setup = ExperimentSetup(replace(experiment, problem=problem))
+    evaluation, stand_in.synchronizations.value = setup.evaluation, 0
+    evaluation.held_out(setup.initial)
+    assert stand_in.synchronizations.value <= 20
+
+
+def test_another_default_device_is_refused_by_name():
+    run = simulate()
+    for call in simulate, partial(analyze, run), partial(ExperimentSetup, run.experiment):
+        with torch.device(DEVICE), pytest.raises(ValueError, match="set_default_device"):
+            call()
+
+
+@pytest.mark.parametrize(("batch_size", "backend"), [(2, "vmap"), (16, "serial")])
+def test_auto_batches_only_gradients_that_fit_a_fixed_limit(batch_size, backend, monkeypatch):
+    monkeypatch.setattr(gradient_backends, "MAX_BATCHED_BYTES", 4000)
+    experiment = simulate(partial(nn.Linear, 8, 3)).experiment
+    problem = replace(experiment.problem, train=Subset(PAIRS, [0] * 99), batch_size=batch_size)
+    changes = {"problem": problem, "cluster": offbeat.Cluster(workers=4), "evaluator": "auto"}
+    assert ExperimentSetup(replace(experiment, **changes)).evaluator_name() == backend
+
+
+def test_running_out_of_memory_while_trying_a_backend_names_it(monkeypatch):
+    def exhaust(*_):
+        raise RuntimeError("MPS backend out of memory")
+
+    monkeypatch.setattr(VmapEvaluator, "answer", exhaust)
+    with pytest.raises(RunError, match="--evaluator serial, because the vmap backend"):
+        simulate(evaluator="vmap")
+
+
+def test_a_model_that_leaves_its_device_gets_a_note():
+    for device in "cpu", DEVICE:
+        run = simulate(lambda: normalized().to(DEVICE), device=device)
+        assert any(f"pass --device {DEVICE}" in note for note in run.notes) == (device == "cpu")
+
+
+def test_a_comparison_can_send_its_final_run_to_another_process():
+    run = simulate()
+    task = FinalRun(name="run", folder=None, experiment=run.experiment, goal=None)
+    assert all(tensor.is_cpu for tensor in task.finish(Outcome(run=run), None).state_dict.values())
+
+
+def with_unused():
+    model = nn.Linear(8, 3)
+    model.unused = nn.Parameter(torch.ones(2))
+    return model
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"evaluator": "vmap"},
+        {"full_batch": True},
+        {"method": methods.GradientTracking},
+        {"method": methods.SparseAsyncSGD},
+    ],
+)
+def test_unused_parameters_do_not_decay_if_filling_drops_the_sign(settings, monkeypatch):
+    monkeypatch.setattr(stand_in.fill_drops_sign, "value", 1)
+    assert not torch.full((2,), -0.0, device=DEVICE).signbit().any()
+    optimizer = partial(torch.optim.SGD, lr=0.1, weight_decay=0.5)
+    run = simulate(with_unused, optimizer=optimizer, **settings)
+    assert run.parameters["unused"].tolist() == [1, 1]
+
+
+def test_analysis_seeds_and_restores_the_generator_of_the_device():
+    seeds = []
+
+    def recording():
+        model = nn.Linear(8, 3)
+        model.register_forward_hook(lambda *_: seeds.append(stand_in.generator.initial_seed()))
+        return model
+
+    run = simulate(recording)
+    stand_in.generator.manual_seed(123)
+    analyze(run, TRACE)
+    assert 123 not in seeds
+    assert stand_in.generator.initial_seed() == 123
+
+
+class Pooling(nn.Linear):
+    def __init__(self, pool):
+        super().__init__(8, 12)
+        self.pool = pool
+
+    def forward(self, inputs):
+        return self.pool(super().forward(inputs).view(-1, 3, 2, 2), 2).flatten(1)
+
+
+@pytest.mark.parametrize(("pool", "falls_back"), [(F.max_pool2d, False), (torch.max_pool2d, True)])
+def test_analysis_works_without_a_second_derivative_on_the_device(pool, falls_back):
+    run = simulate(partial(Pooling, pool))
+    found, expected = analyze(run, TRACE), analyze(run, replace(TRACE, device="cpu"))
+    assert found.trace.value == pytest.approx(expected.trace.value, rel=1e-4)
+    assert [note[:25] for note in found.notes] == ["computed trace on the CPU"] * falls_back
+
+
+class WrongOnDevice(nn.Linear):
+    def forward(self, inputs):
+        return super().forward(inputs[:, -1] if inputs.is_cpu else inputs[:, 0])
+
+
+def test_doctor_first_compares_typical_models_with_the_cpu(monkeypatch, capsys):
+    monkeypatch.setattr(doctor, "METHODS", {})
+    monkeypatch.setattr(doctor, "PRIVATE_NAMES", {})
+    monkeypatch.setattr(doctor, "check_own_model", partial(doctor.check_own_model, gradients=4))
+    monkeypatch.setitem(doctor.OWN_MODELS, "wrong", partial(WrongOnDevice, 8, 4))
+    assert main(["doctor", "--device", DEVICE, "--ranks", "0"]) == 1
+    output = " ".join(capsys.readouterr().out.split()).partition("private names")[0]
+    assert "residual network ok, 4 gradients in" in output
+    assert "s in a plain loop LSTM ok" in output
+    assert "s in a plain loop wrong FAILED, the update on standin differs" in output
