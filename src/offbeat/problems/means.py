@@ -170,7 +170,9 @@ def batch_dependence(
         for name, value in whole.items():
             other = parts.get(name, value)
             agree = math.isclose(value, other, rel_tol=tolerance, abs_tol=tolerance / 100)
-            # Evaluate the whole batch again, to rule out a value that is random.
-            if not agree and combine([mean_of(batch, 0, size)]).get(name) == value:
+            # Evaluate the whole batch again, to rule out random outputs. An accuracy often
+            # repeats by chance, so require the loss to repeat as well.
+            again = {} if agree else combine([mean_of(batch, 0, size)])
+            if again.get(name) == value and again.get("loss") == whole.get("loss"):
                 return f"{name} is {value:.6g} on one batch but averages {other:.6g} over its parts"
     return None

@@ -206,6 +206,11 @@ def test_an_evaluation_equals_a_loop_over_training_batches(habit, data):
     assert run.metrics[-1].loss == pytest.approx(np.mean(losses), rel=1e-6)
 
 
+def test_a_random_accuracy_is_not_blamed_on_the_batch_size():
+    own = problem(lambda net, x: x + 9 * torch.randn_like(x))
+    assert not [note for note in simulate(own, plain=True).notes if "batch size" in note]
+
+
 def test_the_evaluation_size_sees_outputs_in_tuples():
     class Recurrent(nn.LSTM):
         def forward(self, x):

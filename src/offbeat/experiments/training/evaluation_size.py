@@ -18,6 +18,7 @@ from ...problems import DatasetSplit, Problem, Samples, Split, call_model
 from ...problems.batch import leaves
 from ...problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
 from ...util.devices import is_out_of_memory
+from .determinism import seeded
 from .thread_checks import is_compiled
 
 ACTIVATION_BYTES = 8 << 20
@@ -97,8 +98,10 @@ def ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples, si
     for weight in [p for p in module.parameters() if p.requires_grad and p.ndim > 1][-1:]:
         weight.mul_(SHARPENING)
     few, parameter = samples.sample(max(size, problem.batch_size)), next(module.parameters())
-    expected = mean_metrics(problem, module, few, problem.batch_size)
-    found = mean_metrics(problem, module, few, size)
+    with seeded(0, parameter.device):
+        expected = mean_metrics(problem, module, few, problem.batch_size)
+    with seeded(0, parameter.device):
+        found = mean_metrics(problem, module, few, size)
     if not math.isfinite(expected["loss"]):
         return not math.isfinite(found["loss"])
     tolerance = TOLERANCE if parameter.is_cpu else DEVICE_TOLERANCE

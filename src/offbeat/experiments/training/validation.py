@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...problems import Data, Problem, Samples, call_model
+from ...problems import Data, Objective, Problem, Samples, call_model
 from ...problems.classification import first_invalid_class
 from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
@@ -225,6 +225,8 @@ def _checked_forward(problem: Problem, module: nn.Module, inputs: Any) -> Any:
     try:
         return call_model(module, inputs)
     except Exception as error:
+        if isinstance(problem, Objective):
+            raise ValueError(f"Objective: function(start) failed: {_error_text(error)}") from error
         raise ValueError(
             f"{type(problem).__name__}: the model cannot take inputs"
             f"{_shape_text(inputs)}{mode}: {_error_text(error)}"
