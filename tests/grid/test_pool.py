@@ -1,5 +1,6 @@
 """The data and code that the processes of a pool receive."""
 
+import logging
 import pickle
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ import torch
 
 from offbeat import Budget, Cluster, simulate
 from offbeat.compare.tasks import FinalRun
+from offbeat.grid.imported_code import code_of
 from offbeat.grid.tasks import Outcome
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares
@@ -63,6 +65,15 @@ def test_two_jobs_train_the_imported_code_after_its_file_is_edited(capsys):
     Path("my_net.py").write_text(MODEL.replace("tanh", "relu"))
     assert losses() == before
     assert capsys.readouterr().err.count("using one job, because my_net:Net differs") == 1
+
+
+def test_the_logger_of_a_script_is_the_same_code_in_a_child_process():
+    import_path("my_net.py:Net")
+    net, found = sys.modules["my_net"].Net, set()
+    for name in ("__main__", "__mp_main__", "other"):
+        net.log = logging.getLogger(name)
+        found.add(code_of([net]))
+    assert len(found) == 2
 
 
 def test_a_final_run_is_returned_on_the_cpu():

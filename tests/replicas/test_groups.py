@@ -153,7 +153,8 @@ def test_a_metric_that_rejects_a_diverged_model_fails_only_that_cell():
 
     experiments = groupable(rates=(0.1, 1e30), problem=problem(metrics={"strict": strict}))
     run, message = simulate_group(experiments)
-    assert (run.stop, message) == ("samples", "ValueError: out of range")
+    assert run.stop == "samples"
+    assert message.startswith("ValueError: out of range (test_groups.py:")
 
 
 def test_a_node_failure_is_reported_as_in_single_runs():

@@ -42,9 +42,18 @@ class _DefinitionFinder(Digester):
         return super().digest(value, files=False)
 
 
+class _ProcessDigester(Digester):
+    """Ignores that a script has another `__name__` in a child process, as its logger shows."""
+
+    def digest(self, value: Any, *, files: bool = True) -> int:
+        if isinstance(value, str) and value == "__mp_main__":
+            value = "__main__"
+        return super().digest(value, files=False)
+
+
 def code_of(experiments: Sequence[Experiment]) -> Code:
     """Return the user's code behind these experiments, as it is in this process."""
-    finder, digester = _DefinitionFinder(), Digester()
+    finder, digester = _DefinitionFinder(), _ProcessDigester()
     finder.digest(list(experiments))
     return tuple((name, digester.digest(value)) for name, value in finder.definitions.items())
 
@@ -52,7 +61,7 @@ def code_of(experiments: Sequence[Experiment]) -> Code:
 @functools.cache  # Check before the first run, since training may change global variables.
 def differing_definition(code: Code) -> str | None:
     """In a pool's process, return the name of a definition that differs from `code`, if any."""
-    digester = Digester()
+    digester = _ProcessDigester()
     for name, expected in code:
         try:
             if digester.digest(pkgutil.resolve_name(name)) != expected:

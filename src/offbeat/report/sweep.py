@@ -54,6 +54,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
                 stop=row.get("stop") or "",
                 shortfall=row.get("shortfall") or "",
                 error=row["error"] or None,
+                notes=(),
             )
             for row in read_rows(path, ["cell", "accuracy", "loss", "error", *swept])
         ]
