@@ -7,7 +7,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -196,6 +196,18 @@ def restarting(directory: Path) -> Coordinator:
     coordinator.state.began = time.monotonic_ns()
     coordinator.recovery.remove(coordinator.members.all[1], "was killed by SIGKILL")
     return coordinator
+
+
+def test_a_resumed_run_waits_for_the_crash_that_explains_a_failure():
+    resume = MagicMock(path="saved", seconds=1.0, tickets=0, nodes={0: b"", 1: b""})
+    coordinator = mocked(ADPSGD(), resume=resume)
+    state, members = coordinator.state, coordinator.members
+    state.note("checkpoint skipped")
+    members.all[0].is_starting, members.all[0].error = False, "node 0 failed"
+    members.poll = lambda _: state.note("node 1 was killed")
+    with pytest.raises(RunError, match=r"^node 0 failed; checkpoint skipped; node 1 was killed$"):
+        coordinator._require_no_failure()
+    assert state.notes[0].startswith("resumed from saved")
 
 
 def test_restarts_between_two_checkpoints_are_limited(tmp_path: Path):

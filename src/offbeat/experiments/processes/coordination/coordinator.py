@@ -63,6 +63,7 @@ class Coordinator:
                 for rank in sorted(set(state.resume.nodes) - set(resume.nodes)):
                     state.note(f"node {rank} (worker) rejoined on resume")
             state.evaluations.roll_back(state.resume)
+        self._resume_note_count = len(state.notes)
         state.faults = remaining_faults(experiment.cluster, state.resume)
         self.members = members = Members(
             state,
@@ -283,15 +284,19 @@ class Coordinator:
         """Raise RunError if no process is left, or if one has reported an error."""
         state, members = self.state, self.members
         if not members.live() and state.restore is None:
-            raise RunError("no process is left: " + "; ".join(state.notes))
+            raise RunError("no process is left: " + "; ".join(self._incidents()))
         failed = [member for member in members.all if member.error is not None]
         if all(member.is_starting for member in failed):
             return  # None has failed, or only new processes, which `Recovery` handles.
         # Wait briefly, because a crash that explains the failure may be reported slightly later.
-        deadline = time.monotonic() + 0.5
-        while not state.notes and time.monotonic() < deadline:
+        deadline, earlier_notes = time.monotonic() + 0.5, len(state.notes)
+        while len(state.notes) == earlier_notes and time.monotonic() < deadline:
             members.poll(0.05)
-        raise RunError("; ".join([str(failed[0].error), *state.notes]))
+        raise RunError("; ".join([str(failed[0].error), *self._incidents()]))
+
+    def _incidents(self) -> list[str]:
+        """Return the notes that may explain a failure, which excludes those about the resume."""
+        return self.state.notes[self._resume_note_count :]
 
     def _require_pending_join(self) -> None:
         """Raise RunError unless the run, which cannot make progress, is waiting for a worker."""
@@ -304,4 +309,4 @@ class Coordinator:
                 f"is in flight: {describe_waits(members.live())}"
             )
         if not any(fault.kind == "join" for fault in state.faults):
-            raise RunError("no worker is left: " + "; ".join(state.notes))
+            raise RunError("no worker is left: " + "; ".join(self._incidents()))
