@@ -86,7 +86,6 @@ LOSSES = {
     ],
     Kind.UNKNOWN: [
         lambda x: checkpoint(torch.mean, x, use_reentrant=True),
-        lambda x: x.mean(0).square().mean(),
         lambda x: sum(row.square().mean() for row in x) / len(x),
     ],
     "mix means and sums": [
@@ -118,6 +117,18 @@ def test_kind_of_loss_is_read_from_the_graph(expected):
         for sizes in ((12, 4), (15, 1), (13, 8, 3)):
             divided = [read(loss, sizes) for _ in range(3)]
             assert kind_of_loss(divided, Balance()) is expected, (number, sizes)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda x: (1 - x.sigmoid().sum(0) / x.square().sum(0)).mean(),  # A Dice ratio per class.
+        lambda x: x.square().mean() + x.mean(0).square().mean(),
+    ],
+)
+def test_a_function_of_batch_statistics_fails_the_trial_with_unequal_batches(loss):
+    with pytest.raises(CannotBalance, match="neither a mean nor a sum"):
+        kind_of_loss([read(loss, (12, 4))], Balance())
 
 
 # The batch that reaches the model
@@ -165,6 +176,22 @@ def test_datasets_without_a_comparable_sample_do_not_count_as_equal():
     unreadable = fingerprint(DataLoader({"by name": 1}))
     with pytest.raises(CannotBalance, match="no sample could be compared"):
         require_alike([unreadable, fingerprint(DataLoader([1]))])
+
+
+def test_a_dataset_of_a_tensor_subclass_is_readable_during_backward():
+    class Scan(torch.Tensor):
+        def centered(self):
+            return self - self.mean()
+
+    class Scans(list):
+        def __getitem__(self, index):
+            return (torch.arange(4.0).as_subclass(Scan) * index).centered()
+
+    found, loss = [], torch.ones((), requires_grad=True).as_subclass(Scan)
+    loss.register_hook(lambda _: found.append(fingerprint(DataLoader(Scans(range(5))))))
+    loss.backward()
+    require_alike([*found, fingerprint(DataLoader(Scans(range(5))))])
+    assert len(found) == 1
 
 
 # The clock

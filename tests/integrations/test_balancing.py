@@ -263,6 +263,8 @@ def test_balanced_scripts_use_the_same_samples_and_reach_the_same_weights_as_ddp
     assert not re.search("because (?!the script has drawn)|has just changed|assumes", output)
     assert output.count("keeps equal batches in this epoch") == 1  # The prefetcher's first.
     assert output.count("for a loss that is a sum") == 1
+    caveat = "the update differs from DDP's if a sample's output depends on the rest of its batch"
+    assert output.count(caveat) == output.count("balancing batches")
     assert re.search(r"sizes 12, 4 \(slowest: rank 1\); .*; 65% of the steps were balanced", output)
     assert "would give it smaller batches" not in output
     assert "offbeat:" not in ended[1].output

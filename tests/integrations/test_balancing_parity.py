@@ -74,7 +74,7 @@ LOSSES = (
     (lambda output, target: (output - target).square().sum() / len(output), "is a mean"),
     (per_item_of_all_ranks, "is a sum"),
     (lambda output, target: F.mse_loss(output, target) + output.sum() / 100, "seems to mix"),
-    (lambda output, target: output.square().sum() / ((target > 0).sum() + 1), "update differs"),
+    (lambda output, target: output.square().sum() / ((target > 0).sum() + 1), "varying count"),
 )
 """Each loss, with a part of the notice that it must get."""
 
@@ -262,7 +262,7 @@ def compare(out, script, cases):
         slower = {step[0] < step[-1] for step in sizes if step[0] != step[-1]}
         assert bool(slower) != (case.notice == "seems to mix"), (case.number, sizes)
         has_switched |= len(slower) == 2
-        if case.notice == "update differs":
+        if case.notice == "varying count":
             continue
         torch.testing.assert_close(flat(case.model), flat(ddp.model), msg=str(case.number))
         assert case.values == pytest.approx(ddp.values, rel=1e-5), case.number

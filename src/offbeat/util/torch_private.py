@@ -105,6 +105,7 @@ to_kwargs = _find("torch.distributed.utils:_to_kwargs")
 current_autograd_node = _find("torch._C:_current_autograd_node")
 disable_dynamo = _find("torch._compile:_disable_dynamo", torch.compiler.disable)
 without_subclass_overrides = _find("torch._C:DisableTorchFunctionSubclass")
+with_subclass_overrides = _find("torch._C:_EnableTorchFunction")
 fused_sgd = _find("torch:_fused_sgd_", None)
 
 _MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")

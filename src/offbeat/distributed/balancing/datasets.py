@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from ...util.random_state import keeping_random_state, seed_generators
+from ...util.torch_private import with_subclass_overrides
 from .settings import CannotBalance
 
 Fingerprint = list[list[float]]
@@ -92,7 +93,8 @@ class _Probe(Dataset[Fingerprint]):
 
     def _load(self, index: int) -> list[float]:
         """Summarize one sample. Random augmentations get the same seed on all ranks."""
-        with keeping_random_state():
+        # This may run inside a tensor subclass's `backward`, which disables `__torch_function__`.
+        with keeping_random_state(), with_subclass_overrides():
             seed_generators(0, 0, 0)
             try:
                 return [*_summarize(self._dataset[index])]

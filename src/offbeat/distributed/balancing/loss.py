@@ -68,8 +68,13 @@ def describe(kind: Kind, settings: Balance) -> str:
             "by its number of samples, while DDP counts all ranks equally"
         )
     if kind is Kind.UNKNOWN:
-        return Routine(
+        text = (
             "balancing batches, which assumes that the loss is a mean over the batch; if it is a "
             f"sum, {settings.summed_loss_advice}"
         )
-    return Routine(f"balancing batches for a loss that is a {kind.name.lower()} over the samples")
+    else:
+        text = f"balancing batches for a loss that is a {kind.name.lower()} over the samples"
+    return Routine(
+        f"{text}; the update differs from DDP's if a sample's output depends on the rest of its "
+        "batch, as with batch norm or unmasked padding"
+    )

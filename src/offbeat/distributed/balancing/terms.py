@@ -163,8 +163,8 @@ def classify(terms: Sequence[Term], sizes: Sequence[int]) -> Kind:
     if len(set(sizes)) == 1:  # This is only a guess, since a divisor may be a constant.
         guess = Kind.MEAN if terms[0].is_averaged else Kind.SUM
         return guess if has_same_factor else Kind.MASKED
-    if len({term.shape for term in terms}) == 1:  # An earlier operation has reduced the batch.
-        return Kind.UNKNOWN
+    if len({term.shape for term in terms}) == 1:
+        return Kind.NONLINEAR  # A function of values that have reduced the batch, such as a ratio.
     if _are_close([term.factor * size for term, size in zip(terms, sizes, strict=True)]):
         return Kind.MEAN
     return Kind.SUM if has_same_factor else Kind.MASKED
