@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import traceback
 from datetime import timedelta
 
 import pytest
@@ -42,6 +43,18 @@ def interruptions(out):
     connect()
     start()
     rank = dist.get_rank()
+
+    # A failed comparison of the ranks' weights is explained, if the method lets them differ.
+    for method, error, is_explained in (
+        (LocalSGD(), AssertionError(), True),
+        (LocalSGD(), FileNotFoundError(), False),
+        (AllReduceSGD(), AssertionError(), False),
+    ):
+        with contextlib.suppress(type(error)), job(method):
+            scripts.train(*fresh())
+            dist.barrier()
+            raise error
+        assert ("weights differ" in traceback.format_exception(error)[-1]) == is_explained
 
     # torchrun's SIGTERM may arrive after a failure. A save must still have the outer momentum.
     with job(DiLoCo(local_steps=2), consensus_file=out / "unfinished.pt"):

@@ -132,6 +132,21 @@ def resumed_from(saved):
     scripts.train(model, optimizer)
 
 
+def two_critics(iterations, critic_steps, trains_generator=True):
+    """A GAN whose critics share an optimizer, and step before the generator."""
+    generator, *critics = (scripts.DDP(torch.nn.Linear(4, 4)) for _ in range(3))
+    own = torch.optim.SGD(generator.parameters(), 0.01)
+    shared = torch.optim.SGD(torch.nn.ModuleList(critics).parameters(), 0.01)
+    for _ in range(iterations):
+        fake = generator(torch.ones(4))
+        for _ in range(critic_steps):
+            sum(critic(fake.detach()).mean() for critic in critics).backward()
+            shared.step()
+        sum(critic(fake).mean() for critic in critics).backward()
+        if trains_generator:
+            own.step()
+
+
 def like_ddp(out, keeps_ddp):
     connect()
     trained = [scripts.split_update]
@@ -178,6 +193,11 @@ def like_ddp(out, keeps_ddp):
                 model(torch.ones(500)).sum().backward()
             if context is contextlib.nullcontext:
                 optimizer.step()
+    with all_reduce():
+        two_critics(iterations=4, critic_steps=5)
+    if keeps_ddp:
+        with all_reduce():  # The report waits ten steps for the generator, and then moves on.
+            two_critics(iterations=12, critic_steps=1, trains_generator=False)
 
 
 @pytest.mark.slow
@@ -188,7 +208,8 @@ def test_launch_with_all_reduce_sgd_matches_plain_ddp(keeps_ddp, tmp_path):
     (warning,) = re.findall("may have loaded different checkpoints: (.*?);", ended[0].output)
     assert warning == "step 3 on rank 0 and step 2 on rank 1"
     last = ended[0].output.partition("cross-validation")[2]
-    assert re.findall(r"AllReduceSGD: rank 0 took (\d) steps", last) == ["6", "3"]
+    steps = re.findall(r"AllReduceSGD: rank 0 took (\d+) steps", last)
+    assert steps == ["6", "3", "4"] + ["2"] * keeps_ddp
     assert "sent 3.0 MB and waited" in last
     assert "offbeat:" not in ended[1].output
 

@@ -33,6 +33,8 @@ from .environment import Settings, mark_wrapper
 from .failures import ResumeCheck, explain_lost_ranks, finish_at_exit, note_load, was_loaded
 from .reporting import Reporter
 
+MAX_LEADING_STEPS = 10
+"""The steps that a model may take before an older one's first step, as a GAN's critic does."""
 _STORE_NUMBERS = itertools.count()
 
 
@@ -59,8 +61,8 @@ class _Model:
         """The wrapped module if it must be saved at the end, which keeps it alive. Else empty."""
         self.reductions = self._reported_reductions = 0
         """The number of DDP's all-reduces so far, and at the last call of `take_bytes`."""
-        self.has_run_forward = self.has_stepped = False
-        """Whether a forward pass has run since the last step, and whether any step was taken."""
+        self.has_run_forward, self.steps = False, 0
+        """Whether a forward pass has run since the last step, and the number of steps so far."""
         ranks = dist.get_world_size(wrapper.process_group)
         self._ring_bytes = 2 * (ranks - 1) / ranks * sum(p.nbytes for p in trained)
         # Only a parameter that requires gradients accepts a hook.
@@ -179,17 +181,23 @@ class PlainSession:
         return monitor
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        """Report a step for each of the optimizer's models that has run since its last step."""
+        """Report one step if any of the optimizer's models has run since its last step."""
         if torch.compiler.is_compiling():
             return
-        for model in self._models:
-            if model.has_run_forward and model.is_trained_by(optimizer):
-                model.has_run_forward, model.has_stepped = False, True
-                monitor = self._start_monitor(optimizer)
-                # With several models, the progress report follows the oldest one that steps.
-                if model is next(each for each in self._models if each.has_stepped):
-                    monitor.follow(optimizer)
-                monitor.on_step(optimizer, model.take_bytes())
+        stepped = [m for m in self._models if m.has_run_forward and m.is_trained_by(optimizer)]
+        if not stepped:
+            return
+        for model in stepped:
+            model.has_run_forward = False
+            model.steps += 1
+        monitor = self._start_monitor(optimizer)
+        # With several models, the progress report follows the oldest one that steps. At first,
+        # any model that has an optimizer is expected to.
+        expected = self._optimizers if stepped[0].steps <= MAX_LEADING_STEPS else ()
+        oldest = next(m for m in self._models if m.steps or any(map(m.is_trained_by, expected)))
+        if oldest in stepped:
+            monitor.follow(optimizer)
+        monitor.on_step(optimizer, sum(model.take_bytes() for model in stepped))
 
     def _stop_measuring(self, models: list[_Model]) -> None:
         for model in models:

@@ -26,7 +26,7 @@ from ...util.labels import label
 from ...util.notices import Routine, say
 from ...util.torch_private import unwrap_compiled
 from .environment import Settings
-from .failures import describe_lost_rank
+from .failures import describe_lost_rank, has_known_cause
 from .frameworks import is_framework_training
 from .managed_optimizer import ManagedOptimizer
 
@@ -150,6 +150,21 @@ class Reporter:
             self._has_trained_nothing = False
             unsaved = f" and {self._path} was not written" if self._path else ""
             self.say_once(f"the script trained no DDP model, so {self.name} was not used{unsaved}")
+
+    def explain_unequal_models(self, all_managed: Sequence[ManagedOptimizer]) -> None:
+        """After a failure of the script, point out that its ranks' weights are meant to differ."""
+        has_peers = any(each.steps and each.distributed.world_size > 1 for each in all_managed)
+        if not has_peers or self._method.replicated or has_known_cause():
+            return
+        text = (
+            f"under {self.name}, each worker trains its own model, so the ranks' weights differ; "
+            "if the script failed a check that they are equal, remove that check"
+        )
+        error = sys.exception()
+        if isinstance(error, AssertionError | RuntimeError | ValueError):
+            error.add_note(f"offbeat: {text}")  # Python prints it after the traceback.
+        elif error is None or isinstance(error, SystemExit):  # A spawned rank hides its error.
+            say(Routine(text))
 
     def report_unsaved_consensus(self) -> None:
         """Say that the consensus file was not written, unless the user interrupted the job."""

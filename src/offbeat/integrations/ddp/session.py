@@ -311,6 +311,7 @@ class Session:
                 if succeeded:
                     self._finish_after_success()
                 else:
+                    self._reporter.explain_unequal_models(self._all_managed)
                     self._save_survivors()
         finally:
             # After a success, the monitor has stopped and no optimizer is left to abort.
