@@ -38,7 +38,12 @@ def test_plan_prints_and_saves_a_ranking(capsys):
     assert plan(f"Hogwild AllReduceSGD DiLoCo(outer_lr=0.4) {SIZED}") == 0
     assert list(step_seconds().values()) == pytest.approx([1 + 1 / 16, 1 + 1 / 3], rel=0.01)
     printed = capsys.readouterr().out
-    assert printed.splitlines()[-1] == (
+    assert re.fullmatch(
+        r"Use DiLoCo with the printed settings\. Expect it to reach the same loss 1\.\d to 1\.\d "
+        r"times as fast as DDP\. Measure its cost in loss on a short run first\.",
+        printed.splitlines()[-1],
+    )
+    comparison = (
         "offbeat compare AllReduceSGD 'DiLoCo(outer_lr=0.4)' "
         '--script "train.py $ARGS" --workers 2 '
         "--cluster.bandwidth 32Gbit/s --cluster.latency 0ms --cluster.network measured "
@@ -48,12 +53,13 @@ def test_plan_prints_and_saves_a_ranking(capsys):
     for text in (printed, html.unescape(page)):
         for expected in (
             printed.splitlines()[-1],
+            comparison,
             "distribute(model, optimizer, method=offbeat.methods.DiLoCo(outer_lr=0.4))",
             "--method 'DiLoCo(outer_lr=0.4)' --save-consensus consensus.pt --out runs/train",
-            "worth it unless it needs over 1.26 times as many steps",
+            "worth it unless it needs over 1.3 times as many steps",
             "Published language model pretraining",
             "Throughput is not convergence",
-            "1.88 times as fast as one machine",
+            "1.9 times as fast as one machine",
             "Hogwild cannot run",
         ):
             assert expected in text

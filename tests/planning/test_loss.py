@@ -90,4 +90,4 @@ def test_plan_for_a_small_model_uses_and_cites_the_benchmark():
     result = offbeat.plan(cluster=cluster, step_seconds=0.02, steps=4, winner_map=False)
     assert (result.best.is_tuned, result.best.loss.source) == (True, "benchmark")
     assert "outer_warmup=8" in result.command
-    assert "offbeat's communication benchmark suggests" in text.recommendation(result)
+    assert "offbeat's communication benchmark suggests" in " ".join(text.reasons(result))

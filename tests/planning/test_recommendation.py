@@ -30,6 +30,10 @@ def few_defaults(monkeypatch, tmp_path):
     monkeypatch.setattr(planner, "default_methods", lambda: [m.AllReduceSGD(), m.StreamingDiLoCo()])
 
 
+def reasons(result):
+    return " ".join(text.reasons(result))
+
+
 def launched(command, monkeypatch):
     """Parse a printed `offbeat launch` command. Return its options and its node and rank counts."""
     seen = []
@@ -63,7 +67,7 @@ def test_ddp_is_recommended_if_the_speedup_is_small():
     cluster = replace(INFINIBAND, compute=Lognormal(seconds=1, sigma=0.05))
     result = plan([m.AllReduceSGD(), m.StreamingDiLoCo()], cluster=cluster, utilization=None)
     assert (result.rows[0].name, result.best.name) == ("StreamingDiLoCo", "AllReduceSGD")
-    assert "no estimate of its steps: the published runs" in text.recommendation(result)
+    assert "no estimate of its steps: the published runs" in reasons(result)
 
 
 @pytest.mark.slow
@@ -78,7 +82,7 @@ def test_recommendation_uses_time_to_equal_loss_if_it_is_estimated(bandwidth, ta
     assert (tuned.is_tuned, tuned.deployment.method.outer_lr) == (True, 0.8)
     assert ddp.prediction.step_seconds > 1.2 * tuned.prediction.step_seconds
     assert result.best is (ddp if keeps else tuned)
-    verdict, record = text.recommendation(result), result.records()[result.rows.index(tuned)]
+    verdict, record = reasons(result), result.records()[result.rows.index(tuned)]
     assert "worth it unless it needs over" in verdict
     assert ("To the same loss" in verdict) == (record["loss_gap"] is not None) == (task is None)
     if task is None:
@@ -162,7 +166,7 @@ def test_unreachable_utilization_is_reported_and_adds_no_useless_local_steps():
     result = plan(cluster=replace(cluster, timed_batch_size=1), step_seconds=1)
     assert [row.deployment.method.local_steps for row in result.rows if row.is_tuned] == [16]
     result = plan(cluster=replace(HOMES, workers=2, bandwidth="1Mbit/s"), step_seconds=1)
-    assert "No published setting reaches 90%" in text.recommendation(result)
+    assert "No published setting reaches 90%" in reasons(result)
 
 
 def test_explicitly_listed_methods_are_planned_without_tuning():
@@ -197,7 +201,10 @@ def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkey
     assert result.command.endswith(" --balance-batches train.py")
     assert launched(result.command, monkeypatch)[0] == {"method": m.AllReduceSGD()}
     assert "optimizer.balance(loader)" in result.snippet
-    assert "first: it is 3.25 times as fast as DDP and 1.08 times" in text.recommendation(result)
+    assert text.recommendation(result) == (
+        "Keep DDP with balanced batches. Per step, it is about 1.1 times as fast as DDP on 3 "
+        "machines. That assumes ideal balancing, so also try DDP on 3 machines."
+    )
 
     # With two samples per GPU, the fast one takes 2.5 s for five of them, and asynchrony wins.
     methods, coarse = [m.AsyncSGD(), m.AllReduceSGD()], replace(cluster, timed_batch_size=2)
@@ -205,6 +212,7 @@ def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkey
     first, second, *_ = (command for _, command in text.next_steps(result))
     assert "--balance-batches" in first
     assert "--share-batches" in second
+    assert text.recommendation(result).endswith("try DDP with --balance-batches first.")
 
     # Slow links also need local steps, and DDP gains too little from balancing to get a row.
     result = plan(cluster=replace(HOMES, slow={0: 4}), step_seconds=4)
@@ -248,10 +256,9 @@ def test_one_machine_is_advised_first_if_it_wins_and_fits():
     cluster = replace(HOMES, parameters="150M")
     planned = functools.partial(plan, cluster=cluster, step_seconds=0.5, utilization=None)
     result = planned([m.AllReduceSGD(), m.DiLoCo()])
-    advice = text.recommendation(result)
-    assert advice.startswith("Use one machine: 4.00 s per step.")
+    assert text.recommendation(result).startswith("Use one machine. Per step, it is about")
     gain = 4 / result["DiLoCo"].prediction.step_seconds
-    assert f"it is {gain:.3f} times as fast as one machine and" in advice
+    assert f"it is {gain:.2f} times as fast as one machine and" in reasons(result)
     assert (result.best.name, result.best.loss) == ("DiLoCo", None)
     assert "--method DiLoCo " in result.command
     alone, *others = (code for _, code in text.next_steps(result) + text.measurement(result))

@@ -92,10 +92,11 @@ def plan(options: Sequence[str]) -> int:
         say(one_line(error))
         return 1
     _print(result)
-    print(f"\nsaved in {directory}\nreport   {page}\n")
-    print(text.recommendation(result))
+    print("\nReasons for the recommendation:", *text.reasons(result), sep="\n  ")
     for sentence, code in [*text.next_steps(result), *text.measurement(result)]:
         print(f"\n{sentence}\n\n{code}")
+    print(f"\nsaved in {directory}\nreport   {page}\n")
+    print(text.recommendation(result))
     return 0
 
 

@@ -51,6 +51,12 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 99.95 else f"{value:#.3g}"
 
 
+def _ratio(value: float) -> str:
+    """Format a predicted ratio with two significant digits, since it is no more accurate."""
+    rounded = float(f"{value:.2g}")
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
+
+
 def _scaled(value: float, units: Sequence[str]) -> str:
     """Format a value given in `units[0]`. Each later unit is 1000 times the previous one."""
     if value >= 999.5 and len(units) > 1:
@@ -151,15 +157,51 @@ def _speed_text(row: Row) -> str:
 
 
 def recommendation(plan: Plan) -> str:
-    """Return the paragraph that recommends a method and explains the trade-off."""
+    """Return at most three short sentences: what to use, what it gains, and what to check."""
+    row = plan.sufficient_baseline or plan.best
+    method = type(row.deployment.method).__name__
+    if isinstance(row, Baseline):
+        choice = f"Use {_name(row)}."
+    elif row.deployment.keeps:
+        choice = f"Keep {_name(row)}."
+    else:
+        choice = f"Use {method} with the printed settings."
+    return " ".join(filter(None, [choice, _expected_gain(plan, row), _caution(plan, row)]))
+
+
+def _expected_gain(plan: Plan, row: Row) -> str:
+    """Compare the recommended row with the fastest other way to make DDP's updates."""
+    if row.seconds_to_target is not None:
+        return f"It reaches the proxy's target in {number(row.seconds_to_target)} s."
+    rows = [*plan.rows, *plan.baselines]
+    others = _fastest(each for each in rows if each.is_baseline and each is not row)
+    if not others:
+        return f"Expect {number(row.prediction.step_seconds)} s per step."
+    if row.loss and not row.is_baseline:
+        ends = (_ratio(_gain(row, others[0]) / factor) for factor in row.loss.steps_range[::-1])
+        span = " to ".join(dict.fromkeys(ends))
+        return f"Expect it to reach the same loss {span} times as fast as {_name(others[0])}."
+    return f"Per step, it is about {_gains_text(row, others)}."
+
+
+def _caution(plan: Plan, row: Row) -> str:
+    if row is plan.balanced_baseline and plan.baselines:
+        return f"That assumes ideal balancing, so also try {_name(_fastest(plan.baselines)[0])}."
+    if row.is_baseline:
+        return ""
+    if _tries_balancing(plan):
+        return "It may need more steps, so try DDP with --balance-batches first."
+    return "Measure its cost in loss on a short run first."
+
+
+def reasons(plan: Plan) -> list[str]:
+    """Return the figures and the evidence behind the recommendation."""
     best, sentences = plan.best, [*_fewer_machines(plan), *_balancing(plan)]
     if best.seconds_to_target is not None:
         verdict = f"{best.name} reaches {plan.target} first, in {number(best.seconds_to_target)} s."
         verdict = f"With all machines, {verdict}" if plan.sufficient_baseline else verdict
-        return " ".join([*sentences, verdict, *_trade_off(plan)])
-    verdict = f"Keep {_name(best)}" if best.deployment.keeps else f"Use {advised(best).name}"
-    if plan.sufficient_baseline:
-        verdict = f"With all machines, the best choice is {_name(advised(best))}"
+        return [*sentences, verdict, *_trade_off(plan)]
+    verdict = f"With all machines, the best choice is {_name(advised(best))}"
     sentences += [f"{verdict}: {_speed_text(best)}.", *_trade_off(plan)]
     if best.is_tuned and plan.utilization and best.prediction.utilization < plan.utilization:
         sentences.append(
@@ -172,7 +214,7 @@ def recommendation(plan: Plan) -> str:
         gain = suggestion.prediction.utilization - best.prediction.utilization
         if suggestion.setting == "local_steps" and suggestion.reached and gain > TIE_FRACTION:
             sentences.append(f"Consider local_steps={suggestion.value} for higher utilization.")
-    return " ".join(sentences)
+    return sentences
 
 
 def advised(row: Row) -> Row:
@@ -199,7 +241,7 @@ def _gain(row: Row, other: Row) -> float:
 
 def _gains_text(row: Row, others: Sequence[Row], steps_factor: float = 1) -> str:
     return " and ".join(
-        f"{number(_gain(row, other) / steps_factor)} times as fast as {_name(other)}"
+        f"{_ratio(_gain(row, other) / steps_factor)} times as fast as {_name(other)}"
         for other in others
     )
 
@@ -210,9 +252,9 @@ def _fastest(rows: Iterable[Row]) -> list[Row]:
 
 
 def _fewer_machines(plan: Plan) -> Iterator[str]:
-    """Recommend a baseline first, if all machines together are not clearly faster."""
+    """Describe a baseline first, if all machines together are not clearly faster."""
     if row := plan.sufficient_baseline:
-        yield f"Use {_name(row)}: {number(row.prediction.step_seconds)} s per step."
+        yield f"{row.name} takes {number(row.prediction.step_seconds)} s per step."
         plain = [each for each in plan.rows if each.is_baseline and not each.prediction.is_balanced]
         if plain:
             yield f"That is {_gains_text(row, plain[:1])} on all machines, with the same updates."
@@ -246,12 +288,12 @@ def _trade_off(plan: Plan) -> Iterator[str]:
     if others := sorted([*ddp, *_fastest(plan.baselines)], key=lambda other: _gain(row, other)):
         gain = _gain(row, others[0])
         yield f"Per step, {subject} is {_gains_text(row, others)}, so it {verb} " + (
-            f"worth it unless it needs over {number(gain)} times as many steps."
+            f"worth it unless it needs over {_ratio(gain)} times as many steps."
             if gain > 1
             else "worth it only if it needs fewer steps."
         )
         if row.loss:
-            fast, slow = (number(gain / factor) for factor in row.loss.steps_range)
+            fast, slow = (_ratio(gain / factor) for factor in row.loss.steps_range)
             expected = [_gains_text(row, [other], row.loss.steps_factor) for other in others]
             expected[0] += f" (range {slow} to {fast})"
             yield f"To the same loss, expect {' and '.join(expected)}."
@@ -263,7 +305,7 @@ def _trade_off(plan: Plan) -> Iterator[str]:
         (low, high), (source, assumption) = loss.gap_range, EVIDENCE[loss.source]
         yield (
             f"{source} suggests a loss gap of {loss.gap:+.1%} at equal tokens (range {low:+.1%} to "
-            f"{high:+.1%}), or {number(loss.steps_factor)} times as many steps. {assumption}"
+            f"{high:+.1%}), or {_ratio(loss.steps_factor)} times as many steps. {assumption}"
         )
     elif plan.best.seconds_to_target is None:
         reason = plan.outside_evidence or "the evidence does not cover this method or setting"
