@@ -10,7 +10,6 @@ import re
 import shutil
 import sys
 import tempfile
-from collections import Counter
 from pathlib import Path
 
 from PIL import Image
@@ -20,6 +19,7 @@ from offbeat.charts.images import save_figure
 from offbeat.charts.markup import markdown_text
 from offbeat.charts.model import Table
 from offbeat.studies import StudyError, StudyResult, Verdict, load_results, study_names
+from offbeat.studies.claims import Finding
 from offbeat.studies.report.panels import chart_of
 from offbeat.studies.report.tables import part_table, published_table, tuning_table
 from offbeat.studies.saved import INCLUDED_RESULTS, MANIFEST, write_table
@@ -97,10 +97,10 @@ def tuning_section(result: StudyResult) -> str:
 
 
 def tables_page(result: StudyResult) -> str:
-    """Return the page with a study's design, figures and short tables."""
+    """Return the page with a study's design, figures, short tables and verdicts."""
     study = result.study
     parts = [START, f"# Tables and figures of `{study.name}`"]
-    parts.append(f"[Summary and verdicts](../../{study.name}.md). {DEVIATION}")
+    parts.append(f"[Summary](../../{study.name}.md), [verdicts](#verdicts). {DEVIATION}")
     parts += [markdown_text(text) for text in (study.description, *study.notes) if text]
     for name, figure in study.figures.items():
         parts.append(f"## {markdown_text(figure.title or name)}")
@@ -115,35 +115,52 @@ def tables_page(result: StudyResult) -> str:
             parts += [f"## {markdown_text(table.title)}", link]
     parts += [tuning_section(result)] if result.searches else []
     parts += [section(published_table(result, source)) for source in study.published]
-    return "\n\n".join(parts) + "\n"
+    return "\n\n".join([*parts, verdict_section(result), data_section(result)]) + "\n"
 
 
-def verdict_block(result: StudyResult) -> str:
-    """Return every claim with its verdict, those that did not hold first, and links to the data."""
-    name = result.study.name
-    findings = sorted(result.findings, key=lambda finding: list(Verdict).index(finding.verdict))
-    rows = [
-        [f"**{f.label[0].upper()}{f.label[1:]}**", markdown_text(f.claim), markdown_text(f.details)]
-        for f in findings
-    ]
+def verdict_row(finding: Finding) -> list[str]:
+    """Return a claim, its verdict, the evidence and the criterion."""
+    verdict = finding.verdict.capitalize() + " (provisional)" * bool(finding.caveats)
+    evidence = finding.details
+    if finding.verdict is Verdict.NO_EFFECT:
+        evidence += f" A difference below {finding.negligible} in this measure counts as no effect."
+    claim, criterion, evidence = map(markdown_text, (finding.claim, finding.criterion, evidence))
+    return [claim, f"**{verdict}**", evidence, criterion]
+
+
+def verdict_section(result: StudyResult) -> str:
+    """Return every claim with its verdict, in the order of the study file."""
+    note = (
+        "A claim [holds](../../../reference/studies.md#verdicts) only if all of its comparisons "
+        "meet the criterion. Each compares a first value with a second one, which is another "
+        "result or a fixed threshold."
+    )
+    if any("log₂" in finding.details for finding in result.findings):
+        note += " The log₂ of a ratio counts doublings: 1 means twice as large, and -1 half."
+    rows = [verdict_row(finding) for finding in result.findings]
+    table = markdown_rows(["Claim", "Verdict", "Evidence", "Criterion"], rows)
+    return f"## Verdicts\n\n{note}\n\n{table}"
+
+
+def data_section(result: StudyResult) -> str:
     files = sorted(path.name for path in result.directory.glob("*.csv"))
-    links = ", ".join(f"[`{file}`]({FILES}/{name}/{file})" for file in files)
+    links = ", ".join(file_link(result, file) for file in files)
+    return f"## Data\n\nThe result files are {links}."
+
+
+def report_block(result: StudyResult) -> str:
+    """Return the link from a study's summary to its page of tables, and the cost of its runs."""
+    report = f"results/{result.study.name}/README.md"
     return (
-        f"## Verdicts\n\n{markdown_rows(['Verdict', 'Claim', 'Evidence'], rows)}\n\n"
-        f"See [all tables, tuned values and figures](results/{name}/README.md), or the data: "
-        f"{links}. The runs took {result.cpu_seconds / 60:.0f} CPU minutes, not counting real "
-        "worker processes."
+        f"The [full report]({report}) has all tables and figures, and the "
+        f"[verdict on each claim]({report}#verdicts). The runs took "
+        f"{result.cpu_seconds / 60:.0f} CPU minutes, not counting real worker processes."
     )
 
 
 def index_block(results: dict[str, StudyResult]) -> str:
-    """Return the number of claims with each verdict, by study."""
-    rows = []
-    for name, result in results.items():
-        counts = Counter(finding.verdict for finding in result.findings)
-        links = [f"[`{name}`]({name}.md#verdicts)", f"[Tables](results/{name}/README.md)"]
-        rows.append([links[0], *(str(counts[verdict]) for verdict in Verdict), links[1]])
-    parts = [markdown_rows(["Study", *map(str.capitalize, Verdict), "Results"], rows)] * bool(rows)
+    """Return a link to each study's page of tables."""
+    parts = [", ".join(f"[`{name}`](results/{name}/README.md)" for name in results)]
     if missing := [f"`{name}`" for name in study_names() if name not in results]:
         parts.append(f"No result files are committed for {', '.join(missing)}.")
     return "\n\n".join(parts)
@@ -160,7 +177,7 @@ def generated_pages(result: StudyResult) -> dict[Path, str]:
     """Return the expected contents of a study's summary and of its page of tables."""
     page, folder = PAGES / f"{result.study.name}.md", PAGES / "results" / result.study.name
     return {
-        page: with_block(page, verdict_block(result)),
+        page: with_block(page, report_block(result)),
         folder / "README.md": tables_page(result),
     }
 

@@ -137,7 +137,7 @@ def test_committed_verdicts_and_pages_follow_from_the_committed_results(name):
     assert all(chart_of(result.data, figure).panels for figure in result.study.figures.values())
 
 
-def test_the_index_counts_the_committed_verdicts():
+def test_the_index_links_to_every_report():
     index = publish.PAGES / "README.md"
     block = publish.index_block({name: committed(name) for name in publish.published_names()})
     assert index.read_text(encoding="utf-8") == publish.with_block(index, block)

@@ -92,8 +92,7 @@ class Finding:
         text = self.weakest.evidence
         if (count := len(self.checks)) > 1:
             held = sum(check.verdict is Verdict.HELD for check in self.checks)
-            text += f" in the weakest of {count} comparisons"
-            text += f", of which {held} held" if held < count else ""
+            text = f"{held} of {count} comparisons held. In the least favorable one, {text}"
         text += f"; {self.weakest.interval}."
         needed = [check.seeds_needed for check in self.checks if check.seeds_needed]
         if self.weakest.advice:

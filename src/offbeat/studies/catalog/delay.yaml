@@ -125,8 +125,8 @@ parts:
     measures:
       limit: {value: "unstable_lr * largest('multiple', 'accuracy > 0.5', nan)", label: largest stable learning rate}
       best_accuracy: {value: "max(across('accuracy', 'multiple'))", label: best accuracy of any learning rate, unit: "%"}
-      gain: {value: "log2(limit / ref('limit', batch_size='min'))", label: log₂ of the limit over that of the smallest batch}
-      cost: {value: "log2(ref('limit', delay=0, multiple=1) / limit)", label: halvings of the limit due to delay}
+      gain: {value: "log2(limit / ref('limit', batch_size='min'))", label: the number of doublings of the stable learning rate from the smallest batch}
+      cost: {value: "log2(ref('limit', delay=0, multiple=1) / limit)", label: the number of times that delay halves the stable learning rate}
   early:
     title: Gradient variance and curvature early in training, at a learning rate that is stable at delay 8
     seeds: {smoke: 1, quick: 3, default: 5}
