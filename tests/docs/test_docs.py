@@ -61,6 +61,11 @@ def test_the_index_lists_every_page():
         assert page == "README.md" or in_studies or f"({page})" in PAGES["README.md"]
 
 
+def test_the_manual_stays_within_its_word_limit():
+    written = [p for p in PAGES if p.endswith(".md") and not p.startswith("studies/results/")]
+    assert sum(len(PAGES[page].split()) for page in written) <= 70_000
+
+
 def test_the_architecture_tables_match_the_import_contract():
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     layers = [row.split(" | ") for row in contracts["contracts"][0]["layers"] if row != "__main__"]
