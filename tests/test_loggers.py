@@ -41,7 +41,7 @@ def test_nan_metrics_are_not_logged(tmp_path):
         simulate(SGD(), LeastSquares(), progress=progress, **SMALL)
     assert set(events_of(tmp_path).Tags()["scalars"]) == {
         *("loss", "consensus", "bytes", "epoch", "train_loss"),
-        *("parameter_norm", "distance_from_start", "distance_to_optimum"),
+        *("parameter_norm", "distance_from_start", "distance_to_optimum", "suboptimality"),
     }
 
 

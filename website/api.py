@@ -30,7 +30,7 @@ TASKS = {
     "simulate": Page(
         "simulate",
         "Train in the [simulator](../tutorials/getting-started.md), and read the results.",
-        "simulate Budget Cluster Run load_run Experiment",
+        "simulate Budget Cluster Run load_run Experiment TrainingState",
     ),
     "compare": Page(
         "compare",

@@ -37,19 +37,15 @@ CASES = {
 class Residual(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.stem = nn.Sequential(nn.Conv2d(1, WIDTH, 3, 2, 1), nn.BatchNorm2d(WIDTH), nn.ReLU())
-        self.block = nn.Sequential(
-            nn.Conv2d(WIDTH, WIDTH, 3, padding=1),
-            nn.BatchNorm2d(WIDTH),
-            nn.ReLU(),
-            nn.Conv2d(WIDTH, WIDTH, 3, padding=1),
-            nn.BatchNorm2d(WIDTH),
-        )
+        self.convs = nn.ModuleList([nn.Conv2d(1, WIDTH, 3, stride=2, padding=1)])
+        self.convs.extend(nn.Conv2d(WIDTH, WIDTH, 3, padding=1) for _ in range(2))
+        self.norms = nn.ModuleList(nn.BatchNorm2d(WIDTH) for _ in range(3))
         self.out = nn.Linear(WIDTH * 49, 10)
 
     def forward(self, x: Tensor) -> Tensor:
-        x = self.stem(x)
-        return self.out(F.avg_pool2d(F.relu(x + self.block(x)), 2).flatten(1))
+        x = F.relu(self.norms[0](self.convs[0](x)))
+        inner = self.norms[2](self.convs[2](F.relu(self.norms[1](self.convs[1](x)))))
+        return self.out(F.avg_pool2d(F.relu(x + inner), 2).flatten(1))
 
 
 def loop_seconds(train: TensorDataset, samples: int) -> float:

@@ -59,7 +59,9 @@ def save(simulation, directory):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SIMULATIONS)
 def test_checkpoint_in_format_1_resumes_like_an_uninterrupted_run(released, name):
-    expected = runs_of(SIMULATIONS[name]())
+    uninterrupted = SIMULATIONS[name]()
+    uninterrupted.evaluation.is_legacy = True  # That release recorded no suboptimality.
+    expected = runs_of(uninterrupted)
     directories = sorted(path.parent for path in (released / name).glob("*/checkpoints"))
     results = [resumed(name, directory) for directory in directories]
     assert results

@@ -98,7 +98,7 @@ def test_convolutions_count_once_per_position():
 def test_a_run_that_stops_early_has_a_curve_and_resumes(costly, tmp_path):
     stopping = experiment(budget=Budget(epochs=1000, train_loss=0.45))
     run = Simulation(stopping).run()
-    assert [row.samples for row in run.metrics[:4]] == [0, 24, 48, 96]
+    assert [row.samples for row in run.metrics[:4]] == [0, 36, 72, 144]
     assert 0.95 * 0.45 <= run.metrics[-1].train_loss <= 0.45
     assert is_same_run(resumed(stopping, stopping, tmp_path), run)
 

@@ -33,8 +33,8 @@ def next_evaluation(experiment: Experiment, evaluation: Evaluation, rows: Sequen
         due = max(due, samples + remaining / max(1, count + 1 - len(rows)))
     if budget.train_loss is not None:
         first = 2 * experiment.batch_size * experiment.cluster.workers
-        if not _is_small(evaluation):  # Make the least number last until more are affordable.
-            first = max(first, (MIN_COUNT + 2) * cost / MAX_RATIO / 2 ** (MIN_COUNT - 1))
+        if not _is_small(evaluation):  # Wait until training has cost as much as an evaluation.
+            first = max(first, cost / MAX_RATIO)
         due = min(due, max(first, 2 * samples))
     may_end_anytime = budget.train_loss is not None or budget.seconds is not None
     if may_end_anytime and len(rows) >= MIN_COUNT and not _is_small(evaluation):
