@@ -1,20 +1,21 @@
 """Preemptions, restarts and lost ranks under `offbeat launch`."""
 
 import contextlib
+import io
 import os
 import signal
 import socket
 import subprocess
 import sys
-import traceback
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 
 from offbeat import RunError
-from offbeat.integrations.ddp import hooks
+from offbeat.integrations.ddp import hooks, reporting
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, DiLoCo, LocalSGD
 from tests.integrations import ddp_scripts as scripts
 from tests.support.hosts import wait_until
@@ -39,22 +40,26 @@ def lose_rank_1(optimizer, model):
     return dist.get_rank() == 0
 
 
+def notices_after(error, method):
+    with contextlib.redirect_stderr(io.StringIO()) as said, contextlib.suppress(error), job(method):
+        scripts.train(*fresh())
+        dist.barrier()
+        raise error
+    return said.getvalue()
+
+
 def interruptions(out):
     connect()
     start()
     rank = dist.get_rank()
 
     # A failed comparison of the ranks' weights is explained, if the method lets them differ.
-    for method, error, is_explained in (
-        (LocalSGD(), AssertionError(), True),
-        (LocalSGD(), FileNotFoundError(), False),
-        (AllReduceSGD(), AssertionError(), False),
-    ):
-        with contextlib.suppress(type(error)), job(method):
-            scripts.train(*fresh())
-            dist.barrier()
-            raise error
-        assert ("weights differ" in traceback.format_exception(error)[-1]) == is_explained
+    assert "weights differ" in notices_after(AssertionError, LocalSGD())
+    assert "weights differ" not in notices_after(FileNotFoundError, LocalSGD())
+    assert "weights differ" not in notices_after(AssertionError, AllReduceSGD())
+    with mock.patch.multiple(reporting, parent_process=lambda: None, atexit=mock.Mock()):
+        notices_after(AssertionError, LocalSGD())  # A main process prints its traceback first.
+        assert "weights differ" in reporting.atexit.register.call_args.args[1]
 
     # torchrun's SIGTERM may arrive after a failure. A save must still have the outer momentum.
     with job(DiLoCo(local_steps=2), consensus_file=out / "unfinished.pt"):

@@ -6,10 +6,12 @@ the model that combines all ranks, which `--save-consensus` writes to a file.
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import os
 import sys
 from collections.abc import Sequence
+from multiprocessing import parent_process
 from weakref import WeakKeyDictionary
 
 import torch
@@ -29,6 +31,9 @@ from .environment import Settings
 from .failures import describe_lost_rank, has_known_cause
 from .frameworks import is_framework_training
 from .managed_optimizer import ManagedOptimizer
+
+_FAILED_CHECK = AssertionError | RuntimeError | ValueError | SystemExit | None
+"""The errors with which a script's own check may fail. That of a spawned rank is not visible."""
 
 
 class Reporter:
@@ -156,15 +161,16 @@ class Reporter:
         has_peers = any(each.steps and each.distributed.world_size > 1 for each in all_managed)
         if not has_peers or self._method.replicated or has_known_cause():
             return
-        text = (
+        if not isinstance(sys.exception(), _FAILED_CHECK):
+            return
+        text = Routine(
             f"under {self.name}, each worker trains its own model, so the ranks' weights differ; "
             "if the script failed a check that they are equal, remove that check"
         )
-        error = sys.exception()
-        if isinstance(error, AssertionError | RuntimeError | ValueError):
-            error.add_note(f"offbeat: {text}")  # Python prints it after the traceback.
-        elif error is None or isinstance(error, SystemExit):  # A spawned rank hides its error.
-            say(Routine(text))
+        if parent_process() is None:
+            atexit.register(say, text)  # After the traceback.
+        else:
+            say(text)  # A child of multiprocessing may skip its exit handlers.
 
     def report_unsaved_consensus(self) -> None:
         """Say that the consensus file was not written, unless the user interrupted the job."""
