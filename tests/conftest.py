@@ -24,6 +24,7 @@ import pytest
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.gradient_time import dismiss_gradient_time
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import small_experiment
@@ -81,6 +82,12 @@ IMPORTED = (
 def forks():
     if sys.platform == "linux":  # Elsewhere, only the simulator is tested.
         start_fork_server(IMPORTED)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_gradient_notice():
+    """The notice appears once per process, so it would reach whichever test runs first."""
+    dismiss_gradient_time()
 
 
 @pytest.fixture(autouse=True)

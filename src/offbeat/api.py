@@ -18,6 +18,7 @@ from .experiments.input_record import find_change, record_inputs
 from .experiments.progress import with_progress
 from .experiments.runs import Run, load_run
 from .experiments.simulator.default_rate import with_stable_learning_rate
+from .experiments.simulator.gradient_time import note_gradient_time
 from .experiments.simulator.run_directory import (
     clean_up,
     finished_run,
@@ -137,9 +138,12 @@ def simulate(
     )
     if optimizer is None:
         experiment = with_stable_learning_rate(experiment)
-    return simulate_experiment(
+    result = simulate_experiment(
         experiment, progress, directory, checkpoint=checkpoint, resume=resume
     )
+    if result.error is None and result.stop != "interrupted":
+        note_gradient_time([experiment])
+    return result
 
 
 def run(

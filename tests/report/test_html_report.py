@@ -366,7 +366,7 @@ def test_report_opens_with_a_sortable_ranking(opened, ranked):
     )
     assert page.locator(".setup").inner_text() == (
         "Problem: LeastSquares. Cluster: 4 simulated workers (1 of them 4 times slower), "
-        "1 Gbit/s links. Partition: IID. Budget: 1,600 samples."
+        "10 ms per gradient, 1 Gbit/s links. Partition: IID. Budget: 1,600 samples."
     )
     first, *_, last = (
         r.locator("td").all_inner_texts() for r in page.locator(".ranking tbody tr").all()
@@ -409,7 +409,7 @@ def test_unreached_default_target_is_replaced_but_a_chosen_one_is_not(runs, tmp_
     result, path = compare_runs(tmp_path), tmp_path / "report.html"
     page = write_report(result, path).read_text("utf-8")
     assert '"answer">AsyncSGD reaches' in page
-    assert "Cluster: 4 simulated workers (1 of them 4 times slower), 1 Gbit/s links." in page
+    assert "Cluster: 4 simulated workers (1 of them 4 times slower), 10 ms per gradient," in page
     assert "No run reached the default target, 93% test accuracy." in page
     page = write_report(result, path, target=0.93).read_text("utf-8")
     assert '"answer">No run reached 93% test accuracy' in page

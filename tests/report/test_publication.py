@@ -90,7 +90,8 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     )
     document, table = (Path("document", n).read_text("utf-8") for n in ("main.tex", "results.tex"))
     assert all(f"{{{name}.pdf}}" in document for name in figures)
-    assert "Problem: tiny. Cluster: 2 simulated workers, 1 Gbit/s links. Partition: IID." in table
+    assert "Problem: tiny. Cluster: 2 simulated workers, 10 ms per gradient," in table
+    assert "1 Gbit/s links. Partition: IID." in table
     assert all(text in table for text in (r"\label{tab:document-results}", r"\midrule", "Spread"))
     assert not any(text in table + document for text in ("--", "-{}-", "accuracy"))
 

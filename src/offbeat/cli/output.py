@@ -12,7 +12,7 @@ from ..core.method import Method
 from ..experiments.description import has_staleness
 from ..experiments.outcome import stop_text
 from ..experiments.runs import Run
-from ..experiments.setting_text import problem_name
+from ..experiments.setting_text import gradient_text, problem_name
 from .main import drop_output
 
 MODE_LABELS = {
@@ -84,7 +84,9 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
         lines.append((experiment.evaluate_on, f"{accuracy}loss {last.loss:.4g}{extra}"))
         if not math.isnan(last.train_loss):
             lines.append(("train", f"loss {last.train_loss:.4g}{train} at epoch {last.epoch:.4g}"))
-        seconds = "virtual seconds" if run.mode == "simulated" else "seconds"
+        seconds = "seconds"
+        if run.mode == "simulated":
+            seconds = f"virtual seconds at {gradient_text(run.description)}"
         steps = "1 step" if last.steps == 1 else f"{last.steps:,} steps"
         lines.append(("after", f"{run.seconds:.3f} {seconds}, {last.samples:,} samples, {steps}"))
     if len(run.staleness) and has_staleness(run.description.family, run.staleness.max()):

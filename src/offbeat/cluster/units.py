@@ -124,3 +124,8 @@ def _possible_units(unit: str, units: Units) -> list[str]:
         prefix += binary_marker.lower()
         return [f"{prefix}bit/s", f"{prefix}B/s"]
     return [f"{prefix}B", f"{prefix}iB"] if units is _BYTES and not per_second else []
+
+
+def format_seconds(seconds: float) -> str:
+    """Return text such as "10 ms" or "1.50 s"."""
+    return f"{seconds:.2f} s" if seconds > 0.999 else f"{1e3 * seconds:.3g} ms"

@@ -18,6 +18,7 @@ from typing import Any
 from ..core.method import Method
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Run
+from ..experiments.simulator.gradient_time import note_gradient_time
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
@@ -175,6 +176,8 @@ def compare(
     )
     if directory is not None and (not interrupted or comparison.runs):
         write_csv(comparison, directory)
+    if comparison.runs and not interrupted:
+        note_gradient_time([each.experiment for each in contenders.values()])
     return comparison
 
 

@@ -1,6 +1,6 @@
 """Describe the set-up of runs in words, for captions and reports.
 
-An example is "Problem: Digits. Cluster: 4 simulated workers, 10 Gbit/s links. Budget: 2 epochs."
+An example is "Problem: Digits. Cluster: 4 simulated workers, 10 ms per gradient, 1 Gbit/s links."
 """
 
 from __future__ import annotations
@@ -9,7 +9,10 @@ import math
 import re
 from collections.abc import Collection, Sequence
 from pathlib import PurePath
+from statistics import fmean
+from typing import Any
 
+from ..cluster.units import format_seconds
 from .config_diff import is_within, settings
 from .description import Description, config_label, config_name
 
@@ -21,15 +24,22 @@ _LIMITS = {
     "train_loss": ("training loss", "training loss {:g}"),
 }
 """For each limit of a budget, its name in words and the format of its value."""
+_GENERIC_NAME = re.compile(r"(make|build|create|get|load)?_?(problem|model)?")
+"""Function names that say nothing about a problem, which is then named after its file."""
 
 
 def problem_name(about: Description) -> str:
-    """Return the name that the user gave a problem: that of its function, data file or model."""
+    """Return the name that the user gave a problem: that of its function, file or model."""
     flat = settings({"problem": about.config.get("problem") or about.problem})
     if about.problem in ("CSV", "ImageFolder") and config_name(flat["problem"]) == about.problem:
         return PurePath(str(flat.get("problem.path", ""))).name or about.problem
     for key in ("problem", "problem.model_factory"):
-        name = config_name(str(flat.get(key, "")))
+        path = str(flat.get(key, ""))
+        name = config_name(path)
+        if name and _GENERIC_NAME.fullmatch(name):
+            source = path.removesuffix(name).rstrip(".:")  # A file or a module.
+            if source not in ("", "__main__"):
+                return PurePath(source).name
         if name.isidentifier() and name != "Supervised":
             return name
     return about.problem
@@ -80,6 +90,20 @@ def rates_text(runs: Sequence[Description]) -> str:
     return ", ".join(dict.fromkeys(phrases))
 
 
+def gradient_text(run: Description) -> str:
+    """Return the mean simulated time of a gradient at normal speed, as in "10 ms per gradient"."""
+    cluster = run.config["cluster"]
+    computes = list((cluster.get("computes") or {}).values())
+    if len(computes) != cluster.get("workers"):
+        computes.append(cluster.get("compute"))
+    given: list[Any] = [settings({"compute": each}).get("compute.seconds") for each in computes]
+    if not all(isinstance(seconds, int | float | list) for seconds in given):
+        return "a custom time per gradient"
+    means = [fmean(seconds if isinstance(seconds, list) else [seconds]) for seconds in given]
+    span = " to ".join(dict.fromkeys(map(format_seconds, (min(means), max(means)))))
+    return f"{span} per gradient"
+
+
 def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> str:
     """Describe a cluster. Real runs ignore its links, and its compute times unless injected."""
     cluster = {
@@ -94,6 +118,8 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
         span = " to ".join(dict.fromkeys(f"{f:g}" for f in (factors[0], factors[-1])))
         parts[0] += f" ({len(factors)} of them {span} times slower)"
     if simulated:
+        if {"cluster.compute", "cluster.compute.seconds", "cluster.computes"}.isdisjoint(swept):
+            parts.append(gradient_text(run))
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float):
             parts.append(f"{bandwidth / 125e6:.3g} Gbit/s links")  # From bytes per second.
         extras = {

@@ -21,6 +21,7 @@ from ..experiments.description import describe
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment
 from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
+from ..experiments.simulator.gradient_time import note_gradient_time
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
 from ..grid.manifest import GROWN_KEY, with_evaluation_of, with_saved_data_version
@@ -163,6 +164,8 @@ def run_cells(
         write_csv(rows, directory / "sweep.csv")
     by_name = {cell.name: cell for cell in cells}
     rows.describe(lambda row: describe(by_name[row.cell].experiment))
+    if not all(row.error for row in rows):
+        note_gradient_time([cell.experiment for cell in cells])
     return rows
 
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from ..api import simulate
-from ..cluster import Cluster
+from ..cluster import Cluster, Constant
 from ..experiments.experiment import Budget
 from ..experiments.runs import Run
 from ..methods import AllReduceSGD
@@ -90,7 +90,7 @@ def _simulate(problem: Supervised, device: str, gradients: int) -> Run:
     run = simulate(
         AllReduceSGD(),
         problem,
-        cluster=Cluster(workers=4),
+        cluster=Cluster(workers=4, compute=Constant(seconds=1)),  # The default prints a notice.
         optimizer=_OPTIMIZER,
         budget=Budget(samples=samples),
         evaluate_every=samples,

@@ -15,7 +15,7 @@ from rich.markup import escape
 
 from ...calibration import Calibration, fit_run
 from ...cluster import Cluster
-from ...cluster.units import parse_seconds
+from ...cluster.units import format_seconds, parse_seconds
 from ...compression import Compressor
 from ...experiments.config import DEFAULTS, build, experiment_parser, resolve
 from ...experiments.experiment import Budget
@@ -195,28 +195,26 @@ def _summary_rows(result: Calibration) -> list[tuple[str, str]]:
         ("source", result.source),
         ("model", f"{sum(map(math.prod, cluster.shapes)):,} parameters"),
         ("workers", str(cluster.workers)),
-        ("gradient", f"{_time_text(compute.seconds)}, sigma {compute.sigma:.2f}{backward}"),
+        ("gradient", f"{format_seconds(compute.seconds)}, sigma {compute.sigma:.2f}{backward}"),
     ]
     for rank, factor in cluster.slow.items():
-        lines.append(("", f"{_time_text(factor * compute.seconds)} on worker {rank}"))
+        lines.append(("", f"{format_seconds(factor * compute.seconds)} on worker {rank}"))
     for name, unit in COST_UNITS.items():
         if (seconds := settings.get(f"{name}_seconds")) is not None:
-            lines.append((name, f"{_time_text(seconds)} {unit}"))
+            lines.append((name, f"{format_seconds(seconds)} {unit}"))
     if "latency" in settings:
-        lines.append(("latency", _time_text(settings["latency"])))
+        lines.append(("latency", format_seconds(settings["latency"])))
     if "bandwidth" in settings:
         lines.append(("bandwidth", _speed_text(settings["bandwidth"])))
     for rank, link in cluster.access.items():
         up, down = (_speed_text(rate or cluster.bandwidth) for rate in (link.up, link.down))
         lines.append(("", f"{up} up and {down} down on worker {rank}"))
     if backbone := cluster.backbone:
-        link = f"{_speed_text(backbone.bandwidth)} and {_time_text(backbone.latency)} more latency"
+        link = (
+            f"{_speed_text(backbone.bandwidth)} and {format_seconds(backbone.latency)} more latency"
+        )
         lines.append(("backbone", f"{link} between {len(cluster.sites) + 1} sites"))
     return lines + [("note", note) for note in result.notes]
-
-
-def _time_text(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds > 0.999 else f"{1e3 * seconds:.3g} ms"
 
 
 def _speed_text(bandwidth: float) -> str:

@@ -39,6 +39,8 @@ from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merge_settings
 from ...experiments.runs import Run
+from ...experiments.setting_text import gradient_text
+from ...experiments.simulator.gradient_time import dismiss_gradient_time
 from ...methods import ADPSGD, METHODS
 from ...methods.capabilities import untuned_note
 from ...replicas.execute import is_exception
@@ -249,6 +251,8 @@ def _compare_methods(
     setup_notes: list[str] = []
     for candidate in {id(each.experiment): each for each in candidates}.values():
         setup_notes += check_experiment(candidate.experiment, parsed.backend)
+    if arguments.sets("cluster.compute.seconds"):
+        dismiss_gradient_time()
     _warn_of_unused_options(arguments, parsed.tune)
     listed = (split_name_and_values("--over", text) for text in parsed.over)
     over = {name: _parse_values(name, texts, methods.values()) for name, texts in listed}
@@ -419,5 +423,8 @@ def _print(result: Comparison) -> None:
         if k > 0:
             out.print()
         out.print(table)
+    runs = result.runs.values()
+    if times := [gradient_text(run.description) for run in runs if run.mode == "simulated"]:
+        out.print(f"simulated times assume {' or '.join(dict.fromkeys(times))}", highlight=False)
     for note in footnotes(result):
         out.print(note, markup=False, highlight=False, soft_wrap=True)

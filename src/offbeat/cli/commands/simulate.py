@@ -12,6 +12,7 @@ from jsonargparse import ArgumentParser
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.simulator.checkpoints import Checkpointing
 from ...experiments.simulator.default_rate import with_stable_learning_rate
+from ...experiments.simulator.gradient_time import note_gradient_time
 from ...experiments.simulator.run_directory import clean_up, finished_run, simulate_in
 from ...experiments.training.checkpoint import checkpoints
 from ...util.notices import say
@@ -79,6 +80,8 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
     code = print_outcome("simulate", result, directory, plots=parsed.plots)
     if result.stop == "interrupted" and checkpoints(directory):
         say(f"resume this run with `{resume_command}`")
+    if code == 0 and not arguments.sets("cluster.compute.seconds"):
+        note_gradient_time([experiment])
     return code
 
 

@@ -17,6 +17,7 @@ from ...experiments.parsing.argparse_private import actions_of
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.options import parse_values
 from ...experiments.setting_text import rates_text
+from ...experiments.simulator.gradient_time import dismiss_gradient_time
 from ...grid.early_stopping import is_stopped
 from ...grid.storage import CELLS_FOLDER
 from ...replicas.execute import is_exception
@@ -69,6 +70,8 @@ def sweep(options: Sequence[str]) -> int:
     execution = execution_arguments(parsed, cells[0].experiment.device)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
+    if arguments.sets("cluster.compute.seconds"):
+        dismiss_gradient_time()
     setup_notes = _check_experiments(cells, parsed.backend)
     with usage_errors():  # Report invalid table options before anything runs.
         _tables(cells, parsed, [Row(cell=cell.name, values=cell.values) for cell in cells])

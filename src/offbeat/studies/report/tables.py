@@ -6,6 +6,9 @@ import math
 from dataclasses import replace
 
 from ...charts.model import Table
+from ...cluster import Cluster
+from ...cluster.speeds import mean_seconds
+from ...cluster.units import format_seconds
 from ...util.labels import label
 from ..formatting import number, summarize
 from ..grid import NoMatch, describe_point, select_one
@@ -33,6 +36,10 @@ def part_table(result: StudyResult, name: str) -> Table:
     first, *rest = (run.cell.settings for run in result.data.all_runs() if run.cell.part == name)
     common = [f"{k}={label(v)}" for k, v in first.items() if all(s.get(k) == v for s in rest)]
     note = f"Runner: {result.study.parts[name].runner}. Seeds: {len(result.study.seeds_of(name))}."
+    keys = {key for settings in (first, *rest) for key in settings}
+    sets_time = any(key == "cluster" or key.startswith("cluster.compute") for key in keys)
+    if result.study.parts[name].runner == "simulation" and not sets_time:
+        note += f" Time per gradient: {format_seconds(mean_seconds(Cluster.compute))}."
     if common:
         note += f" Common settings: {', '.join(common)}."
     return replace(result.table(name), note=note)

@@ -1,0 +1,71 @@
+"""Tell users how long their model's gradient really takes, if simulations assumed the default.
+
+The time is measured after training, and only printed, so results do not depend on it.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import torch
+
+from ...cluster import Cluster
+from ...cluster.speeds import mean_seconds
+from ...cluster.units import format_seconds
+from ...problems import call_model
+from ...runtime.host.streams import synchronize
+from ...tensors.fast_paths import gradients
+from ...tensors.parameters import trained_parameters
+from ...util.notices import say
+from ..experiment import Experiment
+from ..inputs import is_own_problem
+from ..training.determinism import seeded
+from ..training.models import Models
+
+_is_due = True
+"""Whether this process may still print the notice."""
+
+
+def dismiss_gradient_time() -> None:
+    """Turn the notice off, because the user has seen it or has chosen a time."""
+    global _is_due
+    _is_due = False
+
+
+def note_gradient_time(experiments: Sequence[Experiment]) -> None:
+    """Print the real time of a gradient once, if a user's problem was timed with the default."""
+    default = mean_seconds(Cluster.compute)
+    own = [each for each in experiments if is_own_problem(each.problem)]
+    if not (_is_due and own) or multiprocessing.parent_process() is not None:
+        return
+    if any(each.cluster.computes or mean_seconds(each.cluster.compute) != default for each in own):
+        return
+    dismiss_gradient_time()
+    # The finished runs must not be lost, for example if only a Ray cluster has their device.
+    with suppress(Exception, KeyboardInterrupt):
+        seconds = float(f"{_measure(own[0]):.2g}")
+        say(
+            f"simulated times assume the default of {format_seconds(default)} per gradient, and a "
+            f"minibatch gradient of your model took {format_seconds(seconds)} on this machine; "
+            f"to use that, pass --cluster.compute.seconds {seconds:g}, or in Python "
+            f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))"
+        )
+
+
+def _measure(experiment: Experiment) -> float:
+    """Return the shortest of a few forward and backward passes in plain PyTorch, in seconds."""
+    problem, device, times = experiment.problem, torch.device(experiment.device), list[float]()
+    with seeded(0, device), torch.enable_grad():
+        module = Models(problem, experiment.seed, device).make(plain=True)
+        parameters = [parameter for _, parameter in trained_parameters(module)]
+        train = problem.data().train.to(experiment.device)
+        inputs, targets = next(train.batches(problem.batch_size))
+        while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
+            began = time.perf_counter()
+            gradients(problem.loss(call_model(module, inputs), targets), parameters)
+            synchronize(device)
+            times.append(time.perf_counter() - began)
+    return min(times)
