@@ -45,6 +45,8 @@ SUPPORTED = {
     for name, method in METHODS.items()
     if not (method.chooses_samples or method.shares_parameters or method.unequal_rounds)
 }
+WITH_SERVERS = {name: method for name, method in SUPPORTED.items() if method().server_count}
+WITHOUT_SERVERS = {name: method for name, method in SUPPORTED.items() if name not in WITH_SERVERS}
 
 
 def run_job(out: Path, size: int, runs: dict[str, dict]) -> list[Ended]:
@@ -68,16 +70,20 @@ def assert_common(out: Path, method: Method, size: int) -> None:
     assert torch.equal(replayed(out, method, size), models[0])
 
 
-def test_every_method_trains_under_distribute_and_replays(tmp_path: Path):
-    size = 4  # The test of uneven loaders runs every method on two ranks.
+@pytest.mark.parametrize(
+    ("size", "chosen"),
+    [(2, WITH_SERVERS), (4, WITHOUT_SERVERS)],  # Rings and graphs are trivial on two ranks.
+    ids=["servers", "peers"],
+)
+def test_every_method_trains_under_distribute_and_replays(size: int, chosen: dict, tmp_path: Path):
     # On a busy machine, Downpour's parameters could be too stale to learn in so few steps.
     fields = {"Downpour": {"fetch": "wait"}}
     runs = {
         name: {"method": name, "fields": fields.get(name, {}), "record": True, "consensus": True}
-        for name in SUPPORTED
+        for name in chosen
     }
     assert_fine(run_job(tmp_path, size, runs))
-    for name, method in SUPPORTED.items():
+    for name, method in chosen.items():
         out = tmp_path / name
         assert_common(out, method(**fields.get(name, {})), size)
         results = [json.loads((out / f"result-{rank}.json").read_text()) for rank in range(size)]
@@ -117,9 +123,6 @@ def test_every_method_finishes_with_uneven_loaders_and_sharded_servers_replay(tm
     assert_common(tmp_path / "sharded", AsyncSGD(servers=2), 2)
     for name, method in SUPPORTED.items():
         assert_common(tmp_path / name, method(), 2)
-
-
-WITH_SERVERS = {name: method for name, method in SUPPORTED.items() if method().server_count}
 
 
 def without_silent_timeouts(out: Path, runs: dict[str, dict]) -> None:

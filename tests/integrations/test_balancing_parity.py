@@ -238,16 +238,23 @@ def with_lightning(case, out):
     ).fit(Module(), case.loader(RandomSampler(case.data)), DataLoader(Data(48), SIZE))
 
 
-def compare(out, script, cases):
+def compare(out, case_counts):
     size = os.environ["WORLD_SIZE"]
     os.environ.update(LOCAL_WORLD_SIZE=size, TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     dist.init_process_group("gloo")
-    expected = []
-    for number in range(cases):
-        expected.append(case := Case(number))
-        script(case, out)
+    expected = {script: [] for script in case_counts}
+    for script, count in case_counts.items():
+        for number in range(count):
+            expected[script].append(case := Case(number))
+            script(case, out)
     start(keeps_ddp=True, balance=Balance())
+    for script, cases in expected.items():
+        print(script.__name__, flush=True)
+        assert_balanced_like_ddp(script, cases, out)
+
+
+def assert_balanced_like_ddp(script, expected, out):
     has_switched = False
     for ddp in expected:
         case = Case(ddp.number)
@@ -270,13 +277,9 @@ def compare(out, script, cases):
 
 
 @pytest.mark.parametrize(
-    ("script", "ranks", "cases"),
-    [
-        (plain_loop, 3, 7),
-        (with_accelerate, 2, 3),
-        (with_the_trainer, 2, 2),
-        (with_lightning, 2, 2),
-    ],
+    ("ranks", "case_counts"),
+    [(3, {plain_loop: 7}), (2, {with_accelerate: 3, with_the_trainer: 2, with_lightning: 2})],
+    ids=["plain", "frameworks"],  # The frameworks share one job, because their imports are slow.
 )
-def test_each_balanced_step_has_the_same_samples_and_update_as_ddp(script, ranks, cases, tmp_path):
-    assert_fine(run_ranks(compare, ranks, tmp_path, script, cases))
+def test_each_balanced_step_has_the_same_samples_and_update_as_ddp(ranks, case_counts, tmp_path):
+    assert_fine(run_ranks(compare, ranks, tmp_path, case_counts))

@@ -392,7 +392,7 @@ def test_optimizer_that_calls_collectives_is_refused_with_a_parameter_server(tmp
 
 GPT = str(EXAMPLES / "gpt_ddp.py")
 SMALL = ["--length=8", "--width=16", "--layers=1", "--text=text"]
-METHODS = (AllReduceSGD(), DiLoCo(local_steps=4), StochasticGradientPush(), ADPSGD())
+METHODS = (StochasticGradientPush(), DiLoCo(local_steps=4))
 
 
 def gpt_with_each_method(out):

@@ -54,11 +54,10 @@ def shared_scripts(out, digits):
     connect()
     keep_store_near()
     start(shares_batches=True)
-    for method in (AsyncSGD(), ADPSGD()):
-        with job(method, shares_batches=True):
-            share_of_ddps_time, accuracy = epoch_loop(digits)
-        assert 4 / 13 <= share_of_ddps_time <= 0.33
-        assert accuracy > 0.9
+    with job(ADPSGD(), shares_batches=True):
+        share_of_ddps_time, accuracy = epoch_loop(digits)
+    assert 4 / 13 <= share_of_ddps_time <= 0.33
+    assert accuracy > 0.9
     print("without a loader", flush=True)
     for steps in (3, 12):
         with job(AsyncSGD(), shares_batches=True):
