@@ -423,7 +423,7 @@ def _print(result: Comparison) -> None:
         if k > 0:
             out.print()
         out.print(table)
-    runs = result.runs.values()
+    runs = result.summary.runs
     if times := [gradient_text(run.description) for run in runs if run.mode == "simulated"]:
         out.print(f"simulated times assume {' or '.join(dict.fromkeys(times))}", highlight=False)
     for note in footnotes(result):
