@@ -11,11 +11,13 @@ import pytest
 import torch.nn.functional as F
 
 from offbeat import Budget, simulate
-from offbeat.analysis import hessian_eigenvalues
+from offbeat.analysis import Settings, hessian_eigenvalues
 from offbeat.cli import main
+from offbeat.cli.commands.analyze import _load_runs
 from offbeat.cluster import Cluster
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Digits
+from offbeat.report.analysis.results import Results
 
 PROBLEM = Digits(hidden=4)
 
@@ -54,6 +56,15 @@ def test_printed_table_files_and_report_match_the_python_api(saved, command, tmp
     assert f"<td>{cell}</td>" in page
     assert page.count("<figcaption>") == 12
     assert cell in capsys.readouterr().out
+
+
+def test_runs_of_different_models_are_not_averaged_as_seeds(tmp_path):
+    size = {"cluster": Cluster(workers=1), "budget": Budget(samples=16)}
+    for number, (hidden, seed) in enumerate([(2, 0), (2, 1), (3, 0)]):
+        simulate(SGD(), Digits(hidden=hidden), seed=seed, **size).save(tmp_path / f"in/{number}")
+    _load_runs([str(tmp_path / "in")], results := Results(Settings()))
+    groups = [member.group for member in results.members.values()]
+    assert groups == ["SGD, hidden 2", "SGD, hidden 2", "SGD, hidden 3"]
 
 
 @pytest.mark.slow

@@ -172,7 +172,10 @@ def reject_run_options(for_runs: dict[str, object]) -> None:
     """Raise ValueError if one of these arguments, which apply only to runs, is not None."""
     for name, value in for_runs.items():
         if value is not None:
-            raise ValueError(f"{name} applies only to runs and comparisons; remove it")
+            raise ValueError(
+                f"{name} applies only to runs and comparisons; remove it, or for the curves of a "
+                "sweep, pass the folder `cells` in its directory"
+            )
 
 
 def select_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:

@@ -124,6 +124,12 @@ def test_a_fixed_layer_that_the_seed_does_not_determine_is_refused():
         simulate(replace(problem(), model_factory=factory))
 
 
+def test_a_penalty_on_the_last_batch_is_refused():
+    own = problem(habits.features_for_the_loss)
+    with pytest.raises(ValueError, match="add it in loss_function"):
+        simulate(replace(own, penalty=lambda model: habits.STORED["features"].square().mean()))
+
+
 def test_a_trainable_tensor_of_the_loss_gets_a_note_and_no_gradient():
     shift = torch.zeros(3, requires_grad=True)
     (note,) = simulate(problem(loss=lambda o, t: F.cross_entropy(o + shift, t)), plain=True).notes

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 import shlex
-from collections import Counter
 from collections.abc import Sequence
 
 from rich.table import Table
@@ -62,15 +61,13 @@ def analyze(options: Sequence[str]) -> int:
 
 def _load_runs(directories: Sequence[str], results: Results) -> dict[str, Run]:
     """Return the runs by unique name, and record their directories and groups in `results`."""
-    entries = named_runs(find_runs(directories))
-    name_counts = Counter(entry.name for entry in entries)
+    entries = named_runs(find_runs(directories), by_problem=False)
     runs: dict[str, Run] = {}
     for entry in entries:
-        is_unique = name_counts[entry.name] == 1
-        name = entry.name if is_unique else f"{entry.name} ({entry.directory})"
+        name = entry.name
         runs[name], results.directories[name] = entry.run, str(entry.directory)
         # Runs that differ only in the seed form a group, and share a column of the table.
-        group = entry.group.name if is_unique else name
+        group = entry.group.name
         # A shortfall says how a run fell short, for example by missing its target.
         shortfall = miss.label if (miss := budget_miss(entry.run)) else ""
         final = _final_metrics(entry.run)

@@ -124,7 +124,7 @@ class Speedups:
     def state(self) -> str | None:
         """The sign that the model or the loss keeps state between calls, if there is one."""
         if self._behavior.counter is None and self.findings.keeps_state:
-            return "a gradient depends on earlier calls"
+            return "a gradient depends on earlier calls or on a generator that offbeat cannot seed"
         return self._behavior.counter
 
     # Fusion

@@ -127,6 +127,7 @@ class Trial:
         Raises:
             ValueError: if no backend would train the model as a plain loop does.
         """
+        self._require_penalty_of_parameters()
         first, _ = self.reference
         outside = sorted(tuple(tensor.shape) for tensor in self._outside[0] & self._outside[1])
         try:
@@ -148,6 +149,22 @@ class Trial:
         """Compute the last minibatch first, which changes the results of a model with state."""
         with self.model() as module:
             return [compute(module, number) for number in reversed(MINIBATCHES)][::-1]
+
+    def _require_penalty_of_parameters(self) -> None:
+        """Raise ValueError if the penalty depends on the batch. Evaluations add it only once."""
+        if (penalty := penalty_of(self.problem)) is None:
+            return
+        values: list[Sketch] = []
+        with self.model() as module:
+            for number in MINIBATCHES:
+                self._loss(module, number)
+                with seeded(0, self.initial.device):
+                    values.append(sketch([penalty(module)]))
+        if not are_close(values[0], values[1], REPEAT_TOLERANCE):
+            raise ValueError(
+                "penalty must depend only on the model's parameters, but it changes with the last "
+                "batch; return that term from forward, and add it in loss_function"
+            )
 
     def _require_equal_instances(self) -> None:
         """Raise ValueError if two instances each repeat their gradient, but not the other's."""

@@ -60,8 +60,10 @@ def _sweep_cell_names(directory: Path) -> list[str]:
     return []
 
 
-def named_runs(runs: Sources) -> list[NamedRun]:
+def named_runs(runs: Sources, *, by_problem: bool = True) -> list[NamedRun]:
     """Load runs, and give each run and each group of seeds a name that is unique in its problem.
+
+    Without `by_problem`, the names also distinguish the problems.
 
     Raises:
         ValueError: if there are no runs, or one cannot be read.
@@ -70,7 +72,7 @@ def named_runs(runs: Sources) -> list[NamedRun]:
     if not loaded:
         raise ValueError("no runs to report; pass at least one run directory")
     labels, all_runs, paths = zip(*loaded, strict=True)
-    groups = group_runs(all_runs, labels, tuned=tuned, by_problem=not tuned)
+    groups = group_runs(all_runs, labels, tuned=tuned, by_problem=by_problem and not tuned)
     problems = [group.problem for group in groups]
     named: dict[int, NamedRun] = {}
     group_names = _number_duplicates([group.name for group in groups], problems)
