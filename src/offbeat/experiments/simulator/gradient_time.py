@@ -16,7 +16,6 @@ from ...cluster import Cluster
 from ...cluster.speeds import mean_seconds
 from ...cluster.units import format_seconds
 from ...problems import call_model
-from ...runtime.host.streams import synchronize
 from ...tensors.fast_paths import gradients
 from ...tensors.parameters import trained_parameters
 from ...util.notices import say
@@ -66,6 +65,7 @@ def _measure(experiment: Experiment) -> float:
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
             began = time.perf_counter()
             gradients(problem.loss(call_model(module, inputs), targets), parameters)
-            synchronize(device)
+            if device.type != "cpu":
+                torch.accelerator.synchronize(device)
             times.append(time.perf_counter() - began)
     return min(times)
