@@ -132,7 +132,7 @@ def evaluation_size(experiment):
 
 
 def wide():
-    return nn.Sequential(nn.Linear(8, 16384), nn.Linear(16384, 3))
+    return nn.Sequential(nn.Linear(8, 4096), nn.Linear(4096, 3))
 
 
 def test_evaluation_batches_shrink_as_the_activations_grow():

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from ..problems import Problem, Supervised
+from ..problems import Objective, Problem, Supervised
 from ..problems.seeding import GlobalRandomState
 from ..util.file_cache import checksum
 from ..util.notices import say
@@ -66,8 +66,8 @@ def combine_checksums(by_name: Mapping[str, set[int]]) -> Inputs:
 
 def is_own_problem(part: object) -> bool:
     """Return whether a part is a problem with the user's own model or data."""
-    is_built_in = type(part).__module__.startswith("offbeat.") and not isinstance(part, Supervised)
-    return isinstance(part, Problem) and not is_built_in
+    is_own_class = isinstance(part, Problem) and not type(part).__module__.startswith("offbeat.")
+    return is_own_class or isinstance(part, Supervised | Objective)
 
 
 def paths_of(part: Any) -> Iterator[str]:

@@ -69,6 +69,11 @@ def test_a_costly_model_is_evaluated_less_often(costly, budget):
     assert "--evaluate_every" in note
 
 
+def test_a_short_time_limit_says_that_the_curve_has_few_points():
+    short = replace(experiment(budget=Budget(seconds=0.1)), cluster=Cluster(workers=4))
+    assert any("few steps within its time limit" in note for note in Simulation(short).run().notes)
+
+
 @pytest.mark.parametrize(
     "kept",
     [

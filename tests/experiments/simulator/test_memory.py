@@ -116,7 +116,7 @@ def test_a_large_model_resumes_from_spooled_checkpoints(treat_as_large, monkeypa
 def test_auto_evaluator_is_serial_for_a_very_large_model(monkeypatch):
     experiment = small_experiment(AsyncSGD(), problem=WIDE, evaluator="auto")
     assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "pool"
-    monkeypatch.setattr(experiment_setup, "MAX_POOL_MODEL_BYTES", 1 << 20)
+    monkeypatch.setattr("offbeat.experiments.training.speedups.MAX_POOL_MODEL_BYTES", 1 << 20)
     assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "serial"
     assert (
         experiment_setup.ExperimentSetup(replace(experiment, evaluator="pool")).evaluator_name()

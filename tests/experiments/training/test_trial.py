@@ -222,7 +222,7 @@ def test_the_evaluation_size_sees_outputs_in_tuples():
         def forward(self, x):
             return super().forward(x)[0][:, -1]
 
-    own = problem(data=TensorDataset(torch.zeros(512, 256, 1), torch.zeros(512).long()))
+    own = problem(data=TensorDataset(torch.zeros(512, 64, 1), torch.zeros(512).long()))
     model = Recurrent(1, 64, batch_first=True)
     assert evaluation_size.proposed_batch_size(own, model, own.test, False) == 128
 

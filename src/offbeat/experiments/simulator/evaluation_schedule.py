@@ -62,6 +62,12 @@ def schedule_notes(
             f"evaluation: the curve has only {len(rows)} points, because each takes {cost:,} "
             "samples; set --evaluate_every for more"
         ]
+    is_guessed = experiment.evaluate_every is None and experiment.sample_budget is None
+    if is_guessed and count < USUAL_COUNT / 3 and trained >= USUAL_COUNT * experiment.batch_size:
+        return [
+            f"evaluation: the curve has only {len(rows)} points, because the run took few steps "
+            "within its time limit; set --evaluate_every for more"
+        ]
     evaluated = len(rows) * cost
     if count > 1 and evaluated > MAX_RATIO * trained and evaluation.exceeds(evaluated, SMALL_WORK):
         return [

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.backends import cudnn
 
-from ...problems import Data, DatasetSplit, Objective, Samples, Split, Supervised, call_model
+from ...problems import Data, DatasetSplit, Samples, Split, call_model
 from ...problems.batch import Batch
 from ...problems.evaluation import evaluate_model, mean_metrics
 from ...problems.means import CHECKED_BATCHES, batch_mean
@@ -27,6 +27,7 @@ from ...tensors.batch_norm import (
 )
 from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
+from ..inputs import is_own_problem
 from ..metrics import COLUMNS
 from .determinism import fork_generators, seeded
 from .forward_cost import ForwardCost, uncompiled
@@ -94,9 +95,7 @@ class Evaluation:
     @property
     def adapts_to_model(self) -> bool:
         """Whether the model's cost decides how it is evaluated. Never for built-in problems."""
-        kind = type(self._problem)
-        is_own = kind in (Supervised, Objective) or not kind.__module__.startswith("offbeat.")
-        return is_own and not self.is_legacy
+        return is_own_problem(self._problem) and not self.is_legacy
 
     @property
     def samples(self) -> int:

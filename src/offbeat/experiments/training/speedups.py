@@ -22,6 +22,7 @@ from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
 from ...util.devices import is_out_of_memory
 from ..experiment import Experiment
+from ..inputs import is_own_problem
 from .determinism import deterministic_kernels, seeded
 from .evaluation_size import ignores_batch_size, proposed_batch_size
 from .gradient_backends import (
@@ -68,8 +69,7 @@ class Speedups:
         """The reason for each speed-up that failed its trial."""
         self.findings = Findings()
         self._experiment, self._behavior, self._notes = experiment, behavior, notes
-        is_ours = type(experiment.problem).__module__.startswith("offbeat.")
-        self._is_built_in = is_ours and experiment.problem.summary is not None
+        self._is_built_in = not is_own_problem(experiment.problem)
         self._is_exempt = self._is_built_in and trial.initial.is_cpu
         # A problem stays equal when a notebook redefines its model, so also key by what it ran.
         code = tuple(getattr(type(layer), "forward", None) for layer in module.modules())
@@ -269,16 +269,17 @@ class Speedups:
         trial, problem, split = self.trial, self.trial.problem, self._experiment.evaluate_on
         if self._experiment.plain:
             return problem.batch_size
+        is_legacy = self._is_built_in or self._experiment._evaluations == "legacy"
 
         def propose() -> int:
             with trial.model(plain=False) as module:
-                return proposed_batch_size(problem, module, samples, self._is_built_in)
+                return proposed_batch_size(problem, module, samples, is_legacy)
 
         def agrees() -> bool:
             with trial.model(plain=False) as module:
                 return ignores_batch_size(problem, module, samples, size)
 
-        size = self._once(("evaluation size", split, trial.models.fusion), propose)
+        size = self._once(("evaluation size", split, is_legacy, trial.models.fusion), propose)
         name = f"an evaluation batch size of {size}"
         is_kept = size == problem.batch_size or self.passes(name, agrees, split)
         return size if is_kept else problem.batch_size
