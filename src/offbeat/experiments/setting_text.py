@@ -10,7 +10,6 @@ import re
 from collections.abc import Collection, Sequence
 from pathlib import PurePath
 from statistics import fmean
-from typing import Any
 
 from ..cluster.units import format_seconds
 from .config_diff import is_within, settings
@@ -92,16 +91,11 @@ def rates_text(runs: Sequence[Description]) -> str:
 
 def gradient_text(run: Description) -> str:
     """Return the mean simulated time of a gradient at normal speed, as in "10 ms per gradient"."""
-    cluster = run.config["cluster"]
-    computes = list((cluster.get("computes") or {}).values())
-    if len(computes) != cluster.get("workers"):
-        computes.append(cluster.get("compute"))
-    given: list[Any] = [settings({"compute": each}).get("compute.seconds") for each in computes]
-    if not all(isinstance(seconds, int | float | list) for seconds in given):
-        return "a custom time per gradient"
-    means = [fmean(seconds if isinstance(seconds, list) else [seconds]) for seconds in given]
-    span = " to ".join(dict.fromkeys(map(format_seconds, (min(means), max(means)))))
-    return f"{span} per gradient"
+    seconds = settings(run.config["cluster"]).get("compute.seconds")
+    if run.config["cluster"].get("computes") or not isinstance(seconds, int | float | list):
+        return "custom times per gradient"
+    mean = fmean(seconds) if isinstance(seconds, list) else seconds
+    return f"{format_seconds(mean)} per gradient"
 
 
 def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> str:

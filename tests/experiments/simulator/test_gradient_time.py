@@ -86,8 +86,7 @@ def test_commands_state_the_time(command, chosen, tmp_path, capsys, monkeypatch)
         ({}, ["cluster.compute.sigma"], "10 ms per gradient"),
         ({}, ["cluster.compute.seconds"], "1 Gbit/s"),
         ({"compute": Recorded(seconds=(1, 2))}, [], "1.50 s per gradient"),
-        ({"computes": {0: Constant(seconds=0.05)}}, [], "10 ms to 50 ms per gradient"),
-        ({"computes": dict.fromkeys((0, 1), Constant(seconds=0.05))}, [], "50 ms per gradient"),
+        ({"computes": {0: Constant(seconds=0.05)}}, [], "custom times per gradient"),
     ],
 )
 def test_captions_state_the_time_of_simulated_runs(cluster, swept, expected):

@@ -210,9 +210,8 @@ def _summary_rows(result: Calibration) -> list[tuple[str, str]]:
         up, down = (_speed_text(rate or cluster.bandwidth) for rate in (link.up, link.down))
         lines.append(("", f"{up} up and {down} down on worker {rank}"))
     if backbone := cluster.backbone:
-        link = (
-            f"{_speed_text(backbone.bandwidth)} and {format_seconds(backbone.latency)} more latency"
-        )
+        latency = format_seconds(backbone.latency)
+        link = f"{_speed_text(backbone.bandwidth)} and {latency} more latency"
         lines.append(("backbone", f"{link} between {len(cluster.sites) + 1} sites"))
     return lines + [("note", note) for note in result.notes]
 

@@ -1,13 +1,8 @@
-"""Tell users how long their model's gradient really takes, if simulations assumed the default.
-
-The time is measured after training, and only printed, so results do not depend on it.
-"""
+"""Print the real time of a gradient. It is measured after training, so it affects no result."""
 
 from __future__ import annotations
 
-import multiprocessing
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 
 import torch
@@ -17,7 +12,6 @@ from ...cluster.speeds import mean_seconds
 from ...cluster.units import format_seconds
 from ...problems import call_model
 from ...tensors.fast_paths import gradients
-from ...tensors.parameters import trained_parameters
 from ...util.notices import say
 from ..experiment import Experiment
 from ..inputs import is_own_problem
@@ -34,13 +28,12 @@ def dismiss_gradient_time() -> None:
     _is_due = False
 
 
-def note_gradient_time(experiments: Sequence[Experiment]) -> None:
+def note_gradient_time(experiments: list[Experiment]) -> None:
     """Print the real time of a gradient once, if a user's problem was timed with the default."""
     default = mean_seconds(Cluster.compute)
     own = [each for each in experiments if is_own_problem(each.problem)]
-    if not (_is_due and own) or multiprocessing.parent_process() is not None:
-        return
-    if any(each.cluster.computes or mean_seconds(each.cluster.compute) != default for each in own):
+    times = {mean_seconds(each.cluster.compute) for each in own if not each.cluster.computes}
+    if not _is_due or times != {default}:
         return
     dismiss_gradient_time()
     # The finished runs must not be lost, for example if only a Ray cluster has their device.
@@ -59,7 +52,7 @@ def _measure(experiment: Experiment) -> float:
     problem, device, times = experiment.problem, torch.device(experiment.device), list[float]()
     with seeded(0, device), torch.enable_grad():
         module = Models(problem, experiment.seed, device).make(plain=True)
-        parameters = [parameter for _, parameter in trained_parameters(module)]
+        parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         train = problem.data().train.to(experiment.device)
         inputs, targets = next(train.batches(problem.batch_size))
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.

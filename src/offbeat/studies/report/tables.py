@@ -6,8 +6,7 @@ import math
 from dataclasses import replace
 
 from ...charts.model import Table
-from ...cluster import Cluster
-from ...cluster.speeds import mean_seconds
+from ...cluster import Lognormal
 from ...cluster.units import format_seconds
 from ...util.labels import label
 from ..formatting import number, summarize
@@ -39,7 +38,7 @@ def part_table(result: StudyResult, name: str) -> Table:
     keys = {key for settings in (first, *rest) for key in settings}
     sets_time = any(key == "cluster" or key.startswith("cluster.compute") for key in keys)
     if result.study.parts[name].runner == "simulation" and not sets_time:
-        note += f" Time per gradient: {format_seconds(mean_seconds(Cluster.compute))}."
+        note += f" Time per gradient: {format_seconds(Lognormal.seconds)}."
     if common:
         note += f" Common settings: {', '.join(common)}."
     return replace(result.table(name), note=note)
