@@ -52,7 +52,7 @@ def test_saved_results_are_usable_without_their_code_or_device(named, capsys):
     for line in ("report", "export", "export --format csv", "compare --out compared"):
         assert main([*line.split(), "theirs"]) == 0
     run = pickle.loads(pickle.dumps(offbeat.load_run("theirs")))
-    assert "Theirs on make" in repr(run)
+    assert "Theirs on net.py" in repr(run)
     assert (len(run.busy), run.description.servers) == (2, 1)
     run.save(Path("copy"))
     assert offbeat.load_run("copy").description == run.description

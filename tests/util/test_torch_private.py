@@ -13,7 +13,7 @@ from offbeat.methods import LocalSGD
 from offbeat.tensors.conv_pool import are_plain
 from offbeat.util import torch_private
 from offbeat.util.private_names import Library, MissingName
-from offbeat.util.torch_private import TORCH
+from offbeat.util.torch_private import DISPATCHER_NAMES, TORCH
 
 
 def test_installed_pytorch_has_every_declared_private_name():
@@ -23,6 +23,7 @@ def test_installed_pytorch_has_every_declared_private_name():
 def test_no_other_module_imports_or_spells_private_names():
     imports = r"^\s*from torch(\S*\._\w+\S* import|\S* import .*\b_\w)"
     own = {"_values", "_iterator", "_scale", "_timeout", "_devices", "_pre_forward", "_enable"}
+    own |= {each.name for each in DISPATCHER_NAMES}  # `thread_kernels` checks these before use.
     names = {each.name for each in TORCH.names if each.name.startswith("_")} - own
     private = re.compile(rf"{imports}|[.\"]({'|'.join(names)})\b", re.M)
     sources = Path(offbeat.__file__).parent.rglob("*.py")

@@ -192,6 +192,7 @@ def calls(experiment):
     simulation.setup.data = replace(
         simulation.setup.data, test=simulation.setup.data.test.sample(8)
     )
+    simulation.evaluation._optimum = None  # Suboptimality reads the data of all clients.
 
     def profile(*_):
         nonlocal count
