@@ -125,6 +125,19 @@ def test_ball_top_ratio_detects_a_sharp_direction_that_random_directions_miss():
     assert ball.verdict == "anisotropic"
 
 
+@pytest.mark.parametrize(
+    ("top", "verdict"),
+    [(1.5, "isotropic"), (1.9, "borderline"), (2.1, "borderline"), (2.5, "anisotropic")],
+)
+def test_ball_is_borderline_on_both_sides_of_the_limit(top, verdict):
+    assert ball_sharpness(*quadratic([top] + [1.0] * 99), 1.0, directions=2).verdict == verdict
+
+
+def test_ball_warns_about_the_radii_at_which_the_loss_changes_only_by_rounding():
+    with pytest.warns(UserWarning, match="at radius 1e-12 is within its rounding error"):
+        ball_sharpness(*quadratic([4.0] * 3, at=9.0), [1e-12, 1.0])
+
+
 def test_ball_spread_detects_an_anisotropic_valley():
     ball = ball_sharpness(*quadratic([1.0, 0.0]), 1.0, directions=300)
     assert ball.spread == pytest.approx([math.sqrt(math.pi**2 / 8 - 1)], rel=0.1)

@@ -360,7 +360,9 @@ def test_the_toolbar_is_above_a_chart_and_its_legend_below(opened, tmp_path):
 
 def test_report_opens_with_a_sortable_ranking(opened, ranked):
     page = opened(path=ranked)
-    assert page.locator(".answer").inner_text() == (
+    answer = page.locator(".answer").inner_text()
+    assert answer.endswith("SGD: never communicated.")
+    assert answer.startswith(
         "LocalSGD(local_steps=2) reaches test loss 1 in 1.50 ± 0.71 simulated seconds, "
         "10.00 times as fast as AllReduceSGD."
     )

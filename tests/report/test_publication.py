@@ -97,7 +97,7 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
 
     options = ["--metrics", "loss", "--x", "samples", "--yscale", "log", "--labels", "a,b"]
     assert export("out", "svg", *options, "--size", "4x2", "--xlabel", "seen") == ["loss.svg"]
-    assert {"a", "b", "seen", "test loss (log scale)"} <= texts("svg/loss.svg")
+    assert {"a (never communicated)", "b", "seen", "test loss (log scale)"} <= texts("svg/loss.svg")
     assert ElementTree.parse("svg/loss.svg").getroot().get("width") == "288pt"
     export("out", "latex", "--columns", "sent,accuracy,loss", "--labels", LABEL, "--labels", "b")
     table = Path("latex/results.tex").read_text("utf-8")

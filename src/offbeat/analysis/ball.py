@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -11,11 +12,21 @@ import torch
 from torch import Tensor, nn
 
 from .hessian import top_eigenpairs
-from .objective import Array, Batches, LossFunction, objective, require_at_least, require_positive
+from .objective import (
+    Array,
+    Batches,
+    LossFunction,
+    RoundingWarning,
+    objective,
+    require_at_least,
+    require_positive,
+)
 
 DEFAULT_RADII = (0.03, 0.1, 0.3, 1.0)
 MAX_SPREAD, MAX_TOP_RATIO = 0.25, 2.0
 """A minimum is isotropic if `spread` and `top_ratio` stay within these limits at every radius."""
+BORDERLINE_MARGIN = 0.15
+"""Within this fraction of a limit, the sampled directions can decide on which side a ball falls."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -39,10 +50,13 @@ class BallSharpness:
 
     @property
     def verdict(self) -> str:
-        """One of "isotropic", "anisotropic" and, if the gradient overflowed, "undetermined"."""
-        if (self.spread > MAX_SPREAD).any() or (self.top_ratio > MAX_TOP_RATIO).any():
+        """One of "isotropic", "borderline", "anisotropic" and, after overflow, "undetermined"."""
+        of_limit = np.concatenate([self.spread / MAX_SPREAD, self.top_ratio / MAX_TOP_RATIO])
+        if (of_limit > 1 + BORDERLINE_MARGIN).any():
             return "anisotropic"
-        return "isotropic" if np.isfinite(self.spread + self.top_ratio).all() else "undetermined"
+        if not np.isfinite(of_limit).all():
+            return "undetermined"
+        return "borderline" if (of_limit > 1 - BORDERLINE_MARGIN).any() else "isotropic"
 
 
 def ball_sharpness(
@@ -58,6 +72,7 @@ def ball_sharpness(
     """Return the mean change of the loss and gradient over a ball around the parameters.
 
     Points are uniform in the ball, and come in opposite pairs so the slope of the loss cancels.
+    Warns if the change of the loss at some radius is within its rounding error.
 
     Args:
         radius: one or more radii, returned in ascending order. The default is 0.03 to 1, times
@@ -93,6 +108,14 @@ def ball_sharpness(
         # Random directions can miss a single sharp one, so also move along the top eigenvector.
         _, top_eigenvector = top_eigenpairs(f, 1, tolerance=1e-2)
         _, top_change = changes(float(lengths.mean()) * top_eigenvector)
+        rounding_error = torch.finfo(f.center.dtype).eps * abs(center_loss)
+    if len(too_small := radii[np.abs(loss_changes.mean(0)) < rounding_error]):
+        warnings.warn(
+            f"the change of the loss at radius {', '.join(f'{r:.3g}' for r in too_small)} is "
+            "within its rounding error; use a larger radius, or a model and data in float64",
+            RoundingWarning,
+            stacklevel=2,
+        )
     slopes, mean_change = gradient_changes / lengths, gradient_changes.mean(0)
     with np.errstate(divide="ignore", invalid="ignore"):
         return BallSharpness(

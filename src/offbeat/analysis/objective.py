@@ -72,6 +72,10 @@ class UncheckedHessianWarning(AnalysisWarning):
     """Finite differences could neither confirm nor contradict autograd's second derivative."""
 
 
+class RoundingWarning(AnalysisWarning):
+    """A change of the loss is too small for the precision of the model."""
+
+
 class FiniteDifferenceWarning(AnalysisWarning):
     """An operator has no second derivative, so the Hessian comes from finite differences."""
 

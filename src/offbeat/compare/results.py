@@ -132,7 +132,13 @@ class Comparison:
             entries.append(replace(entry, label=name))
         unfinished = ["The comparison is unfinished"] if self.interrupted else []
         return ResultsTable(
-            entries, self.measure, self.judged_on, goal, self.seconds, unfinished=unfinished
+            entries,
+            self.measure,
+            self.judged_on,
+            goal,
+            self.seconds,
+            unfinished=unfinished,
+            requested=self.goal,
         )
 
     def table(self, columns: Sequence[str] | None = None) -> Table:

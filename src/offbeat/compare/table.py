@@ -12,7 +12,7 @@ from ..experiments.curves import (
     EPOCHS_NOTE,
     PERCENT_METRICS,
     PROGRESS_COLUMNS,
-    budget_miss,
+    caveats,
     extra_metric_names,
     failure_label,
     metric_label,
@@ -21,11 +21,11 @@ from ..experiments.curves import (
 )
 from ..experiments.description import has_staleness
 from ..experiments.naming import setting_label, value_words
-from ..experiments.outcome import shortfall_note
+from ..experiments.outcome import barely_trained, shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
 from .entries import Entry, entry_names, evaluation_at, final_metrics
-from .target import Target
+from .target import DEFAULT_TARGET, Target
 
 GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
 BASELINES = ("AllReduceSGD", "SGD")
@@ -56,6 +56,7 @@ class ResultsTable:
         seconds: a time at which they are also compared.
         baseline: the label of the entry that speedups refer to.
         unfinished: notes on the sweeps and comparisons that lack some of their runs.
+        requested: the target that was asked for, whose metric the runs may lack.
 
     Attributes:
         columns: every column, by the name that selects it.
@@ -75,8 +76,9 @@ class ResultsTable:
         seconds: float | None = None,
         baseline: str | None = None,
         unfinished: Sequence[str] = (),
+        requested: Target | None = None,
     ) -> None:
-        self.unfinished = unfinished
+        self.unfinished, self._requested = unfinished, requested
         self.entries, self.measure, self.split = entries, measure, split
         self.goal, self.seconds = goal, seconds
         self.runs = [run for entry in entries for run in entry.runs]
@@ -175,15 +177,34 @@ class ResultsTable:
 
     @property
     def shortfall_notes(self) -> list[str]:
-        """Notes on missing runs, and on those that did not end at their budget or target."""
+        """Notes on missing runs, on runs that fell short, and on results that could mislead."""
+        notes = list(self.unfinished)
+        for name, entry in self._complete_entries():
+            seeds = [{caveat.label: caveat for caveat in caveats(run)} for run in entry.runs]
+            for label in dict.fromkeys(label for seed in seeds for label in seed):
+                notes += shortfall_note(name, [seed.get(label) for seed in seeds])
+        return notes + self.comparison_notes
+
+    @property
+    def comparison_notes(self) -> list[str]:
+        """Notes that no single run has: on tuned rows that barely trained, and an unused target."""
+        notes: list[str] = []
+        for name, entry in self._complete_entries():
+            if entry.trials:
+                notes += shortfall_note(name, list(map(barely_trained, entry.runs)))
+        target = self._requested
+        if target and target != Target.parse(DEFAULT_TARGET) and target.metric != self.measure:
+            notes.append(
+                f"The target has no effect, since the problem has no {metric_label(target.metric)}"
+                f"; methods are compared on {metric_label(self.measure)}"
+            )
+        return notes
+
+    def _complete_entries(self) -> list[tuple[str, Entry]]:
+        """Return the entries without an error, each with a name that identifies its row."""
         labels = [entry.label for entry in self.entries]
         names = entry_names(self.entries) if self._has_repeated_labels else labels
-        return [*self.unfinished] + [
-            note
-            for name, entry in zip(names, self.entries, strict=True)
-            if not entry.error
-            for note in shortfall_note(name, list(map(budget_miss, entry.runs)))
-        ]
+        return [(name, e) for name, e in zip(names, self.entries, strict=True) if not e.error]
 
     @property
     def ended_note(self) -> str:

@@ -88,6 +88,14 @@ class Trace:
         """
         return self.table("steps")
 
+    def model_updates(self, workers: int) -> NDArray[np.bool_]:
+        """Return a mask of the `steps` that staleness is reported for.
+
+        These are the servers' steps if there are any, since local steps are then never stale.
+        """
+        on_server = self.steps["node"] >= workers
+        return on_server if on_server.any() else ~on_server
+
     @property
     def messages(self) -> NDArray[np.void]:
         """One row per message, with its send, transfer start and arrival times."""

@@ -16,7 +16,7 @@ from ..charts.summary import Summary
 from .config_diff import settings
 from .description import SCRIPT_SPLIT, default_of
 from .metrics import Metrics, ceiling_of, higher_is_better
-from .outcome import History, Shortfall, off_target_note, summarize_labels
+from .outcome import History, Shortfall, artifacts_of, off_target_note, summarize_labels
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -106,15 +106,22 @@ def progress_axis(runs: Iterable[History]) -> str:
         if run.mode == "simulated" and "epoch" in recorded_columns(run.metrics[-1:]):
             flat = settings(run.description.config)
             size = flat.get("problem.batch_size") or default_of(flat, "problem.batch_size")
+            size = "full" if flat.get("full_batch") else size
             times = [value for name, value in flat.items() if name.startswith("cluster.compute")]
             sizes_by_time.setdefault(repr(times), set()).add(size)
     return "epoch" if any(len(sizes) > 1 for sizes in sizes_by_time.values()) else "seconds"
 
 
-def budget_miss(run: History) -> Shortfall | None:
-    """Return a run's shortfall, or else where it ended if that was off its target."""
+def caveats(run: History) -> list[Shortfall]:
+    """Return a run's shortfall or where it ended off its target, followed by its artifacts."""
     note = off_target_note(run)
-    return Shortfall(OFF_TARGET, note) if note else run.shortfall
+    ending = Shortfall(OFF_TARGET, note) if note else run.shortfall
+    return ([ending] if ending else []) + artifacts_of(run)
+
+
+def budget_miss(run: History) -> Shortfall | None:
+    """Return the first of a run's `caveats`, which labels it in tables and legends."""
+    return next(iter(caveats(run)), None)
 
 
 def failure_label(runs: Sequence[History]) -> str:
@@ -123,7 +130,7 @@ def failure_label(runs: Sequence[History]) -> str:
     word = "diverged" if all(error.startswith("diverged") for error in errors) else "failed"
     labels: list[str | None] = []
     for run in runs:
-        if miss := budget_miss(run):  # It ended without an error, but not at its budget or target.
+        if miss := budget_miss(run):
             labels.append(miss.label)
         else:
             labels.append(word if run.error else None)

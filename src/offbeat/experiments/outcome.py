@@ -2,6 +2,9 @@
 
 A run that raised no error may still have a *shortfall*: it was stopped from outside, never updated
 its model, ended before its budget, or missed its target. Tables and legends mark such runs.
+
+They also mark *artifacts*: results that say more about the setup than about the method. Unlike a
+shortfall, an artifact never changes the verdict of a study.
 """
 
 from __future__ import annotations
@@ -11,7 +14,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+import networkx as nx
+import numpy as np
+
 from ..core.trace import FAULT_KINDS, Trace
+from .config_diff import settings
 from .description import Description
 from .metrics import Metrics
 
@@ -39,6 +46,10 @@ _STOP_TEXTS = EXTERNAL_STOP_LABELS | {
 }
 _ROUNDING_TOLERANCE = 1e-7
 """The relative change of float32 parameters that averaging equal models can cause."""
+_LEAST_LOSS_DECREASE = 0.1
+"""A run barely trained if its loss fell by less than this fraction."""
+_STEPS_TO_USE_ALL_EDGES = 10
+"""With fewer steps per worker, random gossip may leave a connected graph's edges unused."""
 
 
 class Shortfall(NamedTuple):
@@ -125,6 +136,30 @@ def off_target_note(run: History) -> str | None:
     return f"the run ended at {where}, because {why}"
 
 
+def artifacts_of(run: History) -> list[Shortfall]:
+    """Return the reasons why a run's result could mislead. Only stored values are read."""
+    about = run.description
+    if run.error or not run.metrics or about.is_script or about.workers == 1:
+        return []
+    found = (_no_communication(run), _split_graph(run), _extra_averaging(about))
+    return [artifact for artifact in found if artifact]
+
+
+def barely_trained(run: History) -> Shortfall | None:
+    """Say so if neither the evaluated loss nor the training loss fell much below its start."""
+    if run.error or run.shortfall or not run.metrics:
+        return None
+    first, last = run.metrics[0], run.metrics[-1]
+    for name in ("loss", "train_loss"):
+        if first[name] - last[name] >= _LEAST_LOSS_DECREASE * abs(first[name]):
+            return None
+    return Shortfall(
+        "barely trained",
+        "the model barely trained at the best learning rate, with an initial loss of "
+        f"{first.loss:.4g} and a final loss of {last.loss:.4g}",
+    )
+
+
 def stop_text(run: History) -> str:
     """Return the reason why a run stopped, in words."""
     label = run.shortfall.label if run.shortfall else None
@@ -153,6 +188,70 @@ def shortfall_note(name: str, seeds: Sequence[Shortfall | None]) -> list[str]:
     short = [shortfall.text.partition(";")[0] for shortfall in seeds if shortfall]
     count = f", {len(short)} of {len(seeds)} seeds" if len(seeds) > 1 else ""
     return [f"{name}{count}: {text}" for text in short[:1]]
+
+
+def _no_communication(run: History) -> Shortfall | None:
+    about, last = run.description, run.metrics[-1]
+    if (about.method, about.family) == ("SGD", "serial"):
+        return Shortfall(
+            "never communicated",
+            f"the result is the mean of {about.workers} independent models, since SGD's workers "
+            "never communicate (for the one-machine baseline, run it with one worker)",
+        )
+    # A replay does not count bytes.
+    if about.family == "local updates" and run.mode != "replay" and last.bytes == 0:
+        if run.shortfall and run.shortfall.label == NEVER_UPDATED:
+            return None
+        return Shortfall(
+            "never averaged",
+            "the run ended before its first average, so the workers trained independently; "
+            "raise the budget or take fewer local steps",
+        )
+    return None
+
+
+def _split_graph(run: History) -> Shortfall | None:
+    """Detect a cut from the traced messages, since a loaded run cannot build its topology."""
+    about, trace = run.description, run.trace
+    if about.family != "decentralized" or not len(trace.faults):
+        return None
+    gradients = trace.gradients
+    if len(gradients) < _STEPS_TO_USE_ALL_EDGES * about.workers:
+        return None
+    departed: set[int] = set()
+    for rank, at, kind, _ in trace.faults.tolist():
+        if FAULT_KINDS[kind] in ("crash", "leave"):
+            still_training = gradients["node"][gradients["start_ns"] > at]
+            if len(still_training) and rank not in still_training:
+                departed.add(rank)
+    if not departed:
+        return None
+    graph: nx.DiGraph[int] = nx.DiGraph()
+    graph.add_nodes_from(np.unique(gradients["node"]).tolist())
+    graph.add_edges_from(set(trace.messages[["source", "to"]].tolist()))
+    graph.remove_nodes_from(departed)
+    if (parts := nx.number_strongly_connected_components(graph)) < 2:
+        return None
+    return Shortfall(
+        "split into parts",
+        f"departed workers cut the graph into {parts} parts that no longer averaged with each "
+        "other; use a topology with more edges",
+    )
+
+
+def _extra_averaging(about: Description) -> Shortfall | None:
+    """Detect a SlowMo whose default inner method averages between the outer steps."""
+    if about.method != "SlowMo" or "inner=" in about.label:
+        return None
+    flat = settings(about.config)
+    period, steps = flat.get("method.period"), flat.get("method.inner.local_steps")
+    if not period or not steps or steps % period == 0:
+        return None
+    return Shortfall(
+        f"also averaged every {steps} steps",
+        f"the period is {period} steps, but the default inner method also averages every {steps}; "
+        f"to average once per period, set inner=LocalSGD(local_steps={period})",
+    )
 
 
 def _budget_fractions(run: History) -> dict[str, float]:

@@ -33,12 +33,19 @@ from ..textio.tables import Table, is_missing, read_table
 from ..util.files import PARTIAL_PREFIX, atomic_write
 from ..util.formats import format_entry, pop_format_version
 from ..util.version import __version__
-from .curves import PROGRESS_COLUMNS, main_metric, metric_label, plot_curves, recorded_columns
+from .curves import (
+    PROGRESS_COLUMNS,
+    caveats,
+    main_metric,
+    metric_label,
+    plot_curves,
+    recorded_columns,
+)
 from .description import Description, describe, describe_saved
 from .input_record import InputRecord, is_record
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
-from .outcome import EXTERNAL_STOP_LABELS, Shortfall, off_target_note, shortfall_of
+from .outcome import EXTERNAL_STOP_LABELS, Shortfall, artifacts_of, off_target_note, shortfall_of
 from .outcome import UNFINISHED as UNFINISHED
 from .parsing.config_file import read_settings
 from .reaching import time_to_target
@@ -98,8 +105,9 @@ class Run:
             self.metrics = [replace(row, extra={**blank, **row.extra}) for row in self.metrics]
         shortfall = None if self.stop in EXTERNAL_STOP_LABELS else self.shortfall
         note = shortfall.text if shortfall else off_target_note(self)
-        if note and note not in self.notes:
-            self.notes = [*self.notes, note]
+        for text in (*(artifact.text for artifact in artifacts_of(self)), note):
+            if text and text not in self.notes:
+                self.notes = [*self.notes, text]
 
     @property
     def shortfall(self) -> Shortfall | None:
@@ -137,8 +145,11 @@ class Run:
 
     @property
     def staleness(self) -> NDArray[np.int64]:
-        """The staleness of each applied gradient, in optimizer steps."""
-        return self.trace.steps["staleness"]
+        """The staleness of each applied gradient, in optimizer steps.
+
+        If servers update the model, as in `FedBuff`, the workers' local steps are left out.
+        """
+        return self.trace.steps["staleness"][self.trace.model_updates(self.description.workers)]
 
     @property
     def traced(self) -> float:
@@ -181,7 +192,7 @@ class Run:
             + [_number_text(row.get(name)) for row in first_and_last]
             for name in names
         ]
-        remark = self.shortfall.text if self.shortfall else self.error or ""
+        remark = self.error or ". ".join(caveat.text for caveat in caveats(self))
         note = f"{setup_text([(description, self.mode)])} {remark}"
         return TextTable(description.label, ["", "initial", "final"], rows, note).html()
 

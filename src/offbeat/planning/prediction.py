@@ -244,7 +244,8 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
         )
 
     start, end = windows.start.max(), windows.end.max()
-    applied = trace.steps[(trace.steps["at_ns"] > start) & (trace.steps["at_ns"] <= end)]
+    updates = trace.steps[trace.model_updates(workers)]
+    applied = updates[(updates["at_ns"] > start) & (updates["at_ns"] <= end)]
     staleness = applied["staleness"] if len(applied) else np.zeros(1)
     rate = float(windows.rate.sum())
     return Prediction(

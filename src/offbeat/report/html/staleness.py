@@ -21,10 +21,11 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
 
     "counts" has shape (nodes, bins). Each bin starts at "from" and covers "width" staleness values.
     """
-    steps = run.trace.steps
+    is_update = run.trace.model_updates(run.description.workers)
+    steps = run.trace.steps[is_update]
     if not len(steps):
         return None
-    owners = gradient_owners(run)
+    owners = gradient_owners(run)[is_update]
     largest = int(steps["staleness"].max())
     width = max(1, -(-(largest + 1) // BINS))  # Rounds up.
     bins = largest // width + 1

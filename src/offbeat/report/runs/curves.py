@@ -79,7 +79,8 @@ def _as_sweep(ranking: Ranking) -> Rows | None:
         sweep.setup += " Learning rates are tuned for each point."
     if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
         sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
-    sweep.setup += "".join(f" {note}." for note in ranking.table.unfinished)
+    notes = [*ranking.table.unfinished, *ranking.table.comparison_notes]
+    sweep.setup += "".join(f" {note}." for note in notes)
     return sweep
 
 

@@ -89,6 +89,7 @@ class Ranking:
             text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
         fell_short = [e for e in (best, *others) if any(map(budget_miss, e.runs))]
         text += "".join(f" {entry.label}: {failure_label(entry.runs)}." for entry in fell_short)
+        text += "".join(f" {note}." for note in table.comparison_notes)
         return f"{text} This is a single seed." if others and len(best.runs) == 1 else text
 
     def _headline(self, best: Entry) -> str:
@@ -191,7 +192,7 @@ def _rank_problem(
             rate=first.run.description.learning_rate,
             at_edge=first.run in tuning_of and tuning_of[first.run].at_edge,
             varying=tuning_of[first.run].tuned if first.run in tuning_of else {},
-            trials=[],
+            trials=tuning_of[first.run].trials if first.run in tuning_of else [],
             runs=[entry.run for entry in (first, *rest)],
             error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
             target=target.value,
@@ -212,7 +213,9 @@ def _rank_problem(
     is_chosen = math.isnan(asked.value)
     # A single run always reaches a target that was chosen from it, so omit the time to that.
     goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
-    table = ResultsTable(entries, target.metric, split, goal, seconds, baseline, unfinished)
+    table = ResultsTable(
+        entries, target.metric, split, goal, seconds, baseline, unfinished, preferred
+    )
     return Ranking(
         named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes
     )
