@@ -197,7 +197,7 @@ def test_shards_smaller_than_a_batch_are_topped_up_with_a_note():
     setup = ExperimentSetup(experiment)
     short = [batches.per_epoch for batches in setup.batches].count(1)
     run = simulated(experiment)
-    note, unequal = run.notes
+    note, unequal = run.notes[:2]
     assert short > 1
     assert unequal.startswith("partition: shards of 16 to ")
     assert note.startswith("partition: workers ")

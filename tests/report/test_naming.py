@@ -123,7 +123,7 @@ def test_batch_sizes_are_compared_in_epochs_unless_each_has_its_own_time():
 
 
 def test_tables_and_legends_show_runs_that_ended_off_their_training_loss():
-    base = simulated(small_experiment(SGD(), steps=2))
+    base = simulated(small_experiment(SGD(), workers=1, steps=2))
 
     def run(train_loss, **settings):
         budget = replace(base.experiment.budget, train_loss=0.2)

@@ -26,7 +26,7 @@ from tests.support.curves import with_losses
 
 @pytest.fixture(scope="module")
 def base():
-    yield simulated(small_experiment(SGD(), steps=2))
+    yield simulated(small_experiment(SGD(), workers=1, steps=2))
     pyplot.close("all")
 
 

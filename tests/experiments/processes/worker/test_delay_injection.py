@@ -13,7 +13,7 @@ from offbeat.cli import main
 from offbeat.cluster import Cluster, Constant, Fault, Lognormal
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
 from offbeat.experiments.experiment import Budget
-from offbeat.methods import ADPSGD, SGD
+from offbeat.methods import ADPSGD, SGD, LocalSGD
 from offbeat.testing import small_experiment
 from tests.support.real_runs import inject_faults_at_the_start
 from tests.support.runtime import DelayCounts, DelayInjector
@@ -78,7 +78,7 @@ def test_slow_fault_multiplies_the_injected_time(monkeypatch):
 def test_gradients_slower_than_the_injected_time_are_reported():
     cluster = Cluster(workers=2, compute=Constant(seconds=1e-6))
     run = offbeat.run(
-        SGD(), cluster=cluster, inject=True, budget=Budget(samples=BATCH * 20), **SETTINGS
+        LocalSGD(), cluster=cluster, inject=True, budget=Budget(samples=BATCH * 20), **SETTINGS
     )
     assert run.notes == [
         f"worker {rank}: 10 of 10 gradients took longer than the injected compute time"
@@ -88,7 +88,7 @@ def test_gradients_slower_than_the_injected_time_are_reported():
 
 def test_compute_times_are_ignored_without_injection():
     cluster = Cluster(workers=2, compute=Constant(seconds=3600.0))
-    run = offbeat.run(SGD(), cluster=cluster, budget=Budget(samples=BATCH * 20), **SETTINGS)
+    run = offbeat.run(LocalSGD(), cluster=cluster, budget=Budget(samples=BATCH * 20), **SETTINGS)
     assert (run.error, run.notes, len(run.trace.gradients)) == (None, [], 20)
 
 
