@@ -47,6 +47,15 @@ def test_a_backend_that_differs_is_dropped_unless_it_was_asked_for(habit, body, 
         simulate(own, evaluator=backend)
 
 
+def test_threads_are_dropped_if_one_takes_the_features_of_the_other():
+    def loss(outputs, targets):
+        return F.cross_entropy(outputs, targets) + 0 * habits.STORED.pop("features").sum()
+
+    run = simulate(problem(habits.features_for_the_loss, convolutional, loss))
+    assert run.resolved["evaluator"] == "serial"
+    assert "two threads" in run.notes[0]
+
+
 class Reading(nn.Module):
     """Reads a convolution's result as TorchScript does, without `__torch_function__`."""
 
@@ -232,6 +241,7 @@ def test_the_comparison_sees_one_element_a_small_tensor_and_nan():
     expected = sketch([large, small])
     assert are_close(expected, sketch([large * (1 + 1e-6), small]), 1e-5)
     assert not are_close(expected, sketch([large, small / 2]), 0.02)
+    assert not are_close([small.bfloat16()], [1.05 * small.bfloat16()], 1e-5)
     for value in 100.0, torch.nan:
         changed = large.index_fill(0, torch.tensor(1234), value)
         assert not are_close(expected, sketch([changed, small]), 0.02)

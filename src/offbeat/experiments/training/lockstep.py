@@ -9,7 +9,7 @@ from threading import Barrier, BrokenBarrierError
 from torch import Tensor, nn
 
 from ...problems import Samples
-from .gradient_backends import Loss, PendingGradient, PoolEvaluator
+from .gradient_backends import Loss, PendingGradient, PoolEvaluator, SerialEvaluator
 from .thread_checks import is_compiled
 
 TIMEOUT = 60.0
@@ -49,6 +49,11 @@ class LockstepPool(PoolEvaluator):
         super()._run_first_job(job)
         if self._serial is None:
             self._barrier = Barrier(2, timeout=TIMEOUT)
+
+    def _fall_back(self) -> SerialEvaluator:
+        if self._barrier.parties > 1:  # Repeating the job alone would hide the interference.
+            raise RuntimeError("a gradient fails when two threads run at once")
+        return super()._fall_back()
 
     def _evaluate(self, job: PendingGradient) -> Tensor:
         try:

@@ -237,7 +237,9 @@ def are_close(expected: Sketch, found: Sketch, tolerance: float) -> bool:
         error = (wide - other).where(one.isfinite() | other.isfinite(), 0)
         rows.append(torch.stack([error.norm(), wide.where(one.isfinite(), 0).norm()]))
     errors, norms = torch.stack(rows).cpu().unbind(dim=1)
-    tolerance = max(tolerance, 16 * torch.finfo(expected[0].dtype).eps)
+    # 16-bit values need more room, but little if the operations are identical.
+    roundings = 16 if tolerance > REPEAT_TOLERANCE else 0.25
+    tolerance = max(tolerance, roundings * torch.finfo(expected[0].dtype).eps)
     # A small tensor matters too, as Adam rescales it. A tiny one may be nothing but rounding.
     limits = 10 * tolerance * (norms + 0.01 * norms.norm())
     return bool(errors.norm() <= tolerance * norms.norm() and (errors <= limits).all())
