@@ -125,6 +125,14 @@ def test_costly_checks_are_fewer_and_stop_in_the_range(curve):
     assert costly.count < 0.7 * cheap.count
 
 
+def test_costly_checks_come_sooner_after_a_jump_of_the_loss():
+    calm, jumpy = CostlyLossChecks(1.0, cost=8), CostlyLossChecks(1.0, cost=8)
+    for checks, second in (calm, 1.5), (jumpy, 3.0):
+        checks.record(100, 1, 1.5)
+        checks.record(116, 2, second)
+    assert (round(calm.due), round(jumpy.due)) == (135, 120)
+
+
 @pytest.mark.parametrize(
     "losses", [[1.2, 1.1, 0.8], [1.1, 1.2, 0.8, 1.1, 0.97], [1.1, 1.2, *[0.8] * (MAX_DIPS + 1)]]
 )

@@ -24,11 +24,11 @@ CALL_MULTIPLICATIONS = 3e6
 """The fixed cost of a gradient or a check, in the multiplications that take as long."""
 CHEAP_WORK = 4e8
 """The most multiplications in a cheap check. `FREE_CHECKS` of them take under a second."""
-FREE_COSTLY_CHECKS = 50
-"""Beyond this many, costly checks may cost at most as much as the gradients."""
 MIN_POWER, MIN_DISTANCE = 2.5, 0.025
 """Costly checks assume that the loss falls like time ** -power, and by this fraction at least."""
-MAX_DIPS = 3
+POWER_MARGIN, POWER_DECAY, MAX_POWER = 3, 0.7, 12
+"""They raise that power to a multiple of the steepest recent one, which noise and delay cause."""
+MAX_DIPS = 8
 """How often a noisy loss may be found below the target's range without ending the run."""
 
 
@@ -81,9 +81,10 @@ class LossChecks:
 
 @dataclass
 class CostlyLossChecks(LossChecks):
-    """A schedule with about half as many checks, which follows the trend and not the noise.
+    """A schedule with fewer checks, which measures the distance from the lowest loss so far.
 
     Args:
+        slope: the steepest recent change of the logarithm of the loss, per logarithm of time.
         first: the loss at the first check.
         lowest: the lowest loss so far.
         is_noisy: whether the loss has risen between two checks, within twice the target.
@@ -98,6 +99,9 @@ class CostlyLossChecks(LossChecks):
     def record(self, gradients: int, steps: int, loss: float) -> bool:
         self.count, self.steps = self.count + 1, steps
         self.is_noisy |= self.last is not None and self.last[1] < loss < 2 * self.target
+        if self.last is not None and 0 < self.last[0] < gradients and min(loss, self.lowest) > 0:
+            change = abs(math.log(loss) - math.log(self.last[1]))
+            self.slope = max(POWER_DECAY * self.slope, change / math.log(gradients / self.last[0]))
         self.last, self.lowest = (gradients, loss), min(self.lowest, loss)
         if self.is_noisy and loss < TARGET_LOSS_RANGE * self.target and self.dips < MAX_DIPS:
             self.dips += 1  # The next steps will probably return to the range.
@@ -108,8 +112,7 @@ class CostlyLossChecks(LossChecks):
         self.first = self.first or loss
         # A loss that falls exponentially reaches the target with the second of these powers.
         power = max(MIN_POWER, math.log(self.first / self.target))
+        power = max(power, min(MAX_POWER, POWER_MARGIN * self.slope))
         distance = max(MIN_DISTANCE, math.log(max(1, self.lowest / self.target)))
-        self.due = max(
-            gradients * (1 + distance / power), (self.count - FREE_COSTLY_CHECKS) * self.cost
-        )
+        self.due = max(gradients * (1 + distance / power), (self.count - FREE_CHECKS) * self.cost)
         return False
