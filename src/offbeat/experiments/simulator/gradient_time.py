@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import torch
 
@@ -41,7 +41,8 @@ def note_gradient_time(experiments: list[Experiment]) -> None:
         seconds = float(f"{_measure(own[0]):.2g}")
         say(
             f"simulated times assume the default of {format_seconds(default)} per gradient, and a "
-            f"minibatch gradient of your model took {format_seconds(seconds)} on this machine; "
+            f"minibatch gradient of your model took {format_seconds(seconds)} on this machine "
+            f"(batch size {own[0].problem.batch_size}); "
             f"to use that, pass --cluster.compute.seconds {seconds:g}, or in Python "
             f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))"
         )
@@ -50,7 +51,10 @@ def note_gradient_time(experiments: list[Experiment]) -> None:
 def _measure(experiment: Experiment) -> float:
     """Return the shortest of a few forward and backward passes in plain PyTorch, in seconds."""
     problem, device, times = experiment.problem, torch.device(experiment.device), list[float]()
-    with seeded(0, device), torch.enable_grad():
+    with seeded(0, device), torch.enable_grad(), ExitStack() as stack:
+        # Use the run's threads. On busy cores, more of them can be a hundred times slower.
+        stack.callback(torch.set_num_threads, torch.get_num_threads())
+        torch.set_num_threads(experiment.threads)
         module = Models(problem, experiment.seed, device).make(plain=True)
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         train = problem.data().train.to(experiment.device)
