@@ -59,6 +59,8 @@ def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
         imports: additional modules to preload. The server runs until this process exits, so modules
             added by later calls are imported separately by each child.
     """
+    # multiprocessing reads this attribute, which IPython's %reset deletes.
+    vars(sys.modules["__main__"]).setdefault("__spec__", None)
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([*PRELOADED_MODULES, *sorted(set(imports))])
     # The server inherits a mask that blocks interrupts, which are for this process to handle. An

@@ -20,7 +20,7 @@ from ...util.devices import require_cpu_as_default
 from ...util.errors import user_code_location
 from ...util.random_state import comparable_random_state
 from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
-from .determinism import fork_generators
+from .determinism import fork_generators, seeded
 from .loading import BatchLoader
 from .side_effects import (
     ValueReads,
@@ -92,7 +92,7 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     name = type(problem).__name__
     _require_data_and_batch_norm(name, module, data)
     inputs, second_inputs, targets = _two_minibatches(problem, module, data)
-    with _preserving_generators(module), GlobalRandomState(0).active():
+    with seeded(0, _device(module)), GlobalRandomState(0).active():
         states_before, constants_before = _generator_states(module), _copy_constants(module)
         numpy_and_python_states = comparable_random_state()[1:]
         with written_parameters(module) as written:
