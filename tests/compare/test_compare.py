@@ -353,7 +353,7 @@ def test_rows_of_one_method_are_in_numeric_order_and_notes_tell_them_apart(saved
     result = compare_runs(tmp_path, varying=["cluster.workers"], target=1.0)
     assert [row[:2] for row in result.table(["loss"]).rows] == [["SGD", "2"], ["SGD", "10"]]
     names = "SGD, workers 2; SGD, workers 10"
-    assert f"not reached: {names} did not" in footnotes(result)[0]
+    assert f"not reached: {names} did not" in "\n".join(footnotes(result))
 
 
 @pytest.mark.slow

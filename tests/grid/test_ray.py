@@ -43,6 +43,7 @@ def test_ray_writes_the_same_files_and_contacts_no_other_host(scenario):
 def test_an_unreachable_cluster_gives_a_single_error_and_keeps_finished_cells(tmp_path, capsys):
     sweep = [*SWEEP.split(), "--out", str(tmp_path)]
     assert main(sweep) == 0
+    capsys.readouterr()  # Discard the notes of its runs.
     shutil.rmtree(tmp_path / "cells/seed=1")
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

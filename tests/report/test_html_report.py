@@ -164,7 +164,9 @@ def test_the_summary_table_shows_the_learning_rate_and_final_metrics_of_each_run
     assert found["async"][1:3] == ["0.1", f"{runs['async'].metrics[-1].accuracy:.1%}"]
     assert found["diverged"][1:3] == ["1e+30", "diverged"]
     # This problem has no accuracy, so that column is left out.
-    assert float(found["alone"][2]) == pytest.approx(runs["alone"].metrics[-1].loss, rel=1e-3)
+    loss, label = found["alone"][2].split(", ")
+    assert label == "never communicated"
+    assert float(loss) == pytest.approx(runs["alone"].metrics[-1].loss, rel=1e-3)
 
 
 def test_the_error_of_a_failed_run_is_shown(shown, runs):
@@ -337,6 +339,7 @@ def ranked(runs, tmp_path_factory):
     """Seven methods that reach loss 1 after one interval with seed 0, and after two with seed 1."""
     intervals = {AllReduceSGD(): 10} | {LocalSGD(local_steps=k): k - 1 for k in (6, 2, 3, 4, 5)}
     base = runs["alone"]
+    base = dataclasses.replace(base, metrics=[dataclasses.replace(base.metrics[-1], bytes=1)])
     made = [
         with_losses(base, losses, interval=interval, method=method, seed=seed)
         for method, interval in intervals.items()
@@ -586,7 +589,8 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
         assert any(
             f"edge of the grid for {both}." in page for both in ("SGD, ADPSGD", "ADPSGD, SGD")
         )
-        assert [note for note in notes if f'<p class="note">{escape(note)}</p>' not in page] == []
+        text = page.replace("</strong>", "")
+        assert [note for note in notes if escape(note) not in text] == []
 
 
 def test_runs_are_found_in_comparisons_and_sweeps(runs, tmp_path):

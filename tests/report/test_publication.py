@@ -15,7 +15,7 @@ from offbeat.charts.model import Chart, Mark, Panel, Series, Table
 from offbeat.cli import main
 from offbeat.cli.output import summary_lines
 from offbeat.experiments.runs import load_run
-from offbeat.methods import DPSGD, SGD
+from offbeat.methods import DPSGD, AllReduceSGD
 from offbeat.report.publication import export_results, saved_exhibits
 from offbeat.sweep import sweep
 from offbeat.testing import small_experiment
@@ -107,13 +107,15 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
 
 @pytest.mark.slow
 def test_a_sweep_exports_its_pivot_table():
-    rows = sweep(small_experiment(SGD()), {"optimizer.lr": [0.1, 1e30], "delay": [0, 1]}, "out")
+    rows = sweep(
+        small_experiment(AllReduceSGD()), {"optimizer.lr": [0.1, 1e30], "delay": [0, 1]}, "out"
+    )
     assert {"delay 1", "learning rate"} <= texts(
         Path("svg", *export("out", "svg", "--metrics", "loss"))
     )
     table = Path("latex", *export("out", "latex")).read_text("utf-8")
     table = re.sub(r"\\phantom{.*?}", "", table)
-    assert f"0.1 & {rows[0].loss:.4f} & {rows[1].loss:.4f}" in table
+    assert f"0.1 & {rows[0].loss:.5f} & {rows[1].loss:.5f}" in table
     assert "1e+30 & diverged & diverged" in table
     saved = Path("out/sweep.csv")
     saved.write_text(saved.read_text("utf-8").replace(",0.1,", ",1E-01,"), "utf-8")

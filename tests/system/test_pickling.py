@@ -20,7 +20,9 @@ def test_notebook_definitions_work_in_child_processes(tmp_path):
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=180
     )
     notice = "offbeat: importing __main__.Swap, __main__.Regression, named by run/experiment.yaml\n"
-    assert (done.returncode, done.stderr) == (0, notice), done.stderr
+    timing, _, others = done.stderr.partition("\n")
+    assert (done.returncode, others) == (0, notice), done.stderr
+    assert "10 ms per gradient" in timing
     found = json.loads(done.stdout)
 
     for mode in ("run", "replayed", "resumed", "compared"):

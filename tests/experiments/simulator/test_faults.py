@@ -77,7 +77,8 @@ def test_the_others_continue_when_a_worker_departs(method, kind):
     for rank in (0, 2, 3):
         assert last_gradient(run, rank) > 0.45
     assert simulation.departed == {1}
-    assert run.notes == ["node 1 departed; the remaining nodes continued"]
+    notes = [note for note in run.notes if "SGD's workers never communicate" not in note]
+    assert notes == ["node 1 departed; the remaining nodes continued"]
     assert run.metrics[-1].loss < run.metrics[0].loss / 5
 
 
