@@ -83,6 +83,7 @@ def test_a_split_that_no_longer_fits_does_not_stop_the_analysis():
         assert analyze(edited(train(), test=TensorDataset(X[:, :2], Y)), TRACE).trace
 
 
+@pytest.mark.slow
 def test_the_command_names_the_changed_run_once(tmp_path, capsys):
     edited(train(LeastSquares()), noise=3.0).save(tmp_path / "old")
     options = ["--measures", "slice", "--out", str(tmp_path / "out")]

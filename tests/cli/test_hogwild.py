@@ -133,6 +133,7 @@ def test_report_reads_saved_hogwild_results(unrendered, tmp_path, capsys):
     assert "is not a valid `offbeat hogwild` result" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_problem_from_a_user_file_trains(unrendered, tmp_path, monkeypatch):
     (tmp_path / "mine.py").write_text(
         "from dataclasses import dataclass\n"

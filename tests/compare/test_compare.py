@@ -476,6 +476,7 @@ def test_methods_that_fail_do_not_stop_the_others(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_an_interrupted_comparison_keeps_its_finished_trials():
     result = compare({"good": AllReduceSGD(), "last": Interrupting()}, BRIEF, rates=(0.1,))
     assert result.interrupted

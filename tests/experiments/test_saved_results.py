@@ -44,6 +44,7 @@ def interrupt_at(samples):
     return progress
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [KeyError, ValueError])
 def test_an_error_in_forward_saves_the_trained_model_and_is_retried_on_resume(kind, tmp_path):
     class Fragile(nn.BatchNorm1d):
@@ -70,6 +71,7 @@ def test_ctrl_c_saves_and_raises_with_the_partial_run(samples, tmp_path):
     assert torch.equal(caught.value.run.vector, saved.vector)
 
 
+@pytest.mark.slow
 def test_only_a_whole_run_replaces_a_saved_one_and_warns_if_it_differs(tmp_path, capsys):
     for _ in range(2):
         simulate(directory=tmp_path)
@@ -119,6 +121,7 @@ def test_nan_in_the_data_is_not_blamed_on_the_learning_rate(split):
     assert "learning rate" not in error
 
 
+@pytest.mark.slow
 def test_runs_and_analyses_in_memory_can_be_compared_and_plotted():
     runs = [simulate(seed=seed) for seed in (0, 1)]
     assert [entry.runs for entry in offbeat.compare_runs(runs).entries] == [runs]

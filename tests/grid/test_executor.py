@@ -129,6 +129,7 @@ def test_comparison_resumes_without_repeating_runs(groups, tune, early_stopping)
     assert tables("out") == tables("whole")
 
 
+@pytest.mark.slow
 def test_corrupt_results_of_a_comparison_are_recomputed():
     run = functools.partial(compare, METHODS[:1], BASE, rates=[0.01], directory="out")
     run()

@@ -46,6 +46,7 @@ def launched(command, monkeypatch):
     return {"method": settings.method, **settings.options}, (parsed.nnodes, parsed.nproc_per_node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("memory", "kept"), [("80GB", "DDP"), ("40GB", "FSDP")])
 def test_ddp_or_fsdp_is_recommended_on_infiniband_despite_jitter(memory, kept):
     cluster = replace(INFINIBAND, compute=Lognormal(seconds=1, sigma=0.05))
@@ -140,6 +141,7 @@ def test_tuned_method_has_the_fewest_local_steps_and_least_compression_that_suff
     assert (options, shape) == (deployment.options, (str(cluster.workers), str(gpus)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slow", "shares"), [({0: 4.0}, True), ({}, False)])
 def test_the_recommended_command_has_share_batches_only_if_the_prediction_assumes_it(slow, shares):
     cluster = Cluster(workers=4, bandwidth="100Gbit/s", parameters="1M", slow=slow)
@@ -169,6 +171,7 @@ def test_unreachable_utilization_is_reported_and_adds_no_useless_local_steps():
     assert "No published setting reaches 90%" in reasons(result)
 
 
+@pytest.mark.slow
 def test_explicitly_listed_methods_are_planned_without_tuning():
     method = m.StreamingDiLoCo(compressor=Half())
     result = plan([method], cluster=HOMES, step_seconds=4, steps=1)
@@ -176,6 +179,7 @@ def test_explicitly_listed_methods_are_planned_without_tuning():
     assert any("reduce_scatter=True would send 4 times less" in note for note in result.notes)
 
 
+@pytest.mark.slow
 def test_high_latency_step_time_includes_the_tcp_window_and_bucket_latency():
     cluster = Cluster(workers=2, bandwidth="100Gbit/s", latency="100ms", parameters="40M")
     methods = {"ddp": m.AllReduceSGD(), "diloco": m.DiLoCo(local_steps=1)}

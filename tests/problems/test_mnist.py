@@ -173,6 +173,7 @@ def test_available_requires_all_four_files(tmp_path, home):
     assert not FashionMNIST().available()
 
 
+@pytest.mark.slow
 @needs_data("fashion-mnist")
 def test_fashion_mnist_has_the_expected_counts_and_normalization():
     data = FashionMNIST(data_dir=str(REAL_DATA)).data()

@@ -91,6 +91,7 @@ def test_after_any_history_a_sweep_names_the_edit_or_equals_a_fresh_one(seed):
         assert all(path.exists() for path in saved)
 
 
+@pytest.mark.slow
 def test_only_new_values_are_simulated_and_other_settings_stay_fixed(simulated):
     base = experiment()
     for rates in ([0.1], [0.2, 0.1], [0.2], [0.1, 0.2]):
@@ -122,6 +123,7 @@ def test_a_copy_of_the_project_resumes(simulated, tmp_path_factory):
     assert len(simulated) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("light", [False, True])
 def test_damaged_cells_are_run_again(light, simulated, capsys):
     base, over = experiment(), {"seed": range(6)}

@@ -68,6 +68,7 @@ def test_a_run_that_jumps_past_the_range_says_where_it_ended():
     )
 
 
+@pytest.mark.slow
 def test_a_real_run_says_where_it_ended():
     run = simulate(AsyncSGD(), train_loss=2.0)
     (note,) = replace(run, mode="processes").notes
@@ -90,6 +91,7 @@ def test_a_resumed_run_stops_at_the_same_model(tmp_path):
     assert is_same_run(resumed, whole)
 
 
+@pytest.mark.slow
 def test_a_sweep_that_trained_past_its_target_loads_but_gets_no_new_cells(tmp_path, capsys):
     experiment, over = simulate(AsyncSGD(), train_loss=2.2).experiment, {"seed": [0, 1]}
     rows = sweep(experiment, over, tmp_path)

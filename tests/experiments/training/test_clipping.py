@@ -181,6 +181,7 @@ def test_outer_warmup_equals_plain_averaging_until_it_ends(method, averaging, st
     check_resume(method)
 
 
+@pytest.mark.slow
 def test_a_large_gradient_is_clipped_accurately_and_a_smaller_one_keeps_its_bits():
     large = torch.randn(12_000_000, generator=torch.Generator().manual_seed(0))
     assert clip_gradient(large, 1.0).double().norm().item() == pytest.approx(1, abs=2e-5)
