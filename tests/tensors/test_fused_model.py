@@ -192,7 +192,7 @@ def kernel_calls(monkeypatch):
     return calls
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 120), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 120), marks=pytest.mark.slow)])
 def test_random_networks_train_alike_with_and_without_fusion(seeds, kernel_calls):
     fused = 0
     for seed in seeds:

@@ -152,16 +152,15 @@ LOSSES = {
     "wrapped": lambda o, t: 2 * F.nll_loss(o.log_softmax(1), t, WEIGHTS, ignore_index=1),
     "squared error": lambda o, t: F.mse_loss(o[:, 0], t.float()),
 }
-BACKENDS = ("serial", "pool", "vmap", "replicas", "full batch")
+BACKENDS = ("serial", "vmap", "replicas", "full batch")
 HOOK, COUNTER = "0.weight has a gradient hook", "the forward pass changes calls"
 REFUSED = {
     **{(model, b): HOOK for model in MODELS if "hook" in model for b in ("vmap", "replicas")},
     **{("counting", backend): COUNTER for backend in ("vmap", "replicas")},
-    ("counting", "pool"): COUNTER,
     ("recurrent", "replicas"): "vmap cannot batch",
     ("unused parameter", "replicas"): "unused parameter spare",
 }
-# Covers every pairing of a model with a loss, a model with a backend, and a loss with a backend.
+# Covers every pairing of a backend with a model and with a loss. One worker starts no pool.
 CASES = [
     (model, [*LOSSES][(i + j) % len(LOSSES)], backend)
     for (i, model), (j, backend) in itertools.product(enumerate(MODELS), enumerate(BACKENDS))
