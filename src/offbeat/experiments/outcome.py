@@ -141,7 +141,11 @@ def artifacts_of(run: History) -> list[Shortfall]:
     about = run.description
     if run.error or not run.metrics or about.is_script or about.workers == 1:
         return []
-    found = (_no_communication(run), _split_graph(run), _extra_averaging(about))
+    found = (
+        _no_communication(run) or _no_global_average(run),
+        _split_graph(run),
+        _extra_averaging(about),
+    )
     return [artifact for artifact in found if artifact]
 
 
@@ -208,6 +212,24 @@ def _no_communication(run: History) -> Shortfall | None:
             "raise the budget or take fewer local steps",
         )
     return None
+
+
+def _no_global_average(run: History) -> Shortfall | None:
+    """Detect a hierarchical run whose groups never averaged with each other."""
+    about, trace = run.description, run.trace
+    is_fully_traced = len(trace.steps) > 0 and trace.until is None
+    if about.method != "HierarchicalLocalSGD" or not is_fully_traced:
+        return None
+    flat = settings(about.config)
+    period = flat.get("method.local_steps", 0) * flat.get("method.block_steps", 0)
+    steps = np.bincount(trace.steps["node"]).min()
+    if steps >= period or flat.get("method.group_size", 0) >= about.workers:
+        return None
+    return Shortfall(
+        "averaged only in groups",
+        f"the run ended before its first average over all workers, at step {period}; "
+        "raise the budget or lower block_steps",
+    )
 
 
 def _split_graph(run: History) -> Shortfall | None:

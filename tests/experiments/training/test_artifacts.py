@@ -11,7 +11,15 @@ from offbeat.experiments.curves import progress_axis
 from offbeat.experiments.outcome import artifacts_of
 from offbeat.experiments.runs import load_run
 from offbeat.experiments.setting_text import problem_name
-from offbeat.methods import ADPSGD, SGD, AsyncLocalSGD, FedBuff, LocalSGD, SlowMo
+from offbeat.methods import (
+    ADPSGD,
+    SGD,
+    AsyncLocalSGD,
+    FedBuff,
+    HierarchicalLocalSGD,
+    LocalSGD,
+    SlowMo,
+)
 from offbeat.problems import LeastSquares
 from offbeat.report.html.staleness import staleness_data
 from offbeat.report.runs.curves import chart_of
@@ -37,6 +45,7 @@ def simulate(method, workers=4, steps=12, crashes=(), at=0.03, **settings):
     [
         (SGD(), (), "never communicated", "run it with one worker"),
         (LocalSGD(local_steps=13), (), "never averaged", "before its first average"),
+        (HierarchicalLocalSGD(), (), "averaged only in groups", "at step 16"),
         (ADPSGD(), (0, 2), "split into parts", "into 2 parts"),
         (SlowMo(period=12), (), "also averaged every 8 steps", "the period is 12"),
     ],
@@ -60,6 +69,8 @@ def test_an_artifact_is_marked_but_is_no_shortfall(method, crashes, label, text,
     [
         (SGD(), {"workers": 1}),
         (LocalSGD(local_steps=12), {}),
+        (HierarchicalLocalSGD(block_steps=3), {}),
+        (HierarchicalLocalSGD(group_size=4), {}),
         (ADPSGD(), {"crashes": (0, 1)}),
         (ADPSGD(), {"crashes": (0, 2), "at": 9.0}),
         (SlowMo(period=4), {}),
