@@ -15,7 +15,7 @@ from offbeat.experiments.description import describe
 from offbeat.experiments.setting_text import setup_text
 from offbeat.experiments.simulator import gradient_time
 from offbeat.methods import SGD
-from offbeat.problems import Problem, Supervised
+from offbeat.problems import CSV, Problem, Supervised
 from offbeat.testing import small_experiment
 from offbeat.util.random_state import comparable_random_state
 
@@ -55,6 +55,12 @@ def test_a_chosen_time_or_a_built_in_problem_gets_no_notice(capsys):
     simulate(make(), compute=Constant(seconds=0.5))
     gradient_time.note_gradient_time([small_experiment(SGD(), problem=offbeat.problems.Digits())])
     assert "per gradient" not in capsys.readouterr().err
+
+
+def test_a_table_of_the_user_gets_the_notice(tmp_path, capsys):
+    (path := tmp_path / "table.csv").write_text("x,y\n" + "1,a\n2,b\n" * 20)
+    simulate(CSV(path=str(path), target="y", batch_size=2))
+    assert "took 250 ms" in capsys.readouterr().err
 
 
 def test_a_failed_measurement_keeps_the_run(monkeypatch):

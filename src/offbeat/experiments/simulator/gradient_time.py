@@ -10,7 +10,7 @@ import torch
 from ...cluster import Cluster
 from ...cluster.speeds import mean_seconds
 from ...cluster.units import format_seconds
-from ...problems import call_model
+from ...problems import CSV, CausalLM, ImageFolder, Problem, call_model
 from ...tensors.fast_paths import gradients
 from ...util.notices import say
 from ..experiment import Experiment
@@ -31,7 +31,7 @@ def dismiss_gradient_time() -> None:
 def note_gradient_time(experiments: list[Experiment]) -> None:
     """Print the real time of a gradient once, if a user's problem was timed with the default."""
     default = mean_seconds(Cluster.compute)
-    own = [each for each in experiments if is_own_problem(each.problem)]
+    own = [each for each in experiments if _is_from_user(each.problem)]
     times = {mean_seconds(each.cluster.compute) for each in own if not each.cluster.computes}
     if not _is_due or times != {default}:
         return
@@ -46,6 +46,11 @@ def note_gradient_time(experiments: list[Experiment]) -> None:
             f"to use that, pass --cluster.compute.seconds {seconds:g}, or in Python "
             f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))"
         )
+
+
+def _is_from_user(problem: Problem) -> bool:
+    """Return whether the user wrote the problem, or supplied its data or pretrained model."""
+    return is_own_problem(problem) or isinstance(problem, CSV | ImageFolder | CausalLM)
 
 
 def _measure(experiment: Experiment) -> float:
