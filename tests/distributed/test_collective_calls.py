@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch.distributed import all_reduce
 
 from offbeat.util.callers import OWN_COLLECTIVES, set_context_var
+from tests.support.loop_ranks import destroy_group
 from tests.support.runtime import observe_collectives
 
 
@@ -16,7 +17,7 @@ from tests.support.runtime import observe_collectives
 def process_group():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
-    dist.destroy_process_group()
+    destroy_group()
 
 
 @pytest.mark.filterwarnings("ignore:Dynamo does not know how to trace")

@@ -26,7 +26,7 @@ from offbeat.calibration.saved_run import fit_run
 from offbeat.cli import main
 from offbeat.experiments.scripts import script_run
 from tests.support.loop_job import flat
-from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
+from tests.support.loop_ranks import assert_fine, destroy_group, rank_and_size, run_ranks
 from tests.support.paces import gathered
 from tests.support.runtime import (
     Alignment,
@@ -87,7 +87,7 @@ def jobs(out):
     train(methods.AsyncSGD(), sleep=SLEEP / 5, out=out / "async")
     train(methods.AsyncSGD(), steps=3, out=out / "async")
     late_start(out / "late")
-    dist.destroy_process_group()
+    destroy_group()
 
 
 def late_start(folder):

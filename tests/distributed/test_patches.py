@@ -6,7 +6,6 @@ import traceback
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler
@@ -14,7 +13,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from offbeat.methods import ADPSGD
 from offbeat.util import patches
 from tests.support.launching import connect
-from tests.support.loop_ranks import assert_fine, run_ranks
+from tests.support.loop_ranks import assert_fine, destroy_group, run_ranks
 from tests.support.patches import assert_active_patches_are_documented
 from tests.support.runtime import distribute
 
@@ -67,7 +66,7 @@ def train_and_compare(out):
         assert [key for key, value in before.items() if after.get(key) is not value] == []
         assert not patches.active()
         assert [name for name, value in vars(model).items() if hasattr(value, "__func__")] == []
-    dist.destroy_process_group()
+    destroy_group()
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from torch.optim.lr_scheduler import LambdaLR, OneCycleLR
 
 from offbeat import distribute, methods
 from tests.support.loop_job import flat
-from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
+from tests.support.loop_ranks import assert_fine, destroy_group, rank_and_size, run_ranks
 from tests.support.releases import unpack
 from tests.support.runtime import replay_loop
 
@@ -43,7 +43,7 @@ def record(out):
         dist.barrier()
     if rank == 0:
         torch.save(flat(model), out / "job" / "final.pt")
-    dist.destroy_process_group()
+    destroy_group()
 
 
 def replayed(folder):
@@ -92,7 +92,7 @@ def decay(out):
                 train(model, optimizer, scheduler, 20 * (rank == turn))
                 dist.barrier()
         assert flat(model).tolist() == pytest.approx(expected), method
-    dist.destroy_process_group()
+    destroy_group()
 
 
 def test_server_applies_late_gradients_with_the_learning_rate_of_their_sender(tmp_path):

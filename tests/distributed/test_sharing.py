@@ -19,7 +19,7 @@ from torch.optim import lr_scheduler as schedulers
 from torch.utils.data import DataLoader, DistributedSampler
 
 from offbeat import RunError, distribute, methods
-from tests.support.loop_ranks import assert_fine, run_ranks
+from tests.support.loop_ranks import assert_fine, destroy_group, run_ranks
 from tests.support.paces import Pace, gathered, keep_store_near
 from tests.support.runtime import speeds
 
@@ -196,7 +196,7 @@ def all_cases(out):
                 own = [step.batches for step in ddp if step.rank == fastest][:-1]
                 assert [s.batches for s in ours if s.rank == fastest][: len(own)] == own, case
     assert late_steps
-    dist.destroy_process_group()
+    destroy_group()
 
 
 @pytest.mark.slow
@@ -429,7 +429,7 @@ def loops(out):
     print("notices:", flush=True)
     notices()
     uneven_speeds()
-    dist.destroy_process_group()
+    destroy_group()
 
 
 @pytest.mark.slow
@@ -464,7 +464,7 @@ def workers_of_two_ranks(out):
     assert [*map(len, everyone := gathered(seen))] == [11, 11, 1, 1]
     assert sorted(itertools.chain(*everyone)) == [*range(24)]
     assert model.weight.sum().item() == -2 * sum(0.5**step for step in range(6))
-    dist.destroy_process_group()
+    destroy_group()
 
 
 def test_ranks_of_one_worker_get_equally_many_distinct_shared_batches(tmp_path):

@@ -19,6 +19,8 @@ from torch.distributed.algorithms.model_averaging.hierarchical_model_averager im
 )
 from torch.nn.parallel import DistributedDataParallel
 
+from tests.support.loop_ranks import destroy_group
+
 
 @dataclass(frozen=True)
 class Plan:
@@ -41,7 +43,7 @@ def main(out: Path, inputs: torch.Tensor, targets: torch.Tensor, plans: list[Pla
     rank = dist.get_rank()
     after = [trained(plan, inputs[rank], targets[rank]) for plan in plans]
     torch.save(torch.stack(after), out / f"{rank}.pt")
-    dist.destroy_process_group()
+    destroy_group()
 
 
 def trained(plan: Plan, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -13,7 +13,7 @@ from torch import nn
 
 import offbeat
 from offbeat.methods import AllReduceSGD
-from tests.support.loop_ranks import rank_and_size, run_ranks
+from tests.support.loop_ranks import destroy_group, rank_and_size, run_ranks
 
 
 class Cases(list):
@@ -50,7 +50,7 @@ def _run(out, cases):
             print(f"{case.__name__} failed:\n{traceback.format_exc()}", flush=True)
             failures += 1
         dist.barrier()
-    dist.destroy_process_group()
+    destroy_group()
     sys.exit(failures)
 
 

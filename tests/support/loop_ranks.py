@@ -13,6 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
+import torch
+import torch.distributed as dist
+
 from offbeat.distributed.model import ddp
 from offbeat.system.forks import start_fork_server
 from offbeat.util.errors import RunError
@@ -63,8 +66,6 @@ def _rank(
     fd = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     for stream in (1, 2):
         os.dup2(fd, stream)
-    import torch
-
     # The fork server blocks SIGINT, and its parent may have ignored it.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
@@ -92,6 +93,17 @@ def exclude_imports_from_wrapper_search() -> None:
 
 def rank_and_size() -> tuple[int, int]:
     return int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+
+
+def destroy_group() -> None:
+    """Destroy the default Gloo group, which can deadlock right after a collective in torch 2.6.
+
+    The group's destructor holds the GIL while it joins threads that need the GIL to free tensors.
+    The backend's destructor releases the GIL, so let the backend outlive the group.
+    """
+    backend = dist.group.WORLD._get_backend(torch.device("cpu"))
+    dist.destroy_process_group()
+    del backend
 
 
 def assert_fine(ended: list[Ended]) -> None:

@@ -18,6 +18,7 @@ from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import PowerSGD
 from offbeat.problems import Split, Supervised
 from offbeat.tensors.parameters import Layout
+from tests.support.loop_ranks import destroy_group
 
 WORKERS, STEPS = 2, 12
 
@@ -106,4 +107,4 @@ def main(out: Path) -> None:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.save({r: trained(rank, r) for r in (1, 2, 3)}, out / f"{rank}.pt")
-    dist.destroy_process_group()
+    destroy_group()

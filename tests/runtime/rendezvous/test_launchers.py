@@ -11,7 +11,7 @@ from offbeat import distribute
 from offbeat.experiments.training.experiment_setup import ExperimentSetup, process_count
 from offbeat.methods import AllReduceSGD
 from offbeat.util.errors import RunError
-from tests.support.loop_ranks import assert_fine, run_ranks
+from tests.support.loop_ranks import assert_fine, destroy_group, run_ranks
 from tests.support.real_runs import experiment
 from tests.support.runtime import (
     OPEN_MPI,
@@ -115,7 +115,7 @@ def train_under_each_launcher(out):
     train()
     assert rendezvous.Rendezvous.of_job(120).interface() == "127.0.0.1"
     dist.barrier()
-    dist.destroy_process_group()
+    destroy_group()
 
 
 def test_ranks_train_together_without_torchrun(tmp_path):
