@@ -27,7 +27,8 @@ from .accelerate import RankFiles, distribute, require_data_parallel
 require_package("transformers", "hf")
 require_package("accelerate", "hf")
 
-from transformers import Trainer  # noqa: E402
+# Importing from the top-level package makes type checkers read all of its models.
+from transformers.trainer import Trainer  # noqa: E402
 
 from ._shared_epoch import SharedEpoch  # noqa: E402
 
