@@ -6,6 +6,7 @@ values of one scale, validates the result, and applies the user's variables and 
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -116,7 +117,7 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
     if not path.suffix and not path.is_file():
         raise unknown("study", str(source), study_names())
     try:
-        document = yaml12.load(read_text(path, "study file"))
+        document = copy.deepcopy(_parse(read_text(path, "study file")))
         pop_format_version("study", document, "it", StudyError)
         scales = SCALES if _has_quick_scale(document) else _SCALES_WITHOUT_QUICK
         content = StudyFile.model_validate(_at_scale(document, scale, scales))
@@ -142,6 +143,12 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
         raise StudyError(f"{path}{where} is not valid YAML: {problem}{hint}") from error
     except RecursionError:
         raise StudyError(f"{path} contains a circular reference") from None
+
+
+@functools.lru_cache(maxsize=64)
+def _parse(text: str) -> Any:
+    """Parse a study file once, although it is read again for each scale and earlier design."""
+    return yaml12.load(text)
 
 
 def _has_quick_scale(value: Any) -> bool:
