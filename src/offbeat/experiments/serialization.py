@@ -116,6 +116,8 @@ def serialize_scalar(value: Any) -> Any:
         return str(value)
     if isinstance(value, type) or (callable(value) and is_importable_by_name(value)):
         return reference(value)
+    if isinstance(value, torch.Tensor):  # jsonargparse would format it for an error, which is slow.
+        raise Unwritable(value)
     # Leave other types, such as bytes or times, to jsonargparse, which also reads them back.
     with warnings.catch_warnings(action="ignore"):
         dumped = _value_parser().dump(Namespace(value=value), format="json", skip_unset=False)

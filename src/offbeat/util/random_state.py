@@ -14,9 +14,13 @@ def get_random_state() -> tuple[Any, ...]:
 
 
 def set_random_state(state: tuple[Any, ...]) -> None:
-    torch.set_rng_state(state[0])
-    np.random.set_state(state[1])
-    random.setstate(state[2])
+    torch_state, numpy_state, python_state = state
+    if not isinstance(numpy_state, dict):  # Other bit generators than the default have a dict.
+        name, key, *position = numpy_state
+        numpy_state = (name, key.tolist(), *position)  # NumPy reads a list faster than an array.
+    torch.set_rng_state(torch_state)
+    np.random.set_state(numpy_state)
+    random.setstate(python_state)
 
 
 def seed_generators(torch_seed: int, numpy_seed: int, python_seed: int) -> None:
