@@ -50,6 +50,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)  # With the default, collections take 4% of the tests' time.
         gc.enable()
 
 

@@ -1,6 +1,8 @@
 """The files that each release stored. That release wrote them, so never regenerate them."""
 
+import functools
 import io
+import lzma
 import tarfile
 from pathlib import Path
 
@@ -8,12 +10,17 @@ FOLDER = Path(__file__).parents[1] / "compatibility"
 RELEASES = sorted(path.parent.name for path in FOLDER.glob("*/stored.tar.xz"))
 
 
+@functools.cache
+def _decompressed(release):
+    return lzma.decompress((FOLDER / release / "stored.tar.xz").read_bytes())
+
+
 def unpack(release, folder):
-    with tarfile.open(FOLDER / release / "stored.tar.xz") as archive:
+    with tarfile.open(fileobj=io.BytesIO(_decompressed(release))) as archive:
         archive.extractall(folder, filter="data")
     return Path(folder)
 
 
 def stored_file(release, name):
-    with tarfile.open(FOLDER / release / "stored.tar.xz") as archive:
+    with tarfile.open(fileobj=io.BytesIO(_decompressed(release))) as archive:
         return io.BytesIO(archive.extractfile(f"./{name}").read())
