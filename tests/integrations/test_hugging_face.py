@@ -393,6 +393,7 @@ def test_a_trainer_without_the_private_hooks_is_rejected(monkeypatch):
     old = ModuleType("transformers")
     old.__spec__, old.Trainer = importlib.util.find_spec("transformers"), object
     monkeypatch.setitem(sys.modules, "transformers", old)
+    monkeypatch.setitem(sys.modules, "transformers.trainer", old)
     monkeypatch.delitem(sys.modules, "offbeat.integrations.transformers", raising=False)
     with pytest.raises(ImportError, match=r"needs .*Trainer._\w+, .* install trans"):
         importlib.import_module("offbeat.integrations.transformers")
