@@ -1,5 +1,6 @@
 """A user's project in the working directory, which tests edit between sweeps and comparisons."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -42,6 +43,9 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     Path("my_net.py").write_text(MODEL)
+    # Child processes write bytecode, which Python reuses after an edit that changes neither the
+    # file's size nor its mtime in seconds. Backdate the file, so that an edit changes the mtime.
+    os.utime("my_net.py", (1e9, 1e9))
     Path("scale.txt").write_text("1")
     yield
     sys.modules.pop("my_net", None)
