@@ -1,8 +1,9 @@
-"""The Python API: argument errors and the default dtype."""
+"""The Python API: argument errors, what it prints, and the default dtype."""
 
 from __future__ import annotations
 
 import functools
+import html
 import re
 
 import pytest
@@ -10,8 +11,8 @@ import torch
 from torch import nn
 
 import offbeat
-from offbeat.methods import AsyncSGD
-from offbeat.problems import Digits, Split, Supervised
+from offbeat.methods import SGD, AsyncSGD
+from offbeat.problems import Digits, Objective, Split, Supervised
 
 
 @pytest.mark.parametrize(
@@ -61,3 +62,104 @@ def test_worker_processes_inherit_the_default_dtype():
         torch.set_default_dtype(torch.float32)
     assert run.error is None
     assert run.vector.dtype == torch.float64
+
+
+X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
+Y = X.sum(1, keepdim=True) + X[:, :1].square()
+QUICK = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=16), "plain": True}
+CALLS = {
+    "simulate": lambda *problem, **given: offbeat.simulate(SGD(), *problem, **given),
+    "run_sweep": lambda problem, **given: offbeat.run_sweep(
+        SGD(), problem, {"seed": [0, 1]}, **given
+    ),
+    "compare_methods": lambda problem, **given: offbeat.compare_methods(
+        [SGD()], problem, tune="none", seeds=[0, 1], **given
+    ),
+}
+
+
+def regression(loss=nn.functional.mse_loss, **settings):
+    data = torch.utils.data.TensorDataset(X, Y)
+    return Supervised(
+        model_factory=lambda: nn.Linear(4, 1, bias=False),
+        train=data,
+        test=data,
+        loss_function=loss,
+        batch_size=4,
+        **settings,
+    )
+
+
+class Broken(torch.optim.SGD):
+    def step(self):
+        raise RuntimeError("a typo")
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_wrong_argument_names_the_function_that_was_called(name):
+    with pytest.raises(TypeError, match=rf"^{name}\(\) got an unexpected keyword argument 'budge'"):
+        CALLS[name](Digits(), budge=1)
+    with pytest.raises(ValueError, match=f"^{name}: problem is 'model.py:make'; pass a problem"):
+        CALLS[name]("model.py:make")
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_failures_and_notes_are_printed_once_and_displayed(name, capsys):
+    summed = regression(lambda outputs, targets: (outputs - targets).square().sum())
+    result = CALLS[name](summed, optimizer=Broken, **QUICK)
+    for text in (capsys.readouterr().err, html.unescape(result._repr_html_())):
+        assert len(re.findall(r"RuntimeError: a typo \(test_api.py:\d+\)", text)) == 1
+        assert text.count("depends on the batch size") == 1
+
+
+def test_a_note_is_printed_once_for_each_problem(capsys):
+    one = regression(lambda outputs, targets: (outputs - targets).abs().sum())
+    other = regression(lambda outputs, targets: (outputs - targets).abs().sum() / 2)
+    for problem, seed, count in [(one, 0, 1), (one, 1, 0), (other, 0, 1)]:
+        offbeat.simulate(SGD(), problem, seed=seed, **QUICK)
+        assert capsys.readouterr().err.count("depends on the batch size") == count
+
+
+@pytest.mark.parametrize(
+    "train", [offbeat.simulate, pytest.param(offbeat.run, marks=pytest.mark.slow)]
+)
+def test_a_failed_run_prints_only_the_frames_of_the_users_code(train, capsys):
+    run = train(AsyncSGD(), Digits(hidden=2), optimizer=Broken, **QUICK)
+    printed = capsys.readouterr().err
+    assert run.error in printed
+    assert re.findall(r'File ".*/(\w+.py)", line \d+, in (\w+)', printed) == [
+        ("test_api.py", "step")
+    ]
+
+
+def test_a_comparison_takes_the_settings_of_simulate_or_an_experiment():
+    settings = QUICK | {"optimizer": lambda params: torch.optim.Adam(params, lr=0.01), "seed": 3}
+    run = offbeat.simulate(SGD(), regression(), **settings)
+    for result in (
+        offbeat.compare_methods([SGD()], regression(), tune="none", **settings),
+        offbeat.compare_methods([SGD()], experiment=run.experiment, tune="none", seeds=[3]),
+    ):
+        assert torch.equal(result.entries[0].runs[0].vector, run.vector)
+    assert str(result.table(["loss"])).splitlines()[:2] == [
+        "method  test loss",
+        f"SGD     {run.metrics[-1].loss:9.4g}",
+    ]
+    with pytest.raises(ValueError, match="the optimizer has no argument lr"):
+        offbeat.compare_methods([SGD()], run.experiment)
+
+
+@pytest.mark.parametrize("is_minimizer", [True, False])
+def test_only_an_optimum_that_is_no_minimizer_gets_a_note(is_minimizer):
+    optimum = torch.linalg.lstsq(X, Y).solution + (0 if is_minimizer else 0.02)
+    settings = QUICK | {"budget": offbeat.Budget(epochs=80), "evaluate_every": 400}
+    run = offbeat.simulate(
+        SGD(), regression(optimum=optimum, validation=0), full_batch=True, **settings
+    )
+    assert any("not the minimizer" in note for note in run.notes) != is_minimizer
+
+
+@pytest.mark.parametrize("optimum", [None, torch.zeros(3)])
+def test_a_constant_in_an_objective_does_not_make_it_barely_trained(optimum):
+    problem = Objective(function=lambda x: x @ x + 50, start=torch.ones(3), optimum=optimum)
+    result = offbeat.compare_methods([SGD()], problem, rates=[0.1], **QUICK)
+    assert result.summary.shortfall_notes == []

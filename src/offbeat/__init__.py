@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from .api import replay, run, simulate
     from .cluster import Cluster, Fault
     from .compare import Comparison, compare_runs
-    from .compare import compare as compare_methods
+    from .compare.methods import compare_methods
     from .core.costs import charge, timed_model
     from .core.messages import message
     from .core.method import Method, ServerMethod
@@ -45,12 +45,13 @@ if TYPE_CHECKING:
     from .methods.elastic import ElasticMethod
     from .planning import plan
     from .plotting import plot
+    from .report.analysis import analyze
     from .report.html import write_report
     from .report.publication import export_results
     from .runtime.engine.node_state import read_state
     from .runtime.rendezvous.rendezvous import rank_and_size
     from .studies import load_study, run_study
-    from .sweep import sweep as run_sweep
+    from .sweep.execute import run_sweep
     from .tensors.batch_norm import reestimate_statistics
     from .tensors.conv_pool import conv_relu_pool
     from .tensors.fused_model import fuse_conv
@@ -58,8 +59,8 @@ if TYPE_CHECKING:
 
 _moved.install()
 
-# Maps each public name to "module", or to "module:name" if it has another name there. `__getattr__`
-# imports it on first use, because torch takes seconds and `offbeat --help` does not need it.
+# Maps each public name to its module. `__getattr__` imports it on first use, because torch takes
+# seconds and `offbeat --help` does not need it.
 _LOCATIONS = {
     "Budget": "experiments.experiment",
     "Cluster": "cluster",
@@ -76,8 +77,9 @@ _LOCATIONS = {
     "ServerMethod": "core.method",
     "TrainingFinished": "util.errors",
     "TrainingState": "experiments.tracked",
+    "analyze": "report.analysis",
     "charge": "core.costs",
-    "compare_methods": "compare:compare",
+    "compare_methods": "compare.methods",
     "compare_runs": "compare",
     "conv_relu_pool": "tensors.conv_pool",
     "distribute": "distributed",
@@ -95,7 +97,7 @@ _LOCATIONS = {
     "replay_loop": "distributed.step.gradient_log",
     "run": "api",
     "run_study": "studies",
-    "run_sweep": "sweep:sweep",
+    "run_sweep": "sweep.execute",
     "simulate": "api",
     "timed_model": "core.costs",
     "write_report": "report.html",
@@ -118,6 +120,7 @@ __all__ = [
     "TrainingFinished",
     "TrainingState",
     "analysis",
+    "analyze",
     "charge",
     "cluster",
     "compare",
@@ -166,11 +169,11 @@ def _unavailable(name: str, *args: Any, **kwargs: Any) -> None:
 
 
 def __getattr__(name: str) -> Any:
-    module, _, name_in_module = _LOCATIONS.get(name, "").partition(":")
+    module = _LOCATIONS.get(name, "")
     if module.startswith("distributed") and sys.platform != "linux":
         value = functools.partial(_unavailable, name)
     elif module:
-        value = getattr(importlib.import_module(f".{module}", __name__), name_in_module or name)
+        value = getattr(importlib.import_module(f".{module}", __name__), name)
     elif name in __all__:  # The other public names are subpackages.
         value = importlib.import_module(
             ".topology" if name == "topologies" else f".{name}", __name__

@@ -12,9 +12,10 @@ import torch
 
 from .cluster import Cluster
 from .core.method import Method
-from .experiments.config import load_cluster
-from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
+from .experiments.building import build_experiment
+from .experiments.experiment import Budget, Experiment, OptimizerClass
 from .experiments.input_record import find_change, record_inputs
+from .experiments.notes import print_failure_and_notes
 from .experiments.progress import with_progress
 from .experiments.runs import Run, load_run
 from .experiments.simulator.default_rate import with_stable_learning_rate
@@ -29,8 +30,8 @@ from .experiments.simulator.run_directory import (
 )
 from .experiments.tracked import Tracked
 from .experiments.training.experiment_setup import Progress
-from .problems import IID, Digits, Partition, Problem
-from .schedule import Constant, Schedule
+from .problems import Partition, Problem
+from .schedule import Schedule
 from .system.interrupts import deferred_signals
 from .system.platforms import require_linux
 from .util.errors import RunError
@@ -106,26 +107,28 @@ def simulate(
             arguments must be the same as before. A finished run is loaded instead.
 
     Returns:
-        The run. A failed run keeps its partial results and has the reason in `error`.
+        The run. A failed run keeps its partial results and has the reason in `error`. That
+        reason and the run's `notes` are also printed on standard error.
 
     Raises:
         ValueError: If the configuration is invalid.
         KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
-    experiment = Experiment(
+    experiment = build_experiment(
+        "simulate",
         method=method,
-        problem=Digits() if problem is None else problem,
-        cluster=load_cluster(cluster or Cluster()),
-        optimizer=optimizer or functools.partial(torch.optim.SGD, lr=0.1),
-        budget=budget or Budget(samples=DEFAULT_SAMPLES),
-        schedule=schedule or Constant(),
-        partition=partition or IID(),
+        problem=problem,
+        cluster=cluster,
+        optimizer=optimizer,
+        budget=budget,
+        schedule=schedule,
+        partition=partition,
         seed=seed,
         evaluate_every=evaluate_every,
         evaluate_on=evaluate_on,
         evaluator=evaluator,
         threads=threads,
-        device=str(device),
+        device=device,
         evaluate_train=evaluate_train,
         full_batch=full_batch,
         delay=delay,
@@ -141,6 +144,7 @@ def simulate(
     result = simulate_experiment(
         experiment, progress, directory, checkpoint=checkpoint, resume=resume
     )
+    print_failure_and_notes(result)
     if result.error is None and result.stop != "interrupted":
         note_gradient_time([experiment])
     return result
@@ -183,26 +187,28 @@ def run(
     `if __name__ == "__main__":`. A notebook needs no guard.
 
     Returns:
-        The run. A failed run keeps its partial results and has the reason in `error`.
+        The run. A failed run keeps its partial results and has the reason in `error`. That
+        reason and the run's `notes` are also printed on standard error.
 
     Raises:
         ValueError: If the configuration is invalid.
         RunError: If the run could not start.
         KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
-    experiment = Experiment(
+    experiment = build_experiment(
+        "run",
         method=method,
-        problem=Digits() if problem is None else problem,
-        cluster=load_cluster(cluster or Cluster(workers=2)),
-        optimizer=optimizer or functools.partial(torch.optim.SGD, lr=0.1),
-        budget=budget or Budget(samples=DEFAULT_SAMPLES),
-        schedule=schedule or Constant(),
-        partition=partition or IID(),
+        problem=problem,
+        cluster=cluster or Cluster(workers=2),
+        optimizer=optimizer,
+        budget=budget,
+        schedule=schedule,
+        partition=partition,
         seed=seed,
         evaluate_every=evaluate_every,
         evaluate_on=evaluate_on,
         threads=threads,
-        device=str(device),
+        device=device,
         evaluate_train=evaluate_train,
         full_batch=full_batch,
         delay=delay,
@@ -214,7 +220,9 @@ def run(
         track=track,
         inject=inject,
     )
-    return run_experiment(experiment, progress, directory)
+    result = run_experiment(experiment, progress, directory)
+    print_failure_and_notes(result)
+    return result
 
 
 def replay(directory: Path | str) -> Run:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import matplotlib as mpl
@@ -15,20 +14,18 @@ from matplotlib.figure import Figure
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
 from .charts.model import Chart, Exhibits
-from .report.publication import NOT_A_SWEEP, reject_run_options, saved_exhibits, select_figures
-from .report.runs.curves import FINAL_PREFIX, chart_of, final_chart
+from .report.ready_made import exhibits_of, reject_run_options, select_figures
+from .report.runs.curves import chart_of
 from .report.runs.ranking import rankings
 from .report.runs.sources import Sources
-from .sweep import Rows
 
 if TYPE_CHECKING:
-    from .analysis import Analysis
-    from .hogwild import ModelCollisions
+    from .report.ready_made import Measured
     from .studies import StudyResult
 
 
 def plot(
-    results: Sources | Rows | StudyResult | Analysis | ModelCollisions,
+    results: Sources | Measured | StudyResult,
     metrics: str | Sequence[str] | None = None,
     *,
     kind: Literal["heatmap"] | None = None,
@@ -45,18 +42,19 @@ def plot(
     """Plot results for a paper. Runs that differ only in their seed become a mean with a band.
 
     Args:
-        results: a run, comparison, sweep or study, or its directory; or several runs, in a list
-            or by name; or the result of `analyze` or `hogwild.count_collisions`.
-        metrics: one panel for each. Defaults to the main metric. If runs vary a numeric setting,
-            a name such as "final-loss" plots the final value against it. A study or an analysis
-            takes the name of one of its figures.
+        results: a run, comparison, sweep, study or analysis, or its directory; several runs, in a
+            list or by name; single analyses by name; or the result of `count_collisions`.
+        metrics: one panel for each. Defaults to the main metric. A name such as "final-loss" plots
+            the final values, as does a column of a comparison's table, such as "seconds_to_target".
+            A study or an analysis takes the name of one of its figures.
         kind: "heatmap" draws a sweep over its first two numeric settings, with a panel for each
             value of any others.
         x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
             metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
+            A sweep shows its final values, unless you ask for its curves with `x` or `target`.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
-            factor of 50.
+            factor of 50. It is always linear if a value is zero or negative.
         xlabel: the label of the horizontal axis.
         ylabel: the label of the vertical axis.
         labels: new names for the series, in order or by their current names.
@@ -103,8 +101,6 @@ def _chart(
         ranking, *others = rankings(results, target, labels=labels)
         if others:
             raise ValueError("these runs have different problems or splits; plot them separately")
-        if metrics and all(name.startswith(FINAL_PREFIX) for name in metrics):
-            return final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics])
         return chart_of(ranking, metrics or [ranking.target.metric], x, overlay=overlay)
     if not exhibits.charts:
         raise ValueError("these results have no figures")
@@ -117,35 +113,12 @@ def _exhibits(
     kind: Literal["heatmap"] | None,
     run_options: dict[str, object],
 ) -> Exhibits | None:
-    """Return the ready-made charts and tables of a sweep, study or analysis, or None for runs.
-
-    `run_options` are the arguments that apply only to runs. Setting one for other results raises.
-    """
-    if isinstance(results, Path | str):
-        return saved_exhibits([Path(results)], metrics, kind, **run_options)
-    if isinstance(results, Rows):
-        reject_run_options(run_options)
-        return results.exhibits(metrics, kind)
-    if kind is not None:
-        raise ValueError(NOT_A_SWEEP)
+    """Like `exhibits_of`, but also accept the result of a study."""
     # Avoid the slow import of `offbeat.studies`. If it is not loaded, no `StudyResult` exists.
-    if (studies := sys.modules.get("offbeat.studies")) and isinstance(results, studies.StudyResult):
+    studies = sys.modules.get("offbeat.studies")
+    if studies and isinstance(results, studies.StudyResult) and kind is None:
         from .studies.report.panels import study_charts
 
         reject_run_options(run_options)
         return select_figures(Exhibits(study_charts(results.data), {}), metrics)
-    analysis = sys.modules.get("offbeat.analysis")
-    if analysis and isinstance(results, analysis.Analysis):
-        from .report.analysis.figures import analysis_exhibits
-        from .report.analysis.results import Results
-
-        reject_run_options(run_options)
-        settings = analysis.Settings(p=results.ball.p) if results.ball else analysis.Settings()
-        return select_figures(analysis_exhibits(Results(settings, {"model": results})), metrics)
-    hogwild = sys.modules.get("offbeat.hogwild")
-    if hogwild and isinstance(results, hogwild.ModelCollisions):
-        from .report.hogwild.models import collision_exhibits
-
-        reject_run_options(run_options)
-        return select_figures(collision_exhibits(results), metrics)
-    return None
+    return exhibits_of(results, metrics, kind, run_options)

@@ -10,14 +10,13 @@ from functools import partial
 import pytest
 import torch.nn.functional as F
 
+import offbeat
 from offbeat import Budget, simulate
-from offbeat.analysis import Settings, hessian_eigenvalues
+from offbeat.analysis import hessian_eigenvalues
 from offbeat.cli import main
-from offbeat.cli.commands.analyze import _load_runs
 from offbeat.cluster import Cluster
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Digits
-from offbeat.report.analysis.results import Results
 
 PROBLEM = Digits(hidden=4)
 
@@ -62,7 +61,7 @@ def test_runs_of_different_models_are_not_averaged_as_seeds(tmp_path):
     size = {"cluster": Cluster(workers=1), "budget": Budget(samples=16)}
     for number, (hidden, seed) in enumerate([(2, 0), (2, 1), (3, 0)]):
         simulate(SGD(), Digits(hidden=hidden), seed=seed, **size).save(tmp_path / f"in/{number}")
-    _load_runs([str(tmp_path / "in")], results := Results(Settings()))
+    results = offbeat.analyze(tmp_path / "in", measures=["slice"], samples=8)
     groups = [member.group for member in results.members.values()]
     assert groups == ["SGD, hidden 2", "SGD, hidden 2", "SGD, hidden 3"]
 

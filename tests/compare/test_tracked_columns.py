@@ -25,7 +25,7 @@ def test_direction_and_unit(metric, mode, threshold):
     assert (target.mode, target.threshold) == (mode, threshold)
 
 
-def test_suboptimality_is_minimized_and_plots_on_a_log_scale_even_if_it_reaches_zero():
+def test_suboptimality_is_minimized_and_plots_on_a_log_scale_unless_it_reaches_zero():
     experiment = offbeat.Experiment(
         method=AllReduceSGD(),
         problem=Objective(function=lambda x: x @ x, start=torch.ones(2), noise=0, optimum=[0, 0]),
@@ -37,4 +37,8 @@ def test_suboptimality_is_minimized_and_plots_on_a_log_scale_even_if_it_reaches_
     result = compare([AllReduceSGD()], experiment, rates=[0.1, 0.5], target="suboptimality")
     assert result.entries[0].runs[0].metrics[-1]["suboptimality"] == 0
     assert "worker_loss" in result.summary.own
-    assert result.plot(ax=Figure().add_subplot()).get_yscale() == "log"
+    assert result.plot(ax=Figure().add_subplot()).get_yscale() == "linear"
+    slow = offbeat.simulate(
+        AllReduceSGD(), experiment.problem, cluster=experiment.cluster, budget=experiment.budget
+    )
+    assert slow.plot("suboptimality", ax=Figure().add_subplot()).get_yscale() == "log"

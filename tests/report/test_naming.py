@@ -20,7 +20,7 @@ from offbeat.experiments.naming import group_runs, value_key, value_label
 from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
 from offbeat.report.html.progress import progress_view
 from offbeat.report.html.summary import ranking_view
-from offbeat.report.publication import saved_exhibits
+from offbeat.report.ready_made import exhibits_of
 from offbeat.report.runs.curves import chart_of, final_exhibits
 from offbeat.report.runs.ranking import rankings
 from offbeat.sweep import Row, Rows
@@ -93,7 +93,7 @@ def test_mappings_are_put_into_words_except_in_the_names_of_folders(name, text, 
 
 
 def test_batch_sizes_are_compared_in_epochs_unless_each_has_its_own_time():
-    base = simulated(small_experiment(SGD(), steps=2))
+    base = simulated(small_experiment(SGD(), workers=1, steps=2))
 
     def run(size, seconds):
         problem = replace(base.experiment.problem, batch_size=size)
@@ -226,7 +226,7 @@ def test_a_sweep_shows_default_learning_rates_missed_targets_and_any_metric(caps
     assert "runs that did not end as planned: missed the target" in said
     rows = rows_of("out/sweep.csv")
     assert rows[0]["stop"] == "sample budget reached before the target"
-    exhibits = saved_exhibits([Path("out")], ["parameter_norm"])
+    exhibits = exhibits_of("out", ["parameter_norm"], None, {})
     (chart,), (table, losses) = exhibits.charts.values(), exhibits.tables.values()
     assert losses.title == "Final training loss"
     assert (chart.kind, chart.x, chart.names) == ("line", "batch size", ["LARS(lr=1)", "LAMB"])
@@ -258,7 +258,7 @@ def test_an_analysis_averages_seeds_in_the_order_of_the_sweep():
     assert main(f"analyze runs {measures} --out out".split()) == 0
     rows = rows_of("out/analysis.csv")
     assert [row["group"] for row in rows] == ["Ring", "Ring", "Complete", "Complete"]
-    exhibits = relabel_exhibits(saved_exhibits([Path("out")], None), ["a", "b"])
+    exhibits = relabel_exhibits(exhibits_of("out", None, None, {}), ["a", "b"])
     table, chart = exhibits.tables["analysis"], exhibits.charts["4-top-hessian-eigenvalue"]
     assert table.head == ["", "a", "b"]
     cells = {title: own for title, *own in table.rows}

@@ -16,7 +16,8 @@ from offbeat.cli import main
 from offbeat.cli.output import summary_lines
 from offbeat.experiments.runs import load_run
 from offbeat.methods import DPSGD, AllReduceSGD
-from offbeat.report.publication import export_results, saved_exhibits
+from offbeat.report.publication import export_results
+from offbeat.report.ready_made import exhibits_of
 from offbeat.sweep import sweep
 from offbeat.testing import small_experiment
 from offbeat.topology import Complete, Ring
@@ -162,7 +163,7 @@ def test_an_analysis_exports_each_figure():
     table = Path("latex", *export("out", "latex")).read_text("utf-8")
     assert "top Hessian eigenvalue & " in table
     assert "final test accuracy" in table
-    for text in (chart.caption for chart in saved_exhibits([Path("out")], None).charts.values()):
+    for text in (chart.caption for chart in exhibits_of("out", None, None, {}).charts.values()):
         assert text.startswith(("Hessian eigenvalues are", "Loss on a plane"))
         assert "Sensitivity" not in text
 

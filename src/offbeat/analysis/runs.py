@@ -13,6 +13,7 @@ from typing import Any, Literal, TypeVar, get_args
 import torch
 from torch import nn
 
+from ..charts.model import Table
 from ..experiments.runs import Run
 from ..experiments.training.models import Models
 from ..experiments.training.thread_checks import saved_sizes
@@ -54,6 +55,25 @@ NOISE_BATCHES = 64
 """The number of batches into which the samples are split for the gradient noise scale."""
 MAX_SAVED_BYTES = 16 << 20
 """The default batch size is raised until the tensors saved for backward reach this size."""
+TITLES = {
+    "loss": "loss",
+    "parameter_norm": "parameter norm",
+    "top_eigenvalue": "top Hessian eigenvalue",
+    "trace": "Hessian trace",
+    "trace_error": "trace standard error",
+    "radius": "ball radius",
+    "loss_change": "mean loss change",
+    "gradient_change": "mean gradient change",
+    "spread": "spread over directions",
+    "top_ratio": "top direction / mean",
+    "verdict": "shape",
+    "max_sensitivity": "largest sensitivity",
+    "most_sensitive": "most sensitive",
+    "noise_scale": "gradient noise scale",
+    "distance": "distance to first run",
+    "barrier": "barrier to first run",
+}
+"""The title of each scalar result in tables."""
 
 _log = logging.getLogger(__name__)
 
@@ -124,6 +144,14 @@ class Analysis:
     slice: LossSlice | None
     surface: LossSlice | None
     notes: list[str]
+
+    def _repr_html_(self) -> str:
+        rows = [
+            [TITLES[key], value if isinstance(value, str) else f"{value:.3g}"]
+            for key, value in self.summary().items()
+        ]
+        note = f"Measured on {self.samples:,} samples."
+        return Table("Shape of the minimum", ["", "value"], rows, note).html(self.notes)
 
     def summary(self) -> dict[str, Any]:
         """Return the scalar results, with ball sharpness at the largest radius."""

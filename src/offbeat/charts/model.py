@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
@@ -250,8 +251,15 @@ class Table:
         )
         return replace(self, head=head, rows=rows)
 
-    def html(self) -> str:
-        """Return the table as an HTML fragment."""
+    def __repr__(self) -> str:
+        widths = [max(map(len, column)) for column in zip(self.head, *self.rows, strict=True)]
+        forms = [f"{'<' if k < self.stub else '>'}{width}" for k, width in enumerate(widths)]
+        lines = ["  ".join(map(format, row, forms)) for row in (self.head, *self.rows)]
+        return "\n".join([*lines, *textwrap.wrap(self.note, max(80, len(lines[0])))])
+
+    def html(self, notes: Iterable[str | None] = ()) -> str:
+        """Return the table as an HTML fragment, followed by a list of the distinct `notes`."""
+        items = "".join(f"<li>{escape(note)}</li>" for note in dict.fromkeys(notes) if note)
 
         def line(tag: str, cells: list[str]) -> str:
             return f"<tr>{''.join(f'<{tag}>{escape(cell)}</{tag}>' for cell in cells)}</tr>"
@@ -260,7 +268,8 @@ class Table:
         return (
             f'<div class="tex2jax_ignore mathjax_ignore"><p><b>{escape(self.title)}</b></p><table>'
             f"<thead>{line('th', self.head)}</thead>{''.join(line('td', r) for r in self.rows)}"
-            f"</table><p><small>{escape(self.note)}</small></p></div>"
+            f"</table><p><small>{escape(self.note)}</small></p>"
+            f"{items and f'<ul>{items}</ul>'}</div>"
         )
 
     _repr_html_ = html

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from ..util.errors import user_code_location
+from ..util.errors import input_error_text
 
 
 class UsageError(ValueError):
@@ -23,14 +23,4 @@ def usage_errors(*also: type[Exception]) -> Generator[None]:
     try:
         yield
     except Exception as error:
-        raise usage_error(error, *also) from error
-
-
-def usage_error(error: Exception, *also: type[Exception]) -> UsageError:
-    """Return the UsageError that `usage_errors` raises, or raise `error` if it is unexpected."""
-    # If the user's own code raised it, name the file and line.
-    if location := user_code_location(error):
-        return UsageError(one_line(f"{type(error).__name__}: {error}{location}"))
-    if isinstance(error, (ValueError, TypeError, *also)):
-        return UsageError(one_line(error))
-    raise error
+        raise UsageError(input_error_text(error, *also)) from error

@@ -18,9 +18,10 @@ from ..experiments.config import build, resolve
 from ..experiments.experiment import Experiment
 from ..experiments.parsing.assignments import with_overrides
 from ..experiments.parsing.command_options import EXPERIMENT_FIELDS, Arguments
+from ..grid.cell_names import cell_name
 from ..methods.names import with_class_names
 from ..problems import Problem, Split, Supervised
-from ..sweep.cells import Cell, cell_name, check_cells, check_swept_values
+from ..sweep.cells import Cell, check_cells, check_swept_values
 from ..sweep.results import SEED
 from ..util.call_syntax import call_to_config, did_you_mean, is_call, setting_name
 from .errors import UsageError

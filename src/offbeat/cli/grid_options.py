@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -18,13 +17,11 @@ from ..grid import BackendError, Ray
 from ..grid.backends import default_jobs
 from ..problems.tasks.common import note
 from ..system.parallel import WorkerKilled
-from ..util.notices import say
 from .directories import existing_directory, output_directory
 from .errors import UsageError, usage_errors
 from .training import build_and_check_setup
 
 BACKEND_ERRORS = (BackendError, WorkerKilled)
-_NUMBER = re.compile(r"-?\d([\d,.]*\d)?(e[-+]?\d+)?")
 
 _RAY_OPTIONS: dict[str, tuple[str, type, str]] = {
     "address": (
@@ -94,21 +91,6 @@ def check_experiment(experiment: Experiment, backend: str) -> list[str]:
     for text in notes:
         note(text, once=True)
     return notes
-
-
-def print_run_notes(notes: Mapping[str, Sequence[str]], printed: Iterable[str]) -> None:
-    """Print the notes of the named runs. Notes that differ only in numbers are printed once."""
-    by_kind: dict[str, dict[str, list[str]]] = {}
-    for name, texts in notes.items():
-        for text in texts:
-            by_kind.setdefault(_NUMBER.sub("", text), {}).setdefault(name, []).append(text)
-    for text in printed:
-        by_kind.pop(_NUMBER.sub("", text), None)
-    for by_run in by_kind.values():
-        first, *others = by_run
-        more = f" and {len(others)} more" if others else ""
-        for text in by_run[first]:
-            say(f"{first}{more}: {text}")
 
 
 def grid_directory(

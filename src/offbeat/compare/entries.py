@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from ..charts.summary import Summary
 from ..experiments.metrics import REQUIRED_COLUMNS
 from ..experiments.naming import LR_SETTING, group_runs
+from ..experiments.outcome import artifacts_of
 from ..experiments.runs import Metrics, Run
 from .settings import Settings
 from .target import Mode, Target
@@ -142,6 +143,11 @@ class Entry:
     def spread(self) -> dict[str, float]:
         """Return the sample standard deviation of `row` over seeds; NaN with one seed."""
         return {key: summary.deviation for key, summary in self.summaries().items()}
+
+    @property
+    def can_mislead(self) -> bool:
+        """Whether a run is marked as an artifact of its setup, such as "never averaged"."""
+        return any(map(artifacts_of, self.runs))
 
     @property
     def reached(self) -> int:

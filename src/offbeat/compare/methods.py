@@ -10,19 +10,23 @@ import functools
 import inspect
 import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from ..core.method import Method
+from ..experiments.building import build_experiment
+from ..experiments.description import learning_rate
 from ..experiments.experiment import Experiment
+from ..experiments.notes import print_summary
 from ..experiments.runs import Run
 from ..experiments.simulator.gradient_time import note_gradient_time
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
+from ..problems import Problem
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
 from .directory import open_comparison_directory, with_data_version_of, write_csv
@@ -45,10 +49,11 @@ DEFAULT_EXTRA_RATES = 6
 """The default number of learning rates that may be added to the grid if the optimizer varies."""
 
 
-def compare(
+def compare_methods(
     methods: Mapping[str, Method] | Sequence[Method],
-    experiment: Experiment,
+    problem: Problem | Experiment | None = None,
     *,
+    one_machine: bool = False,
     rates: Sequence[float] = HALF_DECADES,
     tune: Tune = "grid",
     trials: int = 20,
@@ -65,16 +70,20 @@ def compare(
     early_stopping: bool = False,
     over: Mapping[str, Sequence[Any]] | None = None,
     varying: Varying | None = None,
+    experiment: Experiment | None = None,
+    **settings: Any,
 ) -> Comparison:
     """Tune each method's learning rate on the validation set, then evaluate it on the test set.
 
-    A failed run is recorded and does not stop the others. If interrupted, the finished part is
-    returned. The result does not depend on `jobs` or `backend`.
+    A failed run is recorded and does not stop the others. A summary of the failures and notes is
+    printed on standard error. If interrupted, the finished part is returned. The result does not
+    depend on `jobs` or `backend`.
 
     Args:
         methods: the methods, as a list or keyed by display name.
-        experiment: the shared settings. Its method, learning rate, seed and evaluation split are
-            replaced. Its budget must not stop at an accuracy.
+        problem: the model, loss and data, or else the `experiment`. Default: `Digits()`.
+        one_machine: whether to add a row for `SGD` on one worker of the cluster's normal speed,
+            with all of the data, the same budget and no faults. It is tuned like the others.
         rates: the learning rate grid; "optuna" searches between its minimum and maximum.
         tune: "grid" tries every learning rate, "optuna" samples `trials` of them with TPE, and
             "none" uses the experiment's learning rate.
@@ -105,23 +114,34 @@ def compare(
         varying: settings to compare, such as `{"optimizer": [LARS, LAMB], "problem.batch_size":
             [64, 256]}` or `{"method.local_steps": [1, 4]}`. Each method is tuned and reported for
             every combination of the settings that it has.
+        experiment: an `Experiment` to take the settings from, such as `run.experiment`. Its method,
+            seed and evaluation split are replaced.
+        settings: the settings that all runs share, as in `simulate`: `cluster`, `optimizer`,
+            `budget` and others. The budget must not stop at an accuracy or a loss. Unless `tune` is
+            "none", the optimizer must have an argument `lr`.
 
     Raises:
         ValueError: if a setting is invalid or the target's metric is not recorded.
         offbeat.grid.BackendError: if the Ray cluster cannot be used.
     """
-    if not isinstance(methods, Mapping):
-        by_label = {label(method): method for method in methods}
-        if len(by_label) < len(methods):
-            raise ValueError("two methods have the same name; pass a dict keyed by display name")
-        methods = by_label
+    methods = _named_methods(methods)
+    if isinstance(problem, Experiment):
+        problem, experiment = None, problem
+    if experiment is None:
+        settings["method"] = next(iter(methods.values()))  # Each contender replaces it.
+    if settings.get("evaluate_on", "test") != "test" or ("seed" in settings and seeds != (0,)):
+        raise ValueError("compare_methods sets evaluate_on and seed itself; pass only seeds")
+    experiment = build_experiment("compare_methods", experiment, problem=problem, **settings)
+    seeds = (experiment.seed,) if "seed" in settings else seeds
     # There is one contender for each method and combination of the settings in `varying`.
     contenders = build_candidates(
-        methods, with_data_version_of(experiment, directory), varying or {}
+        methods, with_data_version_of(experiment, directory), varying or {}, one_machine=one_machine
     )
-    base_rate = learning_rate(experiment)
+    base_rate = learning_rate(experiment)  # It is NaN if the optimizer has no argument `lr`.
     rate_grid = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
-    _check_arguments(methods, rate_grid, seeds, trials)
+    _check_arguments(seeds, trials)
+    if tune != "none":
+        _require_tunable(contenders.values(), rate_grid)
     extend = _resolve_extend(extend, tune, rate_grid, contenders)
     goal = check_goals(target, seconds)
     _check_objective(goal, tune, tune_for)
@@ -178,7 +198,42 @@ def compare(
         write_csv(comparison, directory)
     if comparison.runs and not interrupted:
         note_gradient_time([each.experiment for each in contenders.values()])
+    print_summary(comparison.remarks)
     return comparison
+
+
+compare = compare_methods
+
+
+def _named_methods(methods: Any) -> Mapping[str, Method]:
+    if not methods:
+        raise ValueError("no methods to compare")
+    is_named = isinstance(methods, Mapping)
+    listed = methods.values() if is_named else methods
+    if not isinstance(listed, Collection) or not all(
+        isinstance(method, Method) for method in listed
+    ):
+        raise ValueError(
+            f"compare_methods: methods is {label(methods)}; pass a list or dict of instances, such "
+            "as [AsyncSGD(), LocalSGD()]"
+        )
+    named = methods if is_named else {label(method): method for method in listed}
+    if len(named) < len(listed):
+        raise ValueError("two methods have the same name; pass a dict keyed by display name")
+    return named
+
+
+def _require_tunable(contenders: Iterable[Candidate], rates: Sequence[float]) -> None:
+    if not rates or not all(0 < rate < math.inf for rate in rates):
+        raise ValueError(f"rates are {', '.join(map(str, rates))}; learning rates must be positive")
+    for optimizer in (optimizer_class(each.experiment.optimizer) for each in contenders):
+        try:
+            inspect.signature(optimizer).bind_partial(lr=1.0)
+        except TypeError:
+            raise ValueError(
+                "cannot tune the learning rate, since the optimizer has no argument lr; add one, "
+                "as in `lambda params, lr: Adam(params, lr=lr)`, or set tune to none"
+            ) from None
 
 
 class _ComparisonRunner:
@@ -311,15 +366,6 @@ def run_count(
     return methods * (len(tuning_seeds(seeds)) * searched + len(seeds))
 
 
-def learning_rate(experiment: Experiment) -> float:
-    """Return the experiment's base learning rate, or else its optimizer's default."""
-    settings: Mapping[str, Any] = getattr(experiment.optimizer, "keywords", {})
-    if "lr" in settings:
-        return float(settings["lr"])
-    optimizer = optimizer_class(experiment.optimizer)
-    return float(inspect.signature(optimizer).parameters["lr"].default)
-
-
 def check_goals(target: float | str, seconds: float | None) -> Target:
     """Return the parsed target. Raises ValueError if it or the common time is invalid."""
     if seconds is not None and not 0 < seconds < math.inf:
@@ -349,16 +395,7 @@ def _require_fixed_budgets(experiments: Sequence[Experiment]) -> None:
                 )
 
 
-def _check_arguments(
-    methods: Mapping[str, Method],
-    rates: Sequence[float],
-    seeds: Sequence[int],
-    trials: int,
-) -> None:
-    if not methods:
-        raise ValueError("no methods to compare")
-    if not rates or not all(0 < rate < math.inf for rate in rates):
-        raise ValueError(f"rates are {', '.join(map(str, rates))}; learning rates must be positive")
+def _check_arguments(seeds: Sequence[int], trials: int) -> None:
     if not seeds:
         raise ValueError("seeds is empty; provide at least one seed")
     if len(set(seeds)) < len(seeds):

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Table
 from ..experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
+from ..experiments.notes import merged_notes, notes_beyond_caveats
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
 from .entries import Entry as Entry
 from .entries import Trial as Trial
 from .entries import entry_names, evaluation_at
+from .failures import failure_notes
 from .table import ResultsTable
 from .target import Mode, Target
 from .target import incomplete as incomplete
@@ -64,7 +66,9 @@ class Comparison:
         parts = [f"methods={len(self.entries)}", f"seeds={self.seeds}"]
         if self.has_target:
             parts.append(f"target={str(self.goal)!r}")
-        always_reached = [e for e in self.entries if e.runs and e.reached == len(e.runs)]
+        always_reached = [
+            e for e in self.entries if e.runs and e.reached == len(e.runs) and not e.can_mislead
+        ]
         if always_reached:
             column = self.summary.to_target
             fastest = min(always_reached, key=lambda entry: entry.mean()[column])
@@ -150,7 +154,22 @@ class Comparison:
         return self.summary.table(columns)
 
     def _repr_html_(self) -> str:
-        return self.table().html()
+        table = self.table()
+        return table.html(note for note in self.remarks if note not in table.note)
+
+    @property
+    def remarks(self) -> list[str]:
+        """The failures, the `notes`, and the caveats of the tuning and of the final runs."""
+        named = list(zip(entry_names(self.entries), self.entries, strict=True))
+        remarks = [*failure_notes(self.entries), *self.summary.shortfall_notes, *self.notes]
+        if edges := "; ".join(name for name, entry in named if entry.at_edge):
+            remarks.append(f"the learning rate is at the edge of `rates` for {edges}")
+        by_run = {
+            f"{name} seed {run.description.seed}": notes_beyond_caveats(run)
+            for name, entry in named
+            for run in entry.runs
+        }
+        return remarks + merged_notes(by_run)
 
     def to_dataframe(self) -> DataFrame:
         """Return one row per method and seed, with the columns of comparison.csv."""

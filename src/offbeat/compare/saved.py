@@ -10,10 +10,12 @@ from typing import Any
 from ..experiments.config_diff import differing_settings, format_setting, is_within
 from ..experiments.edits import comparable_settings, edit_notes
 from ..experiments.naming import group_runs
-from ..experiments.runs import Run, load_run, run_directories
+from ..experiments.runs import Run, load_run
 from ..experiments.saved import held_experiment
+from ..grid.cell_names import current_runs
 from .kept import saved_entries_of, target_from_tables
 from .methods import check_goals
+from .one_machine import is_one_machine, needs_several_workers
 from .results import Comparison, Entry, common_seconds, incomplete
 from .target import DEFAULT_TARGET, Target
 
@@ -130,7 +132,7 @@ def _find_runs(given: Sequence[Run | Path | str]) -> list[Run | Path]:
         folder = Path(source)
         if not folder.is_dir():
             raise ValueError(f"directory not found: {folder}")
-        inside = run_directories(folder)
+        inside = current_runs(folder)
         if not inside:
             raise ValueError(f"no runs found in {folder}")
         runs += inside
@@ -152,22 +154,28 @@ def _load(sources: Sequence[Run | Path]) -> list[_SavedRun]:
     return loaded
 
 
+def unexpected_differences(runs: Sequence[Run], varying: Sequence[str]) -> dict[str, list[int]]:
+    """Return the settings that are not free, minor or in `varying`, with two runs that differ.
+
+    One machine is comparable with any cluster of the same speed.
+    """
+    flats, allowed = comparable_settings(runs), (*FREE_SETTINGS, *MINOR_SETTINGS, *varying)
+    first = next((k for k, run in enumerate(runs) if not is_one_machine(run)), 0)
+    differences: dict[str, list[int]] = {}
+    for k, run in enumerate(runs):
+        for name in differing_settings(flats[first], flats[k]):
+            is_moot = is_one_machine(run) and needs_several_workers(name)
+            if not (is_moot or any(is_within(name, field) for field in allowed)):
+                differences.setdefault(name, [first, k])
+    return differences
+
+
 def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
     """Raise ValueError if the runs differ in a setting that is not free, minor or in `varying`."""
-    first = loaded[0]
     differences: dict[str, str] = {}
-    for saved in loaded[1:]:
-        for name in differing_settings(first.flat, saved.flat):
-            if not any(
-                is_within(name, field) for field in (*FREE_SETTINGS, *MINOR_SETTINGS, *varying)
-            ):
-                expected, actual = (
-                    format_setting(first.flat, name),
-                    format_setting(saved.flat, name),
-                )
-                differences.setdefault(
-                    name, f"{name} is {expected} in {first.where} and {actual} in {saved.where}"
-                )
+    for name, indices in unexpected_differences([saved.run for saved in loaded], varying).items():
+        places = (f"{format_setting(loaded[k].flat, name)} in {loaded[k].where}" for k in indices)
+        differences[name] = f"{name} is {' and '.join(places)}"
     if differences:
         listed = "; ".join(list(differences.values())[:MAX_LISTED_DIFFERENCES])
         unlisted = len(differences) - MAX_LISTED_DIFFERENCES

@@ -20,7 +20,10 @@ from ..core.method import Method
 from ..experiments.experiment import Experiment
 from ..experiments.naming import LR_SETTING, value_key
 from ..experiments.overrides import replaced
+from ..methods import SGD
+from ..problems import IID
 from ..util.labels import label, optimizer_class
+from .one_machine import ONE_MACHINE, alone, needs_several_workers
 
 Settings = tuple[tuple[str, Any], ...]
 """Names such as "method.local_steps" or "optimizer.momentum", and their values."""
@@ -61,7 +64,7 @@ class Candidate(NamedTuple):
 
 
 def build_candidates(
-    methods: Mapping[str, Method], experiment: Experiment, varying: Varying
+    methods: Mapping[str, Method], experiment: Experiment, varying: Varying, *, one_machine: bool
 ) -> dict[str, Candidate]:
     """Return every method with every combination of the varied settings, by a unique name.
 
@@ -78,10 +81,13 @@ def build_candidates(
         varying = with_method_settings(
             variants, {n: varying[n] for n in varying if n not in shared}
         )
-    by_key: dict[str, Candidate] = {}
-    for (name, method), variant in product(methods.items(), varying):
-        candidate = _apply_variant(name, method, variant)
-        by_key[", ".join([name, *starmap(value_key, candidate.values.items())])] = candidate
+    candidates = [_apply_variant(*named, each) for named, each in product(methods.items(), varying)]
+    if one_machine:
+        candidates += map(_one_machine, varying)
+    by_key = {
+        ", ".join([each.label, *starmap(value_key, each.values.items())]): each
+        for each in candidates
+    }
     for setting in varying[0].values:
         if not any(setting in candidate.values for candidate in by_key.values()):
             raise ValueError(f"cannot vary {setting}; it is not a setting of {', '.join(methods)}")
@@ -115,6 +121,20 @@ def _apply_variant(name: str, method: Method, variant: Variant) -> Candidate:
         else:
             method = replace_nested(method, setting.removeprefix("method."), value)
     return Candidate(name, method, values, variant.experiment)
+
+
+def _one_machine(variant: Variant) -> Candidate:
+    """Return the baseline of a variant. It has only the values that apply to one machine."""
+    base = variant.experiment
+    experiment = dataclasses.replace(
+        base, method=SGD(), cluster=alone(base.cluster), partition=IID()
+    )
+    values = {
+        name: text
+        for name, text in variant.values.items()
+        if not (name.startswith("method.") or needs_several_workers(name))
+    }
+    return Candidate(ONE_MACHINE, experiment.method, values, experiment)
 
 
 def check_varied(names: Iterable[str]) -> None:

@@ -218,6 +218,20 @@ class ResultsTable:
         last_values = (row.get(key) for run in entry.runs for row in run.metrics[-1:])
         return by_key[key] if key in by_key else Summary(last_values)
 
+    def number(self, name: str, entry: Entry, run: Run) -> float:
+        """Return a run's value in a column, or its entry's if the column has none for each seed.
+
+        Raises:
+            ValueError: if the column is not numeric.
+        """
+        text, value = self.columns[name].cells[self.entries.index(entry)]
+        if name in self.varying and text != EMPTY_CELL:
+            try:
+                return float(text)
+            except ValueError:
+                raise ValueError(f"{name} has the value {text}; choose a numeric column") from None
+        return entry.row(run).get(name, value)
+
     def _column(self, title: str, cell: Callable[[Entry], Cell]) -> Column:
         return Column(title, [cell(entry) if entry.runs else _BLANK for entry in self.entries])
 

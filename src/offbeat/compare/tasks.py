@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
-from ..experiments.runs import Metrics, Run, load_run
+from ..experiments.runs import Metrics, Run, load_run_of
 from ..experiments.serialization import to_config
 from ..grid.manifest import changed_settings, with_evaluation_of
 from ..grid.storage import read_result, write_result
@@ -78,7 +78,9 @@ class Plan:
         if self.manifest is not None:
             base = with_evaluation_of(base, self.manifest)
         base = base.with_all_evaluations()  # They determine the time to the target.
-        keywords = {**getattr(base.optimizer, "keywords", {}), "lr": rate}
+        keywords = {**getattr(base.optimizer, "keywords", {})}
+        if not math.isnan(rate):
+            keywords["lr"] = rate
         for name, value in settings:
             owner, _, path = name.partition(".")  # The owner is "method" or "optimizer".
             if owner == "method":
@@ -163,14 +165,10 @@ class FinalRun(_RequiresMetric, Task[Run | str]):
         try:
             if changed_settings(folder, to_config(self.experiment)):
                 return None
-            run = load_run(folder)
+            run = load_run_of(self.experiment, folder)
         except ValueError:
             return None
-        if is_exception(run.error):
-            return None
-        run.resolved = {"evaluator": run.description.config["evaluator"]}
-        run.experiment = self.experiment
-        return run
+        return None if is_exception(run.error) else run
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Run | str:
         if (run := outcome.run) is None:

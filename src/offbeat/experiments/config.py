@@ -279,8 +279,9 @@ def experiment_of(settings: Config, path: Path | str) -> Experiment:
         reason = str(error)
         if class_name(settings.get("problem")) == Supervised.__name__:
             reason = (
-                "its problem was built in Python from tensors that were not saved; use "
-                "`--problem my_file.py:my_function` to make it reloadable"
+                "its problem was built in Python from tensors that were not saved; in Python, pass "
+                "the result of the call instead of its directory, and on the command line, train "
+                "with `--problem my_file.py:my_function`"
             )
         raise ValueError(f"{path} is not a valid experiment: {reason}") from error
 

@@ -28,7 +28,7 @@ PERCENT_METRICS = ("accuracy", "train_accuracy", "worker_accuracy", "worst_worke
 """Metrics between 0 and 1, displayed as percentages."""
 
 LOG_METRICS = ("suboptimality",)
-"""Metrics that are plotted on a log scale, although rounding can make them zero or negative."""
+"""Metrics that are plotted on a log scale whenever they are positive."""
 
 DIAGNOSTIC_METRICS = (
     "worker_loss",
@@ -217,8 +217,7 @@ def _y_scale(
     zero = 1e-5 if "consensus" in names else 0  # A smaller consensus distance is rounding error.
     is_minimized = not any(map(higher_is_better, names))
     log = is_minimized and high > _LOG_Y_RATIO * low and min(all_values) > zero
-    if high > 0 and all(name in LOG_METRICS for name in names):
-        log, low = True, min(value for value in healthy if value > 0)
+    log |= low > 0 and all(name in LOG_METRICS for name in names)
     if high == low or max(all_values) < high + (high - low):
         return log, None
     # A failed run rose far above the others. Limit the axis to their range, with a margin.

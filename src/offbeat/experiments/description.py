@@ -99,7 +99,7 @@ def has_staleness(family: str, largest: float) -> bool:
 
 def describe(experiment: Experiment) -> Description:
     """Describe an experiment that is in memory."""
-    method, optimizer = experiment.method, experiment.optimizer
+    method = experiment.method
     return Description(
         config=to_config(experiment),
         label=label(method),
@@ -108,12 +108,16 @@ def describe(experiment: Experiment) -> Description:
         workers=int(experiment.cluster.workers),
         servers=int(method.server_count),
         colocated=bool(method.colocate),
-        learning_rate=_learning_rate(
-            optimizer_class(optimizer), getattr(optimizer, "keywords", {})
-        ),
+        learning_rate=learning_rate(experiment),
         seed=experiment.seed,
         evaluate_on=experiment.evaluate_on,
     )
+
+
+def learning_rate(experiment: Experiment) -> float:
+    """Return the base learning rate, or else the optimizer's default, or else NaN."""
+    optimizer = experiment.optimizer
+    return _learning_rate(optimizer_class(optimizer), getattr(optimizer, "keywords", {}))
 
 
 def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Description:

@@ -136,6 +136,21 @@ def off_target_note(run: History) -> str | None:
     return f"the run ended at {where}, because {why}"
 
 
+def optimum_note(run: History) -> str | None:
+    """Say so if the training loss fell below that of `optimum` by more than rounding explains."""
+    gaps = [(row.get("suboptimality"), row.loss) for row in run.metrics]
+    gaps = [(gap, loss) for gap, loss in gaps if math.isfinite(gap)]
+    if not gaps or not math.isfinite(run.metrics[0].loss):
+        return None
+    gap, loss = min(gaps)
+    if gap >= -(1e-4 * abs(loss) + 1e-6 * abs(run.metrics[0].loss)):
+        return None
+    return (
+        f"suboptimality fell to {gap:.3g}, so `optimum` is not the minimizer of the training loss; "
+        "noisy labels and a validation split both move the minimizer"
+    )
+
+
 def artifacts_of(run: History) -> list[Shortfall]:
     """Return the reasons why a run's result could mislead. Only stored values are read."""
     about = run.description
@@ -154,8 +169,10 @@ def barely_trained(run: History) -> Shortfall | None:
     if run.error or run.shortfall or not run.metrics:
         return None
     first, last = run.metrics[0], run.metrics[-1]
-    for name in ("loss", "train_loss"):
-        if first[name] - last[name] >= _LEAST_LOSS_DECREASE * abs(first[name]):
+    # The value of an `Objective` may include any constant, so its size says nothing.
+    least = 0 if run.description.problem == "Objective" else _LEAST_LOSS_DECREASE
+    for name in ("loss", "train_loss", "suboptimality"):
+        if first.get(name) - last.get(name) > least * abs(first.get(name)):
             return None
     return Shortfall(
         "barely trained",

@@ -42,10 +42,18 @@ from .curves import (
     recorded_columns,
 )
 from .description import Description, describe, describe_saved
+from .experiment import Experiment
 from .input_record import InputRecord, is_record
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
-from .outcome import EXTERNAL_STOP_LABELS, Shortfall, artifacts_of, off_target_note, shortfall_of
+from .outcome import (
+    EXTERNAL_STOP_LABELS,
+    Shortfall,
+    artifacts_of,
+    off_target_note,
+    optimum_note,
+    shortfall_of,
+)
 from .outcome import UNFINISHED as UNFINISHED
 from .parsing.config_file import read_settings
 from .reaching import time_to_target
@@ -73,6 +81,7 @@ class Run:
         seconds: the time of the last gradient.
         stop: the reason for stopping.
         error: the error message if the run failed.
+        traceback: the frames of the user's code that raised `error`, if any. It is not saved.
         notes: warnings and remarks, one line each.
         resolved: the choices made for settings left at "auto", which are saved in their place.
         fused_conv: whether the model ran with fused convolutions, which round differently.
@@ -91,6 +100,7 @@ class Run:
     seconds: float
     stop: str
     error: str | None = None
+    traceback: str = ""
     notes: list[str] = field(default_factory=list[str])
     buffers: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     resolved: dict[str, Any] = field(default_factory=dict[str, Any])
@@ -105,7 +115,7 @@ class Run:
             self.metrics = [replace(row, extra={**blank, **row.extra}) for row in self.metrics]
         shortfall = None if self.stop in EXTERNAL_STOP_LABELS else self.shortfall
         note = shortfall.text if shortfall else off_target_note(self)
-        for text in (*(artifact.text for artifact in artifacts_of(self)), note):
+        for text in (*(artifact.text for artifact in artifacts_of(self)), note, optimum_note(self)):
             if text and text not in self.notes:
                 self.notes = [*self.notes, text]
 
@@ -192,9 +202,9 @@ class Run:
             + [_number_text(row.get(name)) for row in first_and_last]
             for name in names
         ]
-        remark = self.error or ". ".join(caveat.text for caveat in caveats(self))
-        note = f"{setup_text([(description, self.mode)])} {remark}"
-        return TextTable(description.label, ["", "initial", "final"], rows, note).html()
+        setup = setup_text([(description, self.mode)])
+        notes = [self.error, *(caveat.text for caveat in caveats(self)), *self.notes]
+        return TextTable(description.label, ["", "initial", "final"], rows, setup).html(notes)
 
     def __repr__(self) -> str:
         description = self.description
@@ -367,6 +377,14 @@ def load_run(directory: Path | str) -> Run:
         summary=str(record.get("summary") or ""),
         **outcome,
     )
+
+
+def load_run_of(experiment: Experiment, directory: Path) -> Run:
+    """Load a run whose experiment is in memory, so that its code need not be importable."""
+    run = load_run(directory)
+    run.resolved = {"evaluator": run.description.config["evaluator"]}
+    run.experiment = experiment
+    return run
 
 
 def _load_metrics(

@@ -9,19 +9,21 @@ from __future__ import annotations
 import importlib.util
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
 from ..util.notices import say
-from ..util.userfile import is_reference
+from ..util.userfile import import_references, is_reference
 from .config import experiment_of
 from .description import BUILTIN_PREFIXES, SCRIPT_SPLIT, Description
 from .experiment import Experiment
 from .parsing.command_options import EXPERIMENT_FIELDS
 from .parsing.config_file import Config, read_settings
+from .tracked import resolve_tracked
 
 NO_MODEL_MESSAGE = (
     "{} was recorded from a script, so it has no model, data or journals; use it with offbeat "
@@ -69,7 +71,17 @@ def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
     if settings.get("evaluate_on") == SCRIPT_SPLIT:
         raise ValueError(NO_MODEL_MESSAGE.format(path.parent))
     announce_imports(path, settings)
-    return experiment_of(settings, path)
+    return experiment_of({**settings, "track": _importable(settings.get("track") or [])}, path)
+
+
+def _importable(tracked: Sequence[str]) -> list[str]:
+    """Leave out the tracked functions that cannot be imported, which do not affect the model."""
+    kept: list[str] = []
+    for entry in tracked:
+        with suppress(ValueError):
+            resolve_tracked(import_references(entry))
+            kept.append(entry)
+    return kept
 
 
 def announce_imports(path: Path, settings: Config) -> None:

@@ -112,9 +112,10 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
         span = " to ".join(dict.fromkeys(f"{f:g}" for f in (factors[0], factors[-1])))
         parts[0] += f" ({len(factors)} of them {span} times slower)"
     if simulated:
+        has_links = cluster.get("workers") != 1 or run.servers > 0
         if {"cluster.compute", "cluster.compute.seconds", "cluster.computes"}.isdisjoint(swept):
             parts.append(gradient_text(run))
-        if isinstance(bandwidth := cluster.get("bandwidth"), int | float):
+        if isinstance(bandwidth := cluster.get("bandwidth"), int | float) and has_links:
             parts.append(f"{bandwidth / 125e6:.3g} Gbit/s links")  # From bytes per second.
         extras = {
             "computes": "unequal compute times",

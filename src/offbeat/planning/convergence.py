@@ -12,7 +12,9 @@ from ..compare import compare
 from ..compare.results import Entry
 from ..compare.target import Target
 from ..experiments.experiment import Experiment
+from ..experiments.notes import CALLER_SUMMARIZES
 from ..problems import Problem
+from ..util.callers import set_context_var
 from .results import Row
 
 
@@ -44,16 +46,17 @@ def train_proxy(
         method = row.deployment.method
         method = replace(method, fragments=tensors) if row.name in refragmented else method
         method_experiment = experiment(method=method, cluster=row.deployment.timed())
-        result = compare(
-            {row.name: method_experiment.method},
-            method_experiment,
-            rates=rates,
-            tune="grid" if rates else "none",
-            target=str(goal),
-            tune_for="time" if rates and not math.isnan(goal.value) else "final",
-            seeds=(method_experiment.seed,),
-            jobs=jobs,
-        )
+        with set_context_var(CALLER_SUMMARIZES):
+            result = compare(
+                {row.name: method_experiment.method},
+                method_experiment,
+                rates=rates,
+                tune="grid" if rates else "none",
+                target=str(goal),
+                tune_for="time" if rates and not math.isnan(goal.value) else "final",
+                seeds=(method_experiment.seed,),
+                jobs=jobs,
+            )
         if result.interrupted:
             raise KeyboardInterrupt
         entries += result.entries

@@ -1,7 +1,7 @@
-"""Export the figures or tables of saved results, for a paper or a thesis.
+"""Export the figures or tables of any results, for a paper or a thesis.
 
-Results are first turned into `Exhibits`, a set of charts and tables. `saved_exhibits` does this for
-studies, sweeps and analyses, and `_run_exhibits` for plain directories of runs.
+Results are first turned into `Exhibits`, a set of charts and tables. `exhibits_of` does this for
+studies, sweeps and analyses, and `_run_exhibits` for runs.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from matplotlib.figure import Figure
 
@@ -17,25 +17,28 @@ from ..charts.drawing import draw
 from ..charts.images import PRINT_DPI, save_figure
 from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
-from ..charts.model import EXHIBITS_FILE, Chart, Exhibits, Table
+from ..charts.model import Chart, Exhibits, Table
 from ..experiments.setting_text import problem_name
-from ..sweep.execute import MANIFEST as SWEEP
+from ..grid.cell_names import MANIFEST as SWEEP
 from ..util.files import atomic_write
 from ..util.labels import file_name
 from .plots import timeline_figure
-from .runs.curves import chart_of, default_figures, final_exhibits
+from .ready_made import exhibits_of, marker_of
+from .runs.curves import chart_of, default_figures, final_exhibits, is_final
 from .runs.ranking import CHOSEN_TARGET_NOTE, MISSED_TARGET_NOTE, Ranking, rankings
-from .sweep import sweep_exhibits
+from .runs.sources import Sources
+
+if TYPE_CHECKING:
+    from .ready_made import Measured
 
 Format = Literal["pdf", "svg", "png", "latex", "document"]
 TIMELINE_CAPTION = "What each node does during part of the first run of each method."
-NOT_A_SWEEP = "only a sweep can be drawn as a heat map; remove kind"
 _RENAMED_COLUMNS = {"collided": "writes_collided", "lost": "writes_lost", "lag": "staleness"}
 """Maps the column names of earlier releases to the current ones."""
 
 
 def export_results(
-    directory: Path | str | Sequence[Path | str],
+    directory: Sources | Measured,
     format: Format,
     out: Path | str,
     *,
@@ -58,7 +61,8 @@ def export_results(
     `kind` to `size` are those of `offbeat.plot`, and the last two those of `offbeat.write_report`.
 
     Args:
-        directory: the output of a study, sweep or analysis, or one or more directories of runs.
+        directory: a run, comparison, sweep or analysis, or the directory of one of these or of a
+            study; or several runs, in a list or by name.
         format: "document" writes PDF figures, LaTeX tables and main.tex, which includes them.
         out: the directory to write to, which is created if necessary.
         metrics: one figure for each. "train_loss+loss" puts several in one figure. For a study or
@@ -72,8 +76,7 @@ def export_results(
         ValueError: if the results cannot be read, an argument does not fit them, or they have
             nothing in this format.
     """
-    sources = [directory] if isinstance(directory, Path | str) else directory
-    directories, out = list(map(Path, sources)), Path(out)
+    results, out = _only_result(directory), Path(out)
     if format not in get_args(Format):
         raise ValueError(f"format is {format!r}; choose from {', '.join(get_args(Format))}")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
@@ -81,10 +84,10 @@ def export_results(
     columns = [columns] if isinstance(columns, str) else columns
     timelines: dict[str, Figure] = {}
     for_runs = {"x": x, "target": target, "baseline": baseline}
-    if exhibits := saved_exhibits(directories, metrics, kind, **for_runs):
+    if exhibits := exhibits_of(results, metrics, kind, for_runs):
         exhibits = _restyle(exhibits, labels, columns)
     else:
-        by_problem = rankings(directories, target, baseline, labels)
+        by_problem = rankings(results, target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x, columns)
         first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
         traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
@@ -96,8 +99,9 @@ def export_results(
     figures |= timelines
     tex_files = _tex_files(exhibits, figures, format, out.name)
     if not figures and not tex_files:
+        what = results if isinstance(results, Path | str) else "this result"
         other = "figures with --format pdf" if format == "latex" else "tables with --format latex"
-        raise ValueError(f"{directories[0]} has nothing in this format; export its {other}")
+        raise ValueError(f"{what} has nothing in this format; export its {other}")
     out.mkdir(parents=True, exist_ok=True)
     suffix = "pdf" if format == "document" else format
     paths = [save_figure(f, out / f"{name}.{suffix}", PRINT_DPI) for name, f in figures.items()]
@@ -106,6 +110,18 @@ def export_results(
         with atomic_write(paths[-1]) as temporary:
             temporary.write_text(text, encoding="utf-8")
     return paths
+
+
+def _only_result(results: Any) -> Any:
+    """Return the item of a list of one directory. A longer list may have only runs and sweeps."""
+    listed = results if isinstance(results, list | tuple) else ()
+    paths = [each for each in listed if isinstance(each, Path | str)]
+    if paths and len(results) == 1:
+        return paths[0]
+    for path in paths:
+        if marker_of(Path(path)) not in (None, SWEEP):
+            raise ValueError(f"{path} cannot be combined with other results; export it alone")
+    return results
 
 
 def _tex_files(
@@ -122,68 +138,6 @@ def _tex_files(
         included = [(name, text, figure.get_figwidth()) for (name, figure), text in captioned]
         files["main"] = latex_document(exhibits, included, list(files))
     return files if format in ("latex", "document") else {}
-
-
-def saved_exhibits(
-    directories: Sequence[Path],
-    metrics: Sequence[str] | None,
-    kind: Literal["heatmap"] | None = None,
-    **for_runs: object,
-) -> Exhibits | None:
-    """Return the exhibits of a study, sweep or analysis, or None for directories of runs.
-
-    Args:
-        metrics: the metrics to chart for a sweep. Otherwise, the names of the figures to keep.
-        kind: the kind of chart for a sweep.
-        for_runs: arguments that must be None unless the directories hold runs.
-    """
-    # Each kind of result has a file that identifies it. Finished studies also save their exhibits.
-    markers = (EXHIBITS_FILE, ".study", SWEEP, "analysis.json", "hogwild.json")
-    present = [(path, name) for path in directories for name in markers if (path / name).is_file()]
-    if kind is not None and not any(name == SWEEP for _, name in present):
-        raise ValueError(NOT_A_SWEEP)
-    if not present:
-        return None
-    directory, marker = present[0]
-    if len(directories) > 1:
-        raise ValueError(f"{directory} cannot be combined with other results; export it alone")
-    if marker == ".study":
-        raise ValueError(
-            f"the study in {directory} has no figures; repeat its command to finish it"
-        )
-    reject_run_options(for_runs)
-    if marker == SWEEP:
-        return sweep_exhibits(directory, metrics, kind)
-    # Imported here: they are slow to import, and most exports need neither.
-    if marker == "analysis.json":
-        from .analysis.figures import analysis_exhibits
-        from .analysis.results import Results
-
-        return select_figures(analysis_exhibits(Results.load(directory)), metrics)
-    if marker == "hogwild.json":
-        from ..hogwild import load
-        from .hogwild.figures import hogwild_exhibits
-
-        return select_figures(hogwild_exhibits(load(directory)), metrics)
-    return select_figures(Exhibits.load(directory), metrics)
-
-
-def reject_run_options(for_runs: dict[str, object]) -> None:
-    """Raise ValueError if one of these arguments, which apply only to runs, is not None."""
-    for name, value in for_runs.items():
-        if value is not None:
-            raise ValueError(
-                f"{name} applies only to runs and comparisons; remove it, or for the curves of a "
-                "sweep, pass the folder `cells` in its directory"
-            )
-
-
-def select_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
-    """Keep only the named figures, or all of them if `names` is None."""
-    if unknown := set(names or ()) - exhibits.charts.keys():
-        name = next(iter(unknown))
-        raise ValueError(f"unknown figure {name!r}; choose from {', '.join(exhibits.charts)}")
-    return replace(exhibits, charts={n: exhibits.charts[n] for n in names or exhibits.charts})
 
 
 def _restyle(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] | None) -> Exhibits:
@@ -218,7 +172,8 @@ def _run_exhibits(
         notes = [CHOSEN_TARGET_NOTE] if ranking.is_chosen else []
         notes += [note for note in ranking.notes if MISSED_TARGET_NOTE not in note]
         tables[f"results{suffix}"] = ranking.table.table(columns, notes)
-        finals = final_exhibits(ranking, [text for text in metrics or () if "+" not in text])
+        curves = [names[0] for names in requested if len(names) == 1]
+        finals = final_exhibits(ranking, [name for name in curves if not is_final(ranking, name)])
         charts |= {name + suffix: chart for name, chart in finals.charts.items()}
         tables |= {name + suffix: table for name, table in finals.tables.items() if not columns}
     problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in by_problem)

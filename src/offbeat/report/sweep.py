@@ -11,10 +11,10 @@ from typing import Literal
 from ..charts.model import Exhibits
 from ..experiments.description import describe_saved
 from ..experiments.parsing.config_file import read_settings
+from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.manifest import read_flat
 from ..grid.storage import CELLS_FOLDER
 from ..sweep import Row, Rows
-from ..sweep.directory import MANIFEST, saved_values
 from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields
 from ..textio.csv_output import read_rows
 

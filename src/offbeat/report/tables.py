@@ -9,16 +9,14 @@ from rich.markup import escape
 from rich.table import Table
 
 from ..charts.model import EMPTY_CELL
-from ..compare import Comparison, Entry, Trial
+from ..compare import Comparison, Entry
 from ..compare.directory import write_csv as write_csv
 from ..compare.entries import entry_names
+from ..compare.failures import failure_notes
 from ..compare.results import common_seconds
-from ..compare.settings import settings_as_text
 from ..compare.table import GRID_EDGE_NOTE, ResultsTable
 from ..compare.target import METRIC_MODES
 from ..experiments.curves import EPOCHS_NOTE
-from ..grid.early_stopping import is_stopped
-from ..replicas.execute import is_exception
 from .columns import Column, fit_tables
 
 _COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
@@ -76,8 +74,7 @@ def footnotes(comparison: Comparison) -> list[str]:
     if comparison.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
         named = list(zip(entry_names(entries), entries, strict=True))
-        separator = "; " if any(", " in name for name, _ in named) else ", "
-        if never := separator.join(name for name, e in named if e.runs and not e.reached):
+        if never := "; ".join(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
         if never and not any(entry.reached for entry in entries):
             advice = "use --target to choose another target"
@@ -86,7 +83,7 @@ def footnotes(comparison: Comparison) -> list[str]:
                     f"; --target {table.measure} selects the best value that every run reaches"
                 )
             notes.append(advice)
-        if sometimes := separator.join(name for name, e in named if 0 < e.reached < len(e.runs)):
+        if sometimes := "; ".join(name for name, e in named if 0 < e.reached < len(e.runs)):
             notes.append(f"{sometimes} reached {goal}, but not on every seed")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
@@ -98,30 +95,4 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
         notes.append(f"{GRID_EDGE_NOTE}; widen --rates, or continue a grid with --extend 3")
-    named = list(zip(entry_names(entries), entries, strict=True))
-    notes += [f"{name}: {entry.error}" for name, entry in named if entry.error]
-    for name, entry in named:
-        if stopped := [trial for trial in entry.trials if is_stopped(trial.error)]:
-            notes.append(f"{name}: stopped early at {_describe_rates(stopped)}")
-        failed = [trial for trial in entry.trials if trial.error and not is_stopped(trial.error)]
-        if failed and entry.rate is not None:
-            errors = [trial.error for trial in failed if trial.error]
-            word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
-            notes.append(f"{name}: {word} at {_describe_rates(failed)}")
-            if raised := next(filter(is_exception, errors), None):
-                notes[-1] += f": {raised}"
-    return notes
-
-
-def _describe_rates(trials: Sequence[Trial]) -> str:
-    """List the learning rates of these trials for each combination of the other tuned settings."""
-    by_settings: dict[str, set[float]] = {}
-    for trial in trials:
-        others = " and ".join(
-            f"{k}={v}" for k, v in sorted(settings_as_text(trial.settings).items())
-        )
-        by_settings.setdefault(f" with {others}" if others else "", set()).add(trial.rate)
-    return "; ".join(
-        f"learning rate {', '.join(f'{rate:g}' for rate in sorted(rates))}{others}"
-        for others, rates in by_settings.items()
-    )
+    return notes + failure_notes(entries)

@@ -22,12 +22,12 @@ import yaml
 from ..experiments.experiment import Experiment
 from ..experiments.inputs import say_unverified
 from ..experiments.metrics import Metrics
+from ..grid.cell_names import cell_name
 from ..grid.early_stopping import is_stopped
 from ..grid.executor import Execution, Executor
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, drop_partial, read_result
 from ..grid.tasks import Outcome, TrialTask
 from ..problems.tasks.user_data import LATEST_VERSION
-from ..sweep.cells import cell_name
 from ..textio import yaml12
 from ..textio.text import read_text
 from ..util.errors import user_code_location

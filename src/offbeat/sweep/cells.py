@@ -7,7 +7,6 @@ import functools
 import itertools
 import json
 import math
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -16,11 +15,10 @@ from typing import Any
 from ..experiments.experiment import Experiment
 from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
+from ..grid.cell_names import cell_name, distinct_names
 from ..util.labels import label
 
 MAX_CELLS = 100_000
-MAX_NAME_LENGTH = 150
-"""The maximum length of a cell's directory name. File systems allow 255 characters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,27 +93,15 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
         ValueError: if two cells describe the same experiment.
     """
     by_config: dict[str, Cell] = {}
-    unique: list[Cell] = []
-    names = set[str]()
     for cell in cells:
         text = json.dumps(cell.config, sort_keys=True, default=str)
         twin = by_config.setdefault(text, cell)
         if twin is not cell:
             raise ValueError(f"{_label(twin)} and {_label(cell)} are the same experiment")
-        name, k = cell.name, 2
-        while name.lower() in names:
-            name, k = f"{cell.name}-{k}", k + 1
-        names.add(name.lower())
-        unique.append(cell if name == cell.name else dataclasses.replace(cell, name=name))
-    return unique
-
-
-def cell_name(values: Mapping[str, str]) -> str:
-    """Return a name for a cell's directory, such as "cluster.workers=4,seed=0"."""
-    text = ",".join(f"{name}={value}" for name, value in values.items())
-    # Replace unsafe characters by "-", and then drop any "-" that ends a value.
-    safe = re.sub(r"[^\w.=,+-]+", "-", text)
-    return re.sub(r"-+(?=,|$)", "", safe).strip("-.")[:MAX_NAME_LENGTH]
+    named = zip(cells, distinct_names(cell.name for cell in cells), strict=True)
+    return [
+        cell if name == cell.name else dataclasses.replace(cell, name=name) for cell, name in named
+    ]
 
 
 def _label(cell: Cell) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.runs import RUN_FILES, load_run
+from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.early_stopping import SCREENING_FOLDER
 from ..grid.manifest import Growth, Settings, changed_settings, lock_manifest, read_flat
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, read_result
@@ -21,7 +22,6 @@ from ..util.notices import say
 from .cells import Cell
 from .results import swept_values
 
-MANIFEST = "sweep.yaml"
 _TRAINED_PAST_TARGETS = re.compile(r"0\.[0-5]\.")
 """The releases whose final model was not the one that met the budget's target."""
 
@@ -51,15 +51,6 @@ def open_sweep_directory(
             growth = _growth(cells, saved)
     experiments = [cell.experiment for cell in cells]
     return lock_manifest(path, manifest, experiments, growth=growth, restart=restart)
-
-
-def saved_values(directory: Path) -> dict[str, list[str]]:
-    """Return the values of each swept setting in a directory's manifest."""
-    flat = read_flat(directory / MANIFEST)
-    over = {key.removeprefix("over."): flat[key] for key in flat if key.startswith("over.")}
-    if not all(isinstance(values, list) and values for values in over.values()):
-        raise ValueError(f"cannot read {directory / MANIFEST}: expected lists of swept values")
-    return over
 
 
 def is_done(directory: Path, name: str) -> bool:

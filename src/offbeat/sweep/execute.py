@@ -2,38 +2,33 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import math
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
 
-import torch
-
-from ..cluster import Cluster
 from ..core.method import Method
-from ..experiments.config import load_cluster
+from ..experiments.building import build_experiment
 from ..experiments.description import describe
-from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment
-from ..experiments.overrides import replaced
+from ..experiments.experiment import Experiment
+from ..experiments.notes import print_summary
 from ..experiments.serialization import to_config
 from ..experiments.simulator.gradient_time import note_gradient_time
 from ..grid.backends import Backend
+from ..grid.cell_names import MANIFEST
 from ..grid.executor import Execution, Executor
 from ..grid.manifest import GROWN_KEY, with_evaluation_of, with_saved_data_version
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, write_result
 from ..grid.tasks import Outcome, TrialTask
-from ..problems import Digits, Problem
+from ..problems import Problem
 from ..textio import yaml12
 from ..util.notices import say
 from ..util.progress import count_runs
 from .cells import Cell, grid
 from .directory import (
-    MANIFEST,
     damaged_file,
     has_exception,
     open_sweep_directory,
@@ -41,11 +36,12 @@ from .directory import (
 )
 from .results import ROW_METRICS, Row, fill_missing_fields, row_fields, write_csv
 from .rows import Rows
+from .runs import SweepRuns
 
 Over = Mapping[str, Sequence[Any]]
 
 
-def sweep(
+def run_sweep(
     experiment: Method | Experiment,
     problem: Problem | Over | None = None,
     over: Over | Path | str | None = None,
@@ -61,17 +57,18 @@ def sweep(
 ) -> Rows:
     """Simulate a method for every combination of the given settings.
 
-    Call it as `run_sweep(method, problem, over, directory)`, or without the problem.
+    Call it as `run_sweep(method, problem, over, directory)`, or without the problem. A summary of
+    the runs' failures and notes is printed on standard error.
 
     Args:
         experiment: the method, or an `Experiment` such as `run.experiment`.
         problem: the model, loss and data. Default: the experiment's, or else `Digits()`.
         over: values keyed by setting name: `{"cluster.workers": [1, 2], "seed": [0, 1, 2]}`.
         directory: where to save the runs and sweep.csv. Cells already completed there are skipped,
-            also if `over` has other values now. By default nothing is saved.
+            also if `over` has other values now. By default, the runs last as long as the result.
         jobs: number of parallel processes. More than one requires an `if __name__ == "__main__"`
             guard in scripts.
-        light: if True, traces are not saved.
+        light: if True, traces are not saved, and the runs cannot be loaded.
         progress: True for a progress bar, or a callback given the name of each finished cell.
         backend: "local" for a process pool, "ray", or `offbeat.grid.Ray(...)` with settings.
         replicas: whether cells that differ only in optimizer settings may share a simulation.
@@ -82,7 +79,8 @@ def sweep(
             `budget` and the other fields of `Experiment`.
 
     Returns:
-        A list with one row per cell, and `to_dataframe()`. The last setting varies fastest.
+        A list with one row per cell, with `runs` and `to_dataframe()`. The last setting varies
+        fastest.
 
     Raises:
         ValueError: if the settings or the directory are invalid.
@@ -91,40 +89,33 @@ def sweep(
     if isinstance(problem, Mapping):  # The problem was left out, so the next two arguments move up.
         problem, over, directory = None, problem, cast("Path | None", over) or directory
     if not (isinstance(over, Mapping) and over):
-        raise ValueError(f"over is {over!r}; pass settings to sweep, as in {{'delay': [0, 4]}}")
-    cells = grid(_base_experiment(experiment, {"problem": problem, **settings}), over)
-    with tempfile.TemporaryDirectory() if directory is None else nullcontext(directory) as folder:
-        return run_cells(
-            cells,
-            folder,
-            jobs=jobs,
-            light=light,
-            progress=progress,
-            backend=backend,
-            replicas=replicas,
-            early_stopping=early_stopping,
+        raise ValueError(
+            f"run_sweep: over is {over!r}; pass settings to sweep, as in {{'delay': [0, 4]}}"
         )
+    if isinstance(experiment, Experiment):
+        base = build_experiment("run_sweep", experiment, problem=problem, **settings)
+    else:
+        base = build_experiment("run_sweep", method=experiment, problem=problem, **settings)
+    rows = run_cells(
+        grid(base, over),
+        directory,
+        jobs=jobs,
+        light=light,
+        progress=progress,
+        backend=backend,
+        replicas=replicas,
+        early_stopping=early_stopping,
+    )
+    print_summary([*filter(None, [rows.shortfall]), *rows.notes])
+    return rows
 
 
-def _base_experiment(start: Method | Experiment, given: Mapping[str, Any]) -> Experiment:
-    """Apply settings to an experiment, or to a method with the defaults of `simulate`."""
-    settings = {name: value for name, value in given.items() if value is not None}
-    if "cluster" in settings:
-        settings["cluster"] = load_cluster(settings["cluster"])
-    if isinstance(start, Experiment):
-        return replaced(start, settings)
-    defaults: dict[str, Any] = {
-        "problem": Digits(),
-        "cluster": Cluster(),
-        "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
-        "budget": Budget(samples=DEFAULT_SAMPLES),
-    }
-    return Experiment(method=start, **defaults | settings)
+sweep = run_sweep
 
 
 def run_cells(
     cells: Sequence[Cell],
-    directory: Path | str,
+    directory: Path | str | None,
     *,
     jobs: int = 1,
     light: bool = False,
@@ -133,14 +124,15 @@ def run_cells(
     replicas: bool = True,
     early_stopping: bool = False,
 ) -> Rows:
-    """Simulate the given cells as `sweep` does, and write sweep.csv.
+    """Simulate the given cells as `run_sweep` does, and write sweep.csv. It prints no summary.
 
     Raises:
         ValueError: if the directory contains a different sweep or is in use.
         KeyboardInterrupt: if interrupted; completed cells are kept.
     """
     execution = Execution(max(1, jobs), backend, replicas, early_stopping)
-    directory = Path(directory)
+    runs = SweepRuns(directory)
+    directory = runs.directory
     cells = with_data_version_of(cells, directory)
     with (
         open_sweep_directory(directory, cells, light=light) as manifest,
@@ -162,6 +154,9 @@ def run_cells(
         results = dict(executor.run_trials(tasks))
         rows = Rows(results[task] for task in tasks)
         write_csv(rows, directory / "sweep.csv")
+    for task in tasks:
+        runs.add(task.folder, task.experiment)
+    rows.runs = runs
     by_name = {cell.name: cell for cell in cells}
     rows.describe(lambda row: describe(by_name[row.cell].experiment))
     if not all(row.error for row in rows):
@@ -188,6 +183,8 @@ class _CellTask(TrialTask[Row]):
     has only "error" and an empty "measured".
     """
 
+    folder: Path
+    experiment: Experiment
     values: Mapping[str, str]
     light: bool
 

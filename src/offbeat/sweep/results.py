@@ -12,7 +12,8 @@ from typing import Any
 from ..charts.summary import Summary
 from ..experiments.curves import budget_miss
 from ..experiments.metrics import COLUMNS
-from ..experiments.outcome import off_target_note, stop_text, summarize_labels
+from ..experiments.notes import other_notes
+from ..experiments.outcome import stop_text, summarize_labels
 from ..experiments.runs import Run, load_run, read_metrics
 from ..textio.csv_output import write_rows
 from .cells import Cell
@@ -111,12 +112,6 @@ def row_fields(run: Run) -> dict[str, Any]:
         "shortfall": miss.label if (miss := budget_miss(run)) else "",
         "notes": other_notes(run),
     }
-
-
-def other_notes(run: Run) -> tuple[str, ...]:
-    """Return a run's notes, except the one on how it fell short, which tables report."""
-    ending = run.shortfall.text if run.shortfall else off_target_note(run)
-    return tuple(note for note in run.notes if note != ending)
 
 
 def fill_missing_fields(row: Row, folder: Path) -> Row:

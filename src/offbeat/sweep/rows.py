@@ -17,7 +17,10 @@ from ..experiments.curves import LOG_METRICS, PERCENT_METRICS, metric_label
 from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
+from ..experiments.notes import merged_notes
+from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text
+from ..grid.early_stopping import is_stopped
 from ..replicas.execute import is_exception
 from .pivot import Pivot, failure_text, format_groups, measuring, pivot, tabulated_metric
 from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
@@ -32,12 +35,15 @@ class Rows(list[Row]):
     """The result of a sweep: a list with one row per cell. A notebook displays its tables.
 
     Attributes:
+        runs: the runs in the order of the cells, each loaded when it is accessed. A cell has none
+            if it was stopped early, or if its model or data raised an exception.
         split: the data split that the cells were evaluated on.
         setup: sentences that name the method, problem, cluster, partition and budget.
         rates: the last sentence of `setup`, which gives the learning rates; "" if they are swept.
         stops_at_loss: whether the budget has a training loss, which tables then show.
     """
 
+    runs: Sequence[Run] = ()
     split = ""
     setup = ""
     rates = ""
@@ -63,6 +69,25 @@ class Rows(list[Row]):
         """A sentence that counts the runs that fell short or ended off the target, or ""."""
         counts = Group(rows=self).shortfall
         return f"The results include runs that did not end as planned: {counts}." if counts else ""
+
+    @property
+    def failures(self) -> list[str]:
+        """Sentences on the cells that were stopped early or failed."""
+        notes: list[str] = []
+        if stopped := sum(is_stopped(row.error) for row in self):
+            advice = "rerun without early stopping to complete them"
+            notes.append(f"{stopped} of {len(self)} cells were stopped early; {advice}")
+        failed = [row for row in self if row.error and not is_stopped(row.error)]
+        failed.sort(key=lambda row: not is_exception(row.error))  # Divergence must not hide a bug.
+        if failed:
+            first = f"{failed[0].cell}: {failed[0].error}"
+            notes.append(f"{len(failed)} of {len(self)} cells failed. First error: {first}")
+        return notes
+
+    @property
+    def notes(self) -> list[str]:
+        """The `failures`, and the notes of the runs."""
+        return [*self.failures, *merged_notes({row.cell: row.notes for row in self})]
 
     def to_dataframe(self, *, numeric: bool = False) -> DataFrame:
         """Return one row per cell, with the columns of sweep.csv.
@@ -136,7 +161,10 @@ class Rows(list[Row]):
         ]
 
     def _repr_html_(self) -> str | None:
-        return "".join(table.html() for table in self.exhibits().tables.values()) if self else None
+        if not self:
+            return None
+        *others, last = self.exhibits().tables.values()
+        return "".join(table.html() for table in others) + last.html(self.notes)
 
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
@@ -223,8 +251,9 @@ class Rows(list[Row]):
         ]
         # Use a logarithmic scale for positive values that span a wide range.
         lowest, highest = min(means, default=0), max(means, default=0)
-        is_wide = scale == 1 and lowest > 0 and highest > 50 * lowest
-        return [replace(panel, log=is_wide or metric in LOG_METRICS) for panel in panels]
+        is_wide = scale == 1 and highest > 50 * lowest
+        is_log = lowest > 0 and (is_wide or metric in LOG_METRICS)
+        return [replace(panel, log=is_log) for panel in panels]
 
     def _pivots(self, metric: str) -> list[Pivot]:
         return pivot(measuring(self, metric), self.axis)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from typing import Any
+
+from .call_syntax import did_you_mean
 
 _MAX_REPR_LENGTH = 60
 """The maximum length of a value's repr in an error message."""
@@ -23,3 +26,11 @@ def require_instance(name: str, value: Any, kind: type, example: str) -> None:
     raise ValueError(
         f"{name} is {description}; pass a {kind.__name__.lower()}, such as {name}={example}"
     )
+
+
+def require_keywords(caller: str, given: Iterable[str], known: Collection[str]) -> None:
+    """Raise TypeError, as Python would, if the public function `caller` got an unknown keyword."""
+    for name in given:
+        if name not in known:
+            hint = did_you_mean(name, known, f"; see help(offbeat.{caller})")
+            raise TypeError(f"{caller}() got an unexpected keyword argument {name!r}{hint}")

@@ -57,9 +57,36 @@ def is_failure(error: BaseException | None) -> bool:
 
 def user_code_location(error: BaseException) -> str:
     """Return the innermost traceback location in user code, such as " (net.py:12)", or ""."""
-    frames = traceback.extract_tb(error.__traceback__)
-    frames = [f for f in frames if not f.filename.startswith((*_LIBRARY_DIRECTORIES, "<"))]
-    # Packages may also be installed for the user, or in the environment that this one extends.
-    package_folders = {"site-packages", "dist-packages"}
-    frames = [f for f in frames if package_folders.isdisjoint(Path(f.filename).parts)]
+    frames = _user_frames(error)
     return f" ({os.path.basename(frames[-1].filename)}:{frames[-1].lineno})" if frames else ""
+
+
+def input_error_text(error: Exception, *also: type[Exception]) -> str:
+    """Return one line about an error in the user's code or input. Raise any other error.
+
+    Errors in the input are ValueError, TypeError and the types in `also`.
+    """
+    if location := user_code_location(error):
+        return " ".join(f"{type(error).__name__}: {error}{location}".split())
+    if isinstance(error, (ValueError, TypeError, *also)):
+        return " ".join(str(error).split())
+    raise error
+
+
+def user_traceback(error: BaseException) -> str:
+    """Format the frames of user code in which an exception or its cause was raised, if any."""
+    cause = error.__cause__ if isinstance(error, RunError) else None
+    return "".join(traceback.format_list(_user_frames(cause or error)))
+
+
+def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    frames = traceback.extract_tb(error.__traceback__)
+    return [frame for frame in frames if _is_user_path(frame.filename)]
+
+
+def _is_user_path(file: str) -> bool:
+    if file.startswith("<"):  # This is generated code, unless it is a cell of IPython.
+        return file.startswith("<ipython")
+    # Packages may also be installed for the user, or in the environment that this one extends.
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
+    return not (is_installed or file.startswith(_LIBRARY_DIRECTORIES))

@@ -20,6 +20,10 @@ class Routine(str):
     """A message of a healthy job, such as its progress. Any other message is a warning."""
 
 
+class Printed(str):
+    """A note of a run that was printed when it arose, and must not be printed again."""
+
+
 def say(text: str) -> None:
     """Print a status line to standard error, ignoring a closed terminal."""
     with suppress(OSError):

@@ -20,9 +20,8 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...cluster import Cluster
 from ...compare import HALF_DECADES, Comparison, compare_runs
-from ...compare import compare as compare_methods
 from ...compare.directory import has_comparison, with_data_version_of
-from ...compare.methods import DEFAULT_EXTRA_RATES, run_count
+from ...compare.methods import DEFAULT_EXTRA_RATES, compare_methods, run_count
 from ...compare.settings import (
     Variant,
     build_candidates,
@@ -35,6 +34,7 @@ from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment
+from ...experiments.notes import CALLER_SUMMARIZES, merged_notes, notes_beyond_caveats
 from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merge_settings
@@ -47,9 +47,9 @@ from ...replicas.execute import is_exception
 from ...report.runs.sources import find_runs
 from ...report.runs.unfinished import unfinished_notes
 from ...report.tables import comparison_tables, footnotes, write_csv
-from ...sweep.results import other_notes
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
+from ...util.callers import set_context_var
 from ...util.labels import file_name
 from ...util.notices import say
 from ...util.progress import counting_progress
@@ -63,7 +63,6 @@ from ..grid_options import (
     check_experiment,
     execution_arguments,
     grid_directory,
-    print_run_notes,
 )
 from ..main import INTERRUPTED
 from ..output import console
@@ -147,6 +146,12 @@ def _parser() -> ArgumentParser:
         "methods",
         "Methods, such as AsyncSGD 'LocalSGD(local_steps=16)' my_file.py:MyMethod, or "
         "directories of saved runs. Defaults to all methods.",
+    )
+    parser.add_argument(
+        "--one-machine",
+        "--one_machine",
+        action="store_true",
+        help="Add a row for SGD on one worker of normal speed, with the same budget and no faults.",
     )
     parser.add_argument(
         "--rates",
@@ -247,7 +252,9 @@ def _compare_methods(
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], experiment)
     with usage_errors():
-        candidates = build_candidates(methods, experiment, variants).values()
+        candidates = build_candidates(
+            methods, experiment, variants, one_machine=parsed.one_machine
+        ).values()
     setup_notes: list[str] = []
     for candidate in {id(each.experiment): each for each in candidates}.values():
         setup_notes += check_experiment(candidate.experiment, parsed.backend)
@@ -261,10 +268,14 @@ def _compare_methods(
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
         resume_hint = f"rerun the command with --out {directory} to resume"
         try:
-            with counting_progress("compare", total_runs, log=True) as advance:
+            with (
+                counting_progress("compare", total_runs, log=True) as advance,
+                set_context_var(CALLER_SUMMARIZES),
+            ):
                 result = compare_methods(
                     methods,
                     experiment,
+                    one_machine=parsed.one_machine,
                     rates=rates,
                     tune=parsed.tune,
                     trials=parsed.trials,
@@ -287,8 +298,9 @@ def _compare_methods(
             if not result.runs:
                 return INTERRUPTED
         page = _write_report(result, directory)
-    notes = {name: other_notes(run) for name, run in _final_runs(result).items()}
-    print_run_notes(notes, setup_notes)
+    notes = {name: notes_beyond_caveats(run) for name, run in _final_runs(result).items()}
+    for note in merged_notes(notes, setup_notes):
+        say(note)
     _print(result)
     if not any(name.startswith("method.outer_") for name in [*over, *variants[0].values]):
         _warn_of_untuned_methods([*methods.values()])

@@ -13,17 +13,18 @@ from ...experiments.config import experiment_parser
 from ...experiments.config_diff import is_within
 from ...experiments.description import describe
 from ...experiments.naming import LR_SETTING, value_words
+from ...experiments.notes import merged_notes
 from ...experiments.parsing.argparse_private import actions_of
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.options import parse_values
 from ...experiments.setting_text import rates_text
 from ...experiments.simulator.gradient_time import dismiss_gradient_time
-from ...grid.early_stopping import is_stopped
+from ...grid.cell_names import MANIFEST
 from ...grid.storage import CELLS_FOLDER
 from ...replicas.execute import is_exception
 from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, pivot, run_cells, stable_rates
-from ...sweep.directory import MANIFEST, is_done
+from ...sweep.directory import is_done
 from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, tabulated_metric
 from ...sweep.results import SEED, swept_values
@@ -39,7 +40,6 @@ from ..grid_options import (
     check_experiment,
     execution_arguments,
     grid_directory,
-    print_run_notes,
 )
 from ..main import INTERRUPTED
 from ..output import console
@@ -90,10 +90,13 @@ def sweep(options: Sequence[str]) -> int:
         done = sum(is_done(Path(parsed.out), cell.name) for cell in cells)
         say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
-    print_run_notes({row.cell: row.notes for row in rows}, setup_notes)
+    for note in merged_notes({row.cell: row.notes for row in rows}, setup_notes):
+        say(note)
     notes = [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
     notes += _test_data_warning(cells) + _other_cells_note(cells, directory)
-    _print_and_save(_tables(cells, parsed, rows), notes + _unfinished_cell_notes(rows), directory)
+    _print_and_save(
+        _tables(cells, parsed, rows), notes + rows.failures + _retry_note(rows), directory
+    )
     return 1 if all(is_exception(row.error) for row in rows) else 0
 
 
@@ -252,21 +255,9 @@ def _other_cells_note(cells: Sequence[Cell], directory: Path) -> list[str]:
     return [text] if count else []
 
 
-def _unfinished_cell_notes(rows: Sequence[Row]) -> list[str]:
-    """Return notes on the cells that were stopped early or failed."""
-    notes: list[str] = []
-    if stopped := sum(is_stopped(row.error) for row in rows):
-        advice = "rerun without --early-stopping to complete them"
-        notes.append(f"{stopped} of {len(rows)} cells were stopped early; {advice}")
-    failed = [row for row in rows if row.error and not is_stopped(row.error)]
-    failed.sort(key=lambda row: not is_exception(row.error))  # Divergence must not hide a bug.
-    if failed:
-        first = f"{failed[0].cell}: {failed[0].error}"
-        line = f"{len(failed)} of {len(rows)} cells failed; see sweep.csv. First error: {first}"
-        notes.append(line)
-    if raised := sum(is_exception(row.error) for row in rows):
-        notes.append(f"repeat the command to retry the {raised} that raised an exception")
-    return notes
+def _retry_note(rows: Sequence[Row]) -> list[str]:
+    raised = sum(is_exception(row.error) for row in rows)
+    return [f"repeat the command to retry the {raised} that raised an exception"] if raised else []
 
 
 def _as_markdown(label_columns: Sequence[Column], columns: Sequence[Column]) -> str:

@@ -31,7 +31,7 @@ from ...runtime.engine.tasks import Task
 from ...system.garbage import collecting_every
 from ...tensors.parameters import Dense, aligned_rows, as_flat_tensor
 from ...tensors.vectors import LARGE
-from ...util.errors import RunError
+from ...util.errors import RunError, user_traceback
 from ..experiment import Experiment
 from ..outcome import TARGET_STOPS
 from ..runs import Metrics, Run
@@ -91,6 +91,7 @@ class Simulation(Executor):
     needs_causes = False
     replicas = 1
     """The number of copies of the model in each node's vectors."""
+    _traceback = ""
 
     def __init__(
         self,
@@ -305,7 +306,7 @@ class Simulation(Executor):
                     pass
             self._require_progress()
         except RunError as failure:
-            self.stop = "error"
+            self.stop, self._traceback = "error", user_traceback(failure)
             return str(failure)
         except KeyboardInterrupt:
             self.stop = "interrupted"
@@ -443,6 +444,7 @@ class Simulation(Executor):
             seconds=self.last_gradient / SECOND,
             stop=self.stop or "finished",
             error=error,
+            traceback=self._traceback,
             notes=self._notes(self.stop, self.metrics),
             resolved={"evaluator": self.gradients.evaluator},
             fused_conv=self.setup.fused_conv,

@@ -1,6 +1,7 @@
-"""The table, files and HTML report of `offbeat analyze`."""
+"""`offbeat.analyze`, and the table, files and HTML report of its results."""
 
+from .measuring import analyze
 from .page import write_page
 from .results import Results
 
-__all__ = ["Results", "write_page"]
+__all__ = ["Results", "analyze", "write_page"]

@@ -14,11 +14,12 @@ from typing import Any
 import numpy as np
 
 from ...analysis.ball import MAX_SPREAD, MAX_TOP_RATIO
-from ...charts.model import Chart, Exhibits, Mark, Panel, Position, Series, Table
+from ...analysis.runs import TITLES
+from ...charts.model import Chart, Exhibits, Mark, Panel, Position, Series
 from ...experiments.outcome import summarize_labels
 from ...sweep import Row, Rows
 from ..runs.curves import grid_rows
-from .results import TITLES, Results
+from .results import Results
 
 Figures = Iterator[Chart]
 """The charts of a section. A chart has no panels if its measure was not computed."""
@@ -36,9 +37,7 @@ def analysis_exhibits(results: Results) -> Exhibits:
         has_error_bars = not chart.is_map and chart.panels[0].y != "density"
         text = caption if has_error_bars else caption.replace(" ± standard deviation", "")
         charts[f"{k}-{name}"] = replace(chart, caption=f"{chart.caption} {text}")
-    rows = [[title, *cells] for title, cells in results.table().items()]
-    note = f"{results.setup} {results.table_note}".strip()
-    table = Table("Shape of the minimum", ["", *results.groups], rows, note)
+    table = results.titled_table()
     return Exhibits(charts, {"analysis": table}, table.title)
 
 
@@ -60,7 +59,7 @@ def _sharpness(results: Results) -> Figures:
     rows: list[Row] = []
     for name, analysis in results.analyses.items():
         if analysis.eigenvalues is not None:
-            group, values, shortfall, _ = results.member(name)
+            group, values, shortfall, *_ = results.member(name)
             extra = {title: analysis.eigenvalues[0]}
             rows.append(Row(cell=group, values=values, shortfall=shortfall, extra=extra))
     if len({row.cell for row in rows}) > 1:
@@ -76,13 +75,18 @@ def _ball(results: Results) -> Figures:
     """Plot how the loss and gradient change at random points, against their distance."""
     balls = {name: a.ball for name, a in results.analyses.items() if a.ball}
     for field, title, y, limit in (
-        ("loss_change", "Mean loss change", "loss change", None),
-        ("gradient_change", "Mean gradient change", "norm of the change", None),
-        ("spread", "Spread over random directions", "standard deviation / mean", MAX_SPREAD),
-        ("top_ratio", "Top Hessian direction / mean", "ratio of gradient changes", MAX_TOP_RATIO),
+        ("loss_change", "Mean loss change", "change of the loss", None),
+        ("gradient_change", "Mean gradient change", "change of the gradient (2-norm)", None),
+        ("spread", "Spread over random directions", "gradient change: std / mean", MAX_SPREAD),
+        (
+            "top_ratio",
+            "Top Hessian direction / mean",
+            "gradient change: top direction / mean",
+            MAX_TOP_RATIO,
+        ),
     ):
         curves = {name: (ball.radii, getattr(ball, field)) for name, ball in balls.items()}
-        x = f"radius ({float(results.settings.p):g}-norm)"
+        x = f"change of the parameters ({float(results.settings.p):g}-norm)"
         chart = _lines(results, title, curves, x, y, log=limit is None, limit=limit)
         caption = "The mean is over random points at each distance from the parameters."
         if limit:

@@ -8,7 +8,7 @@ import re
 from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -22,6 +22,8 @@ from ...analysis import (
     Settings,
     SpectralDensity,
 )
+from ...analysis.runs import TITLES
+from ...charts.model import Table
 from ...charts.summary import Summary, format_alike
 from ...experiments.outcome import summarize_labels
 from ...textio.csv_output import write_rows
@@ -29,24 +31,8 @@ from ...textio.text import read_text
 from ...util.files import atomic_write
 from ...util.formats import FormatError, format_entry, pop_format_version
 
-TITLES = {
-    "loss": "loss",
-    "parameter_norm": "parameter norm",
-    "top_eigenvalue": "top Hessian eigenvalue",
-    "trace": "Hessian trace",
-    "trace_error": "trace standard error",
-    "radius": "ball radius",
-    "loss_change": "mean loss change",
-    "gradient_change": "mean gradient change",
-    "spread": "spread over directions",
-    "top_ratio": "top direction / mean",
-    "verdict": "shape",
-    "max_sensitivity": "largest sensitivity",
-    "most_sensitive": "most sensitive",
-    "noise_scale": "gradient noise scale",
-    "distance": "distance to first run",
-    "barrier": "barrier to first run",
-}
+if TYPE_CHECKING:
+    from pandas import DataFrame
 
 
 class Member(NamedTuple):
@@ -63,11 +49,14 @@ class Member(NamedTuple):
     values: dict[str, str]
     shortfall: str
     final: dict[str, float]
+    seed: int | None = None
 
 
 @dataclass
 class Results:
-    """The analysis, directory and group (`members`) of each run, by the run's name.
+    """The result of `offbeat.analyze`. A notebook displays its table and `notes`.
+
+    It has the analysis, directory and group (`members`) of each run, by the run's name.
 
     `paths[start, end]` is the loss along the line between two runs' final parameters. A run has a
     path from the first run of its problem, and then one from the first that also has its seed.
@@ -146,6 +135,29 @@ class Results:
         if any(short):
             table["runs that fell short"] = [text or "-" for text in short]
         return table
+
+    def titled_table(self) -> Table:
+        """Return `table` with its title and caption."""
+        rows = [[title, *cells] for title, cells in self.table().items()]
+        note = f"{self.setup} {self.table_note}".strip()
+        return Table("Shape of the minimum", ["", *self.groups], rows, note)
+
+    def __repr__(self) -> str:
+        return "\n".join([repr(self.titled_table()), *self.notes])
+
+    def _repr_html_(self) -> str:
+        return self.titled_table().html(self.notes)
+
+    def to_dataframe(self) -> DataFrame:
+        """Return one row per run, with its group, seed, distinguishing settings and measures."""
+        from pandas import DataFrame
+
+        members = {name: self.member(name) for name in self.analyses}
+        identities = [
+            {"run": name, "group": member.group, "seed": member.seed, **member.values}
+            for name, member in members.items()
+        ]
+        return DataFrame(identities).assign(**self.columns())
 
     def save(self, directory: Path) -> None:
         """Write the scalars to analysis.csv, and all results to analysis.json."""

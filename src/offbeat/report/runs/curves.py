@@ -7,11 +7,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ...charts.model import Chart, Exhibits, Table
-from ...experiments.curves import curve_chart, extra_metric_names, metric_label, recorded_columns
+from ...compare.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
+from ...experiments.curves import (
+    PROGRESS_COLUMNS,
+    curve_chart,
+    extra_metric_names,
+    metric_label,
+    recorded_columns,
+)
 from ...experiments.naming import value_label
 from ...experiments.setting_text import setup_text
 from ...sweep import Row, Rows
@@ -39,7 +46,7 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
 
     The result is empty unless the runs form a grid over such a setting.
     """
-    if (sweep := _as_sweep(ranking)) is None:
+    if (sweep := _as_grid(ranking, _final_rows(ranking))) is None:
         return Exhibits({}, {})
     stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
@@ -49,32 +56,68 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
     return Exhibits(charts, tables)
 
 
-def final_chart(ranking: Ranking, metrics: Sequence[str]) -> Chart:
-    """Return the final values against a numeric setting, with a panel for each metric."""
-    if (sweep := _as_sweep(ranking)) is None:
-        raise ValueError(
-            f"{FINAL_PREFIX}{metrics[0]} needs runs that form a grid over a numeric setting; "
-            f"plot {metrics[0]} instead"
+def is_final(ranking: Ranking, name: str) -> bool:
+    """Return whether a name selects final values, as "final-loss" does, and not a curve."""
+    recorded = recorded_columns(row for run in ranking.table.runs for row in run.metrics[-1:])
+    is_only_in_table = name in ranking.table.columns and name not in recorded
+    return is_only_in_table or name.startswith(FINAL_PREFIX)
+
+
+def _final_chart(ranking: Ranking, names: Sequence[str]) -> Chart:
+    """Return a panel for each column of the table: against a numeric setting, or else as bars."""
+    table = ranking.table
+    if unknown := [name for name in names if name not in table.columns]:
+        raise ValueError(f"unknown column {unknown[0]!r}; choose from {', '.join(table.columns)}")
+    # A metric keeps its name, from which the sweep takes its unit and scale.
+    metrics = recorded_columns(row for run in table.runs for row in run.metrics[-1:])
+    titles = {n: table.columns[n].title for n in names if n not in metrics or n in PROGRESS_COLUMNS}
+    for name in (name for name in titles if name.endswith("_to_target")):
+        titles[name] = (
+            f"{name.removesuffix('_to_target')} to {ranking.target.describe(table.split)}"
         )
-    (chart,) = sweep.exhibits(["+".join(metrics)]).charts.values()
-    return _mark_unfinished(chart, ranking)
+    rows = _final_rows(ranking, titles)
+    bars = Rows(replace(row, values={"": row.cell}) for row in rows)
+    sweep = _as_grid(ranking, rows) or _with_caption(bars, ranking)
+    return _mark_unfinished(sweep.chart(*(titles.get(name, name) for name in names)), ranking)
 
 
-def _as_sweep(ranking: Ranking) -> Rows | None:
-    """Return the runs as a sweep, without any methods that lack a varied setting of the others."""
-    labels = [name for name, runs in ranking.groups.items() for _ in runs]
-    varied = {name for e in ranking.tuned for name in e.varied if name.startswith("method.")}
-    rows = [
-        Row(cell=label, values=named.group.values, **row_fields(named.run))
-        for label, named in zip(labels, ranking.named, strict=True)
-        if named.run.metrics and varied <= named.group.values.keys()
-    ]
+def _final_rows(ranking: Ranking, titles: Mapping[str, str] = {}) -> list[Row]:
+    """Return a row for each run. The table's columns in `titles` become metrics of these names."""
+    table, rows = ranking.table, list[Row]()
+    entries = [entry for entry in table.entries for _ in entry.runs]
+    for entry, named in zip(entries, ranking.named, strict=True):
+        if named.run.metrics:
+            fields = row_fields(named.run)
+            cells = {title: table.number(name, entry, named.run) for name, title in titles.items()}
+            fields["extra"] = {**fields["extra"], **cells}
+            rows.append(Row(cell=entry.label, values=named.group.values, **fields))
+    return rows
+
+
+def _as_grid(ranking: Ranking, rows: Sequence[Row]) -> Rows | None:
+    """Return the rows as a sweep, without any methods that lack a varied setting of the others."""
+    varied = {name for entry in ranking.tuned for name in entry.varied}
+    rows = [row for row in rows if all(n in row.values for n in varied if n.startswith("method."))]
+    # The baseline on one machine lacks a varied cluster. Otherwise, its own cluster is no axis.
+    alone = {name for name, runs in ranking.groups.items() if is_one_machine(runs[0])}
+    if any(entry.label == ONE_MACHINE for entry in ranking.tuned):
+        if any(map(needs_several_workers, varied)):
+            rows = [row for row in rows if row.cell not in alone]
+        rows = [replace(row, values=_without_cluster(row.values, varied)) for row in rows]
     sweep = grid_rows(rows)
     if sweep is None or ranking.table.runs[0].description.is_script:
         return None
+    return _with_caption(sweep, ranking)
+
+
+def _without_cluster(values: Mapping[str, str], kept: Collection[str]) -> dict[str, str]:
+    return {n: text for n, text in values.items() if n in kept or not needs_several_workers(n)}
+
+
+def _with_caption(sweep: Rows, ranking: Ranking) -> Rows:
     descriptions = [(run.description, run.mode) for run in ranking.table.runs]
     sweep.split, sweep.stops_at_loss = ranking.table.split, bool(ranking.table.stopped_at)
-    sweep.setup = setup_text(descriptions, rows[0].values)
+    sweep.setup = setup_text(descriptions, sweep[0].values)
     if any(entry.trials for entry in ranking.tuned):
         sweep.setup += " Learning rates are tuned for each point."
     if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
@@ -116,7 +159,12 @@ def grid_rows(rows: Sequence[Row]) -> Rows | None:
 def chart_of(
     ranking: Ranking, metrics: Sequence[str], x: str | None = None, *, overlay: bool = False
 ) -> Chart:
-    """Return the curves of some metrics with a caption. A target is drawn if the user set it."""
+    """Return the curves of some metrics with a caption. A target is drawn if the user set it.
+
+    Names for which `is_final` holds give a chart of final values instead.
+    """
+    if all(is_final(ranking, name) for name in metrics) or (metrics == ["seconds"] and not x):
+        return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics])
     table, target, groups = ranking.table, ranking.target, ranking.groups
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {} if ranking.is_chosen else {target.metric: target.value}

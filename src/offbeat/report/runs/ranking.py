@@ -14,10 +14,9 @@ from pathlib import Path
 from ...charts.look import Labels, resolve_labels
 from ...compare.kept import saved_entries_of, target_from_tables
 from ...compare.results import Comparison, Entry, common_seconds
-from ...compare.saved import FREE_SETTINGS, MINOR_SETTINGS
+from ...compare.saved import unexpected_differences
 from ...compare.table import ResultsTable, format_duration
 from ...compare.target import DEFAULT_TARGET, Target, incomplete
-from ...experiments.config_diff import differing_settings, is_within
 from ...experiments.curves import (
     UNMEASURED_MODES,
     budget_miss,
@@ -26,7 +25,7 @@ from ...experiments.curves import (
     metric_label,
     recorded_columns,
 )
-from ...experiments.edits import comparable_settings, edit_notes
+from ...experiments.edits import edit_notes
 from ...experiments.runs import Run
 from .sources import NamedRun, Sources, named_runs
 from .unfinished import unfinished_notes
@@ -63,7 +62,10 @@ class Ranking:
 
     @property
     def order(self) -> list[int]:
-        """The indices of `groups`, best first: by success rate, time to target, final value."""
+        """The indices of `groups`, best first: by success rate, time to target, final value.
+
+        Results that can mislead come last.
+        """
 
         def key(k: int) -> tuple[float, ...]:
             entry = self.table.entries[k]
@@ -71,7 +73,7 @@ class Ranking:
             final_cost = -self.target.sign * self.table.summary(entry, self.target.metric).mean
             costs = (math.inf if math.isnan(cost) else cost for cost in (times.mean, final_cost))
             success_rate = len(times.finite.values) / len(entry.runs)
-            return -success_rate, *costs
+            return entry.can_mislead, -success_rate, *costs
 
         return sorted(range(len(self.groups)), key=key)
 
@@ -82,11 +84,12 @@ class Ranking:
         best, *others = (table.entries[k] for k in self.order)
         times = table.summary(best, table.to_target)
         text = self._headline(best) + "".join(f" {note}." for note in table.unfinished)
-        behind = {e.label: table.summary(e, table.to_target).mean - times.mean for e in others}
+        rivals = [entry for entry in others if not entry.can_mislead]
+        behind = {e.label: table.summary(e, table.to_target).mean - times.mean for e in rivals}
         if close := [name for name, gap in behind.items() if gap < times.deviation]:
-            text += f" Within one standard deviation of it: {', '.join(close)}."
+            text += f" Within one standard deviation of it: {'; '.join(close)}."
         if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
-            text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
+            text += f" The learning rate is at the edge of the grid for {'; '.join(edges)}."
         fell_short = [e for e in (best, *others) if any(map(budget_miss, e.runs))]
         text += "".join(f" {entry.label}: {failure_label(entry.runs)}." for entry in fell_short)
         text += "".join(f" {note}." for note in table.comparison_notes)
@@ -103,7 +106,12 @@ class Ranking:
             return f"{best.label} ends at {metric} {cell}."
         if math.isnan(self.target.value):
             return f"No finished run improved its {metric}."
-        if not best.reached:
+        marked = [entry for entry in table.entries if entry.can_mislead]
+        if best.can_mislead:
+            return "No method is ranked first, since every result can mislead."
+        if math.isnan(times.mean) and any(entry.reached == len(entry.runs) for entry in marked):
+            return f"Only results that can mislead always reached {goal}."
+        if not any(entry.reached for entry in table.entries):
             return f"No run reached {goal}, so methods are ranked by final {metric}."
         if math.isnan(times.mean):
             return f"No method reached {goal} in all of its runs."
@@ -115,7 +123,8 @@ class Ranking:
             return f"{text} epochs."
         text += f" {unit}"
         if best is baseline:
-            return f"{text}." if len(self.groups) == 1 else f"{text}; no other method is faster."
+            is_alone = len(self.groups) == 1 or marked
+            return f"{text}." if is_alone else f"{text}; no other method is faster."
         if math.isnan(base.mean):
             always = "always " if baseline.reached else ""
             return f"{text}; {baseline.label} does not {always}reach it."
@@ -207,7 +216,7 @@ def _rank_problem(
     entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
     # Add a note if the runs differ in settings that the table does not show.
     shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
-    if differences := _other_differences(runs, shown_settings):
+    if differences := unexpected_differences(runs, shown_settings):
         notes.append(f"These runs also differ in {', '.join(differences)}.")
     notes += edit_notes(runs)
     is_chosen = math.isnan(asked.value)
@@ -233,20 +242,6 @@ def _find_tuning(
     tuning_of = {run: entry for entry in tuned for run in entry.runs}
     tuning_of |= {each.run: saved[each.directory] for each in named if each.directory in saved}
     return tuned, tuning_of
-
-
-def _other_differences(runs: Sequence[Run], shown_settings: Sequence[str]) -> list[str]:
-    """Return the settings in which the runs differ, except for free, minor and shown ones."""
-    flats = comparable_settings(runs)
-    differences = dict.fromkeys(
-        name
-        for flat in flats
-        for name in differing_settings(flats[0], flat)
-        if not any(
-            is_within(name, field) for field in (*FREE_SETTINGS, *MINOR_SETTINGS, *shown_settings)
-        )
-    )
-    return list(differences)
 
 
 def _usable_target(

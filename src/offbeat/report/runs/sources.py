@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,12 +12,14 @@ from ...compare import Comparison
 from ...compare.entries import tuned_settings
 from ...compare.kept import entries_from_tables, saved_entries_of
 from ...experiments.naming import Group, group_runs
-from ...experiments.runs import Run, load_run, require_finished, run_directories
-from ...textio.csv_output import read_rows
+from ...experiments.runs import Run, load_run, require_finished
+from ...grid.cell_names import current_runs
+from ...sweep import Rows
+from ...sweep.runs import SweepRuns
 
-Source = Run | Path | str
-Sources = Comparison | Source | Mapping[str, Source | Iterable[Source]] | Iterable[Source]
-"""Runs, run directories or directories of runs. A mapping assigns display names."""
+Source = Run | Comparison | Rows | Path | str
+Sources = Source | Mapping[str, Source | Iterable[Source]] | Iterable[Source]
+"""Runs, comparisons, sweeps or their directories. A mapping assigns display names."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +35,7 @@ class NamedRun:
 def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     """Find runs in these directories, their direct subdirectories and their `cells` folders.
 
-    Runs are ordered as in comparison.csv or sweep.csv if present, and otherwise by name.
+    Runs are ordered as in their comparison or sweep, and otherwise by name.
 
     Raises:
         ValueError: if a directory contains no finished run.
@@ -43,21 +44,13 @@ def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     for folder in map(Path, directories):
         if not folder.is_dir():
             raise ValueError(f"directory not found: {folder}")
-        listed = entries_from_tables(folder) or _sweep_cell_names(folder)
-        order = {name: k for k, name in enumerate(listed)}
+        order = {name: k for k, name in enumerate(entries_from_tables(folder))}
         # Runs that the table does not list come last, in their original order.
-        inside = sorted(run_directories(folder), key=lambda p: order.get(p.name, len(order)))
+        inside = sorted(current_runs(folder), key=lambda p: order.get(p.name, len(order)))
         if not inside:
             require_finished(folder)
         paths += inside
     return list(dict.fromkeys(paths))
-
-
-def _sweep_cell_names(directory: Path) -> list[str]:
-    """Return the names of a sweep's cells, or none if its table is missing or was damaged."""
-    with suppress(OSError, ValueError):
-        return [row["cell"] for row in read_rows(directory / "sweep.csv", ["cell"])]
-    return []
 
 
 def named_runs(runs: Sources, *, by_problem: bool = True) -> list[NamedRun]:
@@ -122,11 +115,21 @@ def _number_duplicates(names: Sequence[str], scopes: Sequence[str]) -> list[str]
     ]
 
 
-def _load_with_paths(sources: Source | Iterable[Source]) -> list[tuple[Run, Path | None]]:
-    loaded: list[tuple[Run, Path | None]] = []
-    for source in [sources] if isinstance(sources, Run | Path | str) else sources:
-        if isinstance(source, Run):
-            loaded.append((source, None))
-        else:
-            loaded += [(load_run(path), path) for path in find_runs([source])]
-    return loaded
+def _load_with_paths(source: object) -> list[tuple[Run, Path | None]]:
+    """Return the runs of any result, each with the directory in which it is saved."""
+    if isinstance(source, Run):
+        return [(source, None)]
+    if isinstance(source, Path | str):
+        return [(load_run(path), path) for path in find_runs([source])]
+    if isinstance(source, Comparison):
+        return [(run, None) for entry in source.entries for run in entry.runs]
+    if isinstance(source, Rows):
+        source = source.runs
+    if isinstance(source, SweepRuns) and not source.is_temporary:
+        return list(zip(source, source.folders, strict=True))
+    if not isinstance(source, Iterable):
+        raise ValueError(
+            f"cannot read runs from an object of type {type(source).__name__}; pass a run, "
+            "comparison, sweep or directory, or a list or dict of them"
+        )
+    return [pair for each in source for pair in _load_with_paths(each)]

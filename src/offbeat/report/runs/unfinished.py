@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -11,11 +10,10 @@ from ...compare.directory import MANIFEST as COMPARISON
 from ...compare.kept import entries_from_tables
 from ...compare.methods import NO_RATE_PREFIX
 from ...experiments.runs import run_directories
+from ...grid.cell_names import current_cells, current_runs
 from ...grid.early_stopping import is_stopped
 from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER
-from ...sweep.cells import cell_name
-from ...sweep.directory import saved_values
 from ...textio.csv_output import read_rows
 
 
@@ -27,16 +25,14 @@ def unfinished_notes(runs: Iterable[Path]) -> list[str]:
         kind = "sweep" if folder.name == CELLS_FOLDER else "comparison"
         with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
             done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)
-            if done < total and given >= set(run_directories(folder)):
+            if done < total and given >= set(current_runs(folder)):
                 notes.append(f"The {kind} is unfinished: it has {done} of {total} runs")
     return notes
 
 
 def _count_cells(folder: Path) -> tuple[int, int]:
     """Return how many runs a sweep has saved in `folder`, and how many it needs."""
-    over = saved_values(folder.parent)
-    combinations = itertools.product(*over.values())
-    names = {cell_name(dict(zip(over, values, strict=True))) for values in combinations}
+    names = set(current_cells(folder.parent))
     with suppress(OSError, ValueError):
         rows = read_rows(folder.parent / "sweep.csv", ["cell", "error"])
         names -= {row["cell"] for row in rows if is_stopped(row["error"])}

@@ -20,7 +20,7 @@ from ...core.method import Method, NextRound
 from ...core.node import Node
 from ...core.suspensions import GradientRequest, Meet, PeerLost, Receive, Sleep
 from ...methods.elastic import supports_min_workers
-from ...util.errors import RoleError, RunError
+from ...util.errors import RoleError, RunError, user_code_location
 from .causes import CANCELLED, Cause, Kind
 from .executor import TaskExecutor
 from .mailbox import Mailbox
@@ -339,10 +339,9 @@ class Scheduler:
                 reason += _RECOVERY_HINT
             raise RoleError(f"{where} cannot continue: {reason}") from raised
         frame = self._frame_to_report(raised)
-        raise RoleError(
-            f"{where} raised {type(raised).__name__}: {raised} "
-            f"({frame.filename.rsplit('/', 1)[-1]}:{frame.lineno})"
-        ) from raised
+        in_method = f" ({frame.filename.rsplit('/', 1)[-1]}:{frame.lineno})"
+        place = user_code_location(raised) or in_method
+        raise RoleError(f"{where} raised {type(raised).__name__}: {raised}{place}") from raised
 
     def _frame_to_report(self, raised: BaseException) -> traceback.FrameSummary:
         """Return the innermost frame in the method's file, or else the innermost frame."""

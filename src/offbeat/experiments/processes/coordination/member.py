@@ -59,6 +59,7 @@ class Member:
     delay_counts: dict[int, DelayCounts] = field(default_factory=dict[int, DelayCounts])
     error: str | None = None
     """The error that it reported."""
+    traceback: str = ""
     disconnected_at: float | None = None
     exit_reason: str | None = None
     is_starting: bool = False
@@ -118,7 +119,7 @@ class Member:
                 # Keep a snapshot's status too, so that totals do not decrease if it now fails.
                 self.status = message.status
             case control.Failed():
-                self.error = message.text
+                self.error, self.traceback = message.text, message.traceback
             case control.Done():
                 self.snapshots = [node.snapshot() for node in message.nodes]
                 self.trace, self.status = message.trace.trace(), message.status

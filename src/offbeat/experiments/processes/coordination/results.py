@@ -60,6 +60,7 @@ def build_run(
         seconds=seconds,
         stop=stop,
         error=error,
+        traceback=next((member.traceback for member in members if error and member.traceback), ""),
         notes=[*setup.notes, *notes, *more_notes, *rising_loss_notes(evaluations.metrics)],
     )
     return run, survivors

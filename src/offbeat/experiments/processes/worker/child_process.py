@@ -37,7 +37,7 @@ from ....runtime.host.router import COORDINATOR
 from ....system.allocator import keep_freed_memory
 from ....system.forks import exit_immediately
 from ....transport.wire.handshake import DuplicatePeerError, PeerTimeoutError
-from ....util.errors import RunError, user_code_location
+from ....util.errors import RunError, user_code_location, user_traceback
 from ...experiment import Experiment
 from ...training.determinism import deterministic_kernels
 from ...training.divergence import require_finite
@@ -281,12 +281,11 @@ class Child:
 
     def _report_failure(self, error: BaseException) -> None:
         self.delays.end()
-        if isinstance(error, RunError):
-            self.send(control.Failed(text=str(error)))
-        else:
+        text = str(error)
+        if not isinstance(error, RunError):
             place = user_code_location(error)
             text = f"process {self.host.index}: {type(error).__name__}: {error}{place}"
-            self.send(control.Failed(text=text))
+        self.send(control.Failed(text=text, traceback=user_traceback(error)))
 
     # Commands from the coordinator, handled in the transport thread
 

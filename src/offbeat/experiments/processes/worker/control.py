@@ -122,9 +122,10 @@ class Snapshots:
 
 @dataclass(frozen=True, kw_only=True)
 class Failed:
-    """A member's fatal error, in one line."""
+    """A member's fatal error, in one line, and the frames of the user's code that raised it."""
 
     text: str
+    traceback: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,7 +23,7 @@ from ....runtime.engine.clock import SECOND
 from ....system.interrupts import Deferral, deferred_signals
 from ....util.errors import CaptureError
 from ....util.files import Content
-from ....util.notices import say
+from ....util.notices import Printed, say
 from ...input_record import InputRecord, check_inputs, record_inputs
 from ...runs import versions
 from ...serialization import to_config
@@ -264,7 +264,7 @@ class Checkpointing:
             self._note(f"{problem}; {inexact}")
 
     def _note(self, text: str) -> None:
-        self.notes.append(text)
+        self.notes.append(Printed(text))
         say(text)
 
 

@@ -1,0 +1,41 @@
+"""Describe the methods and learning rates of a comparison that failed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..grid.early_stopping import is_stopped
+from ..replicas.execute import is_exception
+from .entries import Entry, Trial, entry_names
+from .settings import settings_as_text
+
+
+def failure_notes(entries: Sequence[Entry]) -> list[str]:
+    """Return a note for each failed method, and for its failed or stopped tuning runs."""
+    named = list(zip(entry_names(entries), entries, strict=True))
+    notes = [f"{name}: {entry.error}" for name, entry in named if entry.error]
+    for name, entry in named:
+        if stopped := [trial for trial in entry.trials if is_stopped(trial.error)]:
+            notes.append(f"{name}: stopped early at {_describe_rates(stopped)}")
+        failed = [trial for trial in entry.trials if trial.error and not is_stopped(trial.error)]
+        if failed and entry.rate is not None:
+            errors = [trial.error for trial in failed if trial.error]
+            word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
+            notes.append(f"{name}: {word} at {_describe_rates(failed)}")
+            if raised := next(filter(is_exception, errors), None):
+                notes[-1] += f": {raised}"
+    return notes
+
+
+def _describe_rates(trials: Sequence[Trial]) -> str:
+    """List the learning rates of these trials for each combination of the other tuned settings."""
+    by_settings: dict[str, set[float]] = {}
+    for trial in trials:
+        others = " and ".join(
+            f"{k}={v}" for k, v in sorted(settings_as_text(trial.settings).items())
+        )
+        by_settings.setdefault(f" with {others}" if others else "", set()).add(trial.rate)
+    return "; ".join(
+        f"learning rate {', '.join(f'{rate:g}' for rate in sorted(rates))}{others}"
+        for others, rates in by_settings.items()
+    )

@@ -1,0 +1,48 @@
+"""Build the experiment that the arguments of a Python call describe."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch
+
+from ..cluster import Cluster
+from ..problems import Digits
+from ..util.arguments import require_keywords
+from .config import load_cluster
+from .experiment import DEFAULT_SAMPLES, Budget, Experiment
+from .overrides import replaced
+from .parsing.command_options import EXPERIMENT_FIELDS
+
+_DEFAULTS: dict[str, Any] = {
+    "method": None,  # There is none, so `Experiment` asks for one.
+    "problem": Digits(),
+    "cluster": Cluster(),
+    "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
+    "budget": Budget(samples=DEFAULT_SAMPLES),
+}
+
+
+def build_experiment(caller: str, base: Experiment | None = None, /, **given: Any) -> Experiment:
+    """Apply settings to `base`, or else to the defaults. A value of None changes nothing.
+
+    Args:
+        caller: the public function that was called, which errors name.
+
+    Raises:
+        TypeError: if a setting does not exist.
+        ValueError: if its value is invalid.
+    """
+    require_keywords(caller, (name.partition(".")[0] for name in given), EXPERIMENT_FIELDS)
+    settings = {name: value for name, value in given.items() if value is not None}
+    try:
+        if "cluster" in settings:
+            settings["cluster"] = load_cluster(settings["cluster"])
+        if base is None:
+            fields = {name: settings.pop(name) for name in EXPERIMENT_FIELDS if name in settings}
+            base = Experiment(**_DEFAULTS | fields)
+        return replaced(base, settings) if settings else base
+    except ValueError as error:
+        error.args = (f"{caller}: {error}",)
+        raise

@@ -1,0 +1,123 @@
+"""The ready-made charts and tables of sweeps, studies and analyses, in memory or saved."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from ..charts.model import EXHIBITS_FILE, Exhibits
+from ..grid.cell_names import MANIFEST as SWEEP
+from ..sweep import Rows
+from .runs.curves import FINAL_PREFIX
+from .sweep import sweep_exhibits
+
+if TYPE_CHECKING:
+    from ..analysis import Analysis
+    from ..hogwild import ModelCollisions
+    from .analysis import Results
+
+    Measured = Results | Analysis | Mapping[str, Analysis] | ModelCollisions
+
+_MARKERS = (EXHIBITS_FILE, ".study", SWEEP, "analysis.json", "hogwild.json")
+"""The file that identifies each kind of directory. A finished study has the first two."""
+
+
+def exhibits_of(
+    results: Any,
+    metrics: Sequence[str] | None,
+    kind: Literal["heatmap"] | None,
+    run_options: Mapping[str, object],
+) -> Exhibits | None:
+    """Return the charts and tables of a result, or None if it is to be read as runs.
+
+    Args:
+        metrics: the metrics to chart for a sweep. Otherwise, the names of the figures to keep.
+        kind: the kind of chart for a sweep.
+        run_options: the arguments that apply only to runs. With any of them, a sweep is read as
+            runs, and other results raise ValueError.
+    """
+    marker = marker_of(Path(results)) if isinstance(results, Path | str) else None
+    if isinstance(results, Rows) or marker == SWEEP:
+        if kind is None and any(value is not None for value in run_options.values()):
+            return None
+        reject_run_options(run_options)
+        metrics = metrics and [text.removeprefix(FINAL_PREFIX) for text in metrics]
+        if isinstance(results, Rows):
+            return results.exhibits(metrics, kind)
+        return sweep_exhibits(Path(results), metrics, kind)
+    if kind is not None:
+        raise ValueError("only a sweep can be drawn as a heat map; remove kind")
+    exhibits = None if marker else _measured_exhibits(results)
+    if not (marker or exhibits):
+        return None
+    reject_run_options(run_options)
+    return select_figures(exhibits or _saved_exhibits(Path(results), marker), metrics)
+
+
+def marker_of(directory: Path) -> str | None:
+    """Return the file that shows a directory to hold more than runs, if it has one."""
+    return next((name for name in _MARKERS if (directory / name).is_file()), None)
+
+
+def _saved_exhibits(directory: Path, marker: str | None) -> Exhibits:
+    if marker == ".study":
+        raise ValueError(
+            f"the study in {directory} has no figures; repeat its command to finish it"
+        )
+    # Imported here: they are slow to import, and most exports need neither.
+    if marker == "analysis.json":
+        from .analysis.figures import analysis_exhibits
+        from .analysis.results import Results
+
+        return analysis_exhibits(Results.load(directory))
+    if marker == "hogwild.json":
+        from ..hogwild import load
+        from .hogwild.figures import hogwild_exhibits
+
+        return hogwild_exhibits(load(directory))
+    return Exhibits.load(directory)
+
+
+def _measured_exhibits(results: Any) -> Exhibits | None:
+    """Return the exhibits of a `Measured` result. None exists unless its package is loaded."""
+    if (hogwild := sys.modules.get("offbeat.hogwild")) and isinstance(
+        results, hogwild.ModelCollisions
+    ):
+        from .hogwild.models import collision_exhibits
+
+        return collision_exhibits(results)
+    if "offbeat.analysis" not in sys.modules:
+        return None
+    from ..analysis import Analysis, Settings
+    from .analysis.figures import analysis_exhibits
+    from .analysis.results import Results
+
+    named = results if isinstance(results, Mapping) else {"model": results}
+    if named and all(isinstance(each, Analysis) for each in named.values()):
+        orders = {each.ball.p for each in named.values() if each.ball} or {2.0}
+        if len(orders) > 1:
+            raise ValueError("these analyses use balls of different norms p; plot them separately")
+        results = Results(Settings(p=min(orders)), {str(name): named[name] for name in named})
+    return analysis_exhibits(results) if isinstance(results, Results) else None
+
+
+def reject_run_options(run_options: Mapping[str, object]) -> None:
+    """Raise ValueError if one of these arguments, which apply only to runs, is not None."""
+    for name, value in run_options.items():
+        if value is not None:
+            raise ValueError(f"{name} applies only to runs and their curves; remove it")
+
+
+def select_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
+    """Keep only the named figures, or all of them. A name may omit its leading number."""
+    full_names = {name.lstrip("0123456789-"): name for name in exhibits.charts}
+    names = [
+        name if name in exhibits.charts else full_names.get(name, name) for name in names or ()
+    ]
+    if unknown := set(names) - exhibits.charts.keys():
+        name = next(iter(unknown))
+        raise ValueError(f"unknown figure {name!r}; choose from {', '.join(exhibits.charts)}")
+    return replace(exhibits, charts={n: exhibits.charts[n] for n in names or exhibits.charts})

@@ -1,0 +1,50 @@
+"""The runs of a sweep, which stay on disk until they are used."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import weakref
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ..experiments.experiment import Experiment
+from ..experiments.runs import Run, load_run, load_run_of
+
+
+class SweepRuns(Sequence[Run]):
+    """A sequence that loads a run at each access.
+
+    Without a `directory`, the runs are in a temporary one, which is deleted with this object.
+    """
+
+    def __init__(self, directory: Path | str | None) -> None:
+        self.is_temporary = directory is None
+        self.directory = Path(tempfile.mkdtemp("-sweep") if directory is None else directory)
+        if self.is_temporary:
+            weakref.finalize(self, shutil.rmtree, self.directory, ignore_errors=True)
+        self.folders: list[Path] = []
+        self._experiments: dict[Path, Experiment] = {}
+
+    def add(self, folder: Path, experiment: Experiment) -> None:
+        """Append the run in a cell's folder, if it has one."""
+        if (folder / "run.json").is_file():
+            self.folders.append(folder.absolute())
+            self._experiments[folder.absolute()] = experiment
+
+    def __len__(self) -> int:
+        return len(self.folders)
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return [self[k] for k in range(len(self))[index]]
+        folder = self.folders[index]
+        experiment = self._experiments.get(folder)
+        return load_run(folder) if experiment is None else load_run_of(experiment, folder)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_experiments": {}}  # A problem may be large, or hold a lambda.
+
+    def __repr__(self) -> str:
+        return f"<{len(self)} runs of a sweep, loaded on demand>"
