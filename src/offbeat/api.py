@@ -14,10 +14,9 @@ from .cluster import Cluster
 from .core.method import Method
 from .experiments.building import build_experiment
 from .experiments.experiment import Budget, Experiment, OptimizerClass
-from .experiments.input_record import find_change, record_inputs
 from .experiments.notes import print_failure_and_notes
 from .experiments.progress import with_progress
-from .experiments.runs import Run, load_run
+from .experiments.runs import Run
 from .experiments.simulator.default_rate import with_stable_learning_rate
 from .experiments.simulator.gradient_time import note_gradient_time
 from .experiments.simulator.run_directory import (
@@ -228,20 +227,22 @@ def run(
 def replay(directory: Path | str) -> Run:
     """Replay a real run in the simulator from the journals in its run directory.
 
-    This imports the code that the run names, after listing it on standard error.
+    This imports the code that the run names, after listing it on standard error. It prints a
+    warning unless the final parameters are bitwise identical to the saved ones.
 
     Raises:
         ValueError: If the directory does not contain a real run or cannot be read.
     """
     from .experiments.saved import import_experiment
-    from .experiments.training.replay import replay_run
+    from .experiments.training.replay import replay_difference, replay_run
 
     path = Path(directory)
     experiment = import_experiment(path / "experiment.yaml")
+    replayed = replay_run(experiment, path / "journals")
     with suppress(ValueError):  # A replay needs only the settings and the journals.
-        if change := find_change(load_run(path).inputs, record_inputs([experiment], "sample")):
-            say(f"the run in {path} is from before {change}, so its replay may differ")
-    return replay_run(experiment, path / "journals")
+        if difference := replay_difference(replayed, path):
+            say(f"replayed {path}: {difference}")
+    return replayed
 
 
 def simulate_experiment(
@@ -262,7 +263,9 @@ def simulate_experiment(
             experiment = experiment.with_data_version(saved.experiment.get("data_version"))
         elif path is not None:
             warn_of_replacement(path, experiment)
-        train = functools.partial(simulate_in, directory=path, checkpointing=checkpointing)
+        train = functools.partial(
+            simulate_in, directory=path, checkpointing=checkpointing, is_reusable=resume
+        )
         result = with_progress(functools.partial(train, experiment), experiment, progress)
         with _saving(result):
             if path is not None and result.stop == "interrupted":
@@ -285,11 +288,9 @@ def run_experiment(
     path = None if directory is None else Path(directory)
     if path is not None:
         warn_of_replacement(path, experiment)
-    inputs = record_inputs([experiment], "sample" if path else "code")
     result = with_progress(functools.partial(run_processes, experiment, path), experiment, progress)
     if result.error is not None and not result.metrics:  # It failed before the first evaluation.
         raise RunError(result.error)
-    result.inputs = inputs
     with _saving(result):
         if path is not None:
             result.save(path)

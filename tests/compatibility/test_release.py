@@ -88,6 +88,19 @@ def test_real_run_saved_by_a_release_replays_to_the_same_model(stored):
     assert_close(offbeat.replay(Path("real")).vector, model_of("real"))
 
 
+def test_a_replay_warns_if_its_parameters_differ_from_the_saved_ones(tmp_path, capsys):
+    folder = unpack(RELEASES[-1], tmp_path) / "real"
+    saved = offbeat.load_run(folder)
+    saved.vector = offbeat.replay(folder).vector  # Its last bits depend on the processor.
+    for change, warning in [(0, ""), (0.5, "1 of 2,410 parameters differ, by up to 0.5")]:
+        saved.vector[0] += change
+        saved.save(folder)
+        capsys.readouterr()
+        offbeat.replay(folder)
+        printed = capsys.readouterr().err
+        assert warning in printed if warning else not printed
+
+
 @pytest.mark.slow
 def test_checkpoint_saved_by_a_release_resumes_like_an_uninterrupted_run(stored):
     command("simulate --config checkpointed/experiment.yaml --budget.samples 6400 --out whole")

@@ -14,7 +14,7 @@ import torch
 
 import offbeat
 from offbeat.api import simulate_experiment
-from offbeat.experiments.input_record import check_inputs, record_inputs, select_inputs
+from offbeat.experiments.input_record import check_inputs, record_code, record_inputs
 from offbeat.experiments.inputs import inputs_of
 from offbeat.methods import AsyncSGD
 from offbeat.report.runs.ranking import rankings
@@ -54,6 +54,7 @@ def project(tmp_path, monkeypatch):
     Path("dropout").write_text("0.1")
     yield
     sys.modules.pop("edited", None)
+    sys.modules.pop("edited_method", None)
 
 
 def experiment_of(problem):
@@ -87,6 +88,14 @@ def test_comments_docstrings_formatting_and_copies_are_no_edit(load, name):
     tidy = MODEL.replace("try: ", '"""Text."""\n        try:  # Text.\n\n            ')
     assert check_inputs(saved, [load(tidy)]) == (saved, None)
     assert check_inputs(saved, [load(MODEL.replace("tanh", "sin"))])[1] == f"{name} was changed"
+
+
+def test_a_comment_above_a_dataclass_is_no_edit():
+    config = "from dataclasses import dataclass\n@dataclass\nclass Config:\n    width: int = 3\n"
+    source = config + MODEL.replace("args.width", "Config().width")
+    before, after = notebook(source), notebook(f"# A comment.\n{source}")
+    assert check_inputs(record_inputs([before]), [after])[1] is None
+    assert record_code(before) == record_code(after)
 
 
 def test_a_setting_read_from_a_file_is_an_edit_but_rounding_and_a_failed_read_are_not():
@@ -123,7 +132,7 @@ def test_a_record_grows_by_new_values_of_the_same_code():
     saved = record_inputs([notebook()])
     grown, change = check_inputs(saved, [larger(notebook())])
     assert (len(grown["parts"]), change) == (2, None)
-    assert select_inputs(grown, notebook()) == saved
+    assert grown["parts"][:1] == saved["parts"]
     assert check_inputs(saved, [larger(notebook(MODEL.replace("tanh", "sin")))])[1]
 
 
@@ -133,31 +142,99 @@ def test_each_version_of_the_record_is_checked_by_its_own_rules():
     assert check_inputs(old, [notebook()]) == (record_inputs([notebook()]), None)
     assert check_inputs(old, [notebook(MODEL.replace("tanh", "sin"))])[1] == "Net was changed"
     with pytest.raises(ValueError, match="upgrade offbeat"):
-        check_inputs({"version": 3, "parts": []}, [notebook()])
+        check_inputs({"version": 4, "parts": []}, [notebook()])
+
+
+def packages(source=MODEL):
+    """Import the model from one package and a method from another."""
+    (folder := Path(f"copy{len(sys.path)}").resolve()).mkdir()
+    method = "from offbeat.methods import AsyncSGD\nclass Mine(AsyncSGD): pass"
+    for name, text in {"edited": source, "edited_method": method}.items():
+        (folder / name).mkdir()
+        (folder / name / "__init__.py").write_text(text)
+        sys.modules.pop(name, None)
+    sys.path.insert(0, str(folder))
+    experiment = experiment_of(importlib.import_module("edited").problem)
+    return experiment, replace(experiment, method=importlib.import_module("edited_method").Mine())
+
+
+def test_files_are_told_apart_by_module_and_a_record_of_version_2_by_base_name():
+    saved = record_inputs(packages()[:1])
+    assert check_inputs(saved, packages())[1] is None
+    edited = packages(MODEL + "unused = 1")[:1]
+    assert check_inputs(saved, edited)[1] == "edited/__init__.py was changed"
+    [part] = saved["parts"]
+    part["state"]["__init__.py"] = part["state"].pop("edited/__init__.py")
+    old = {"version": 2, "parts": [part | {"files": {}, "code": {}}]}
+    assert check_inputs(old, packages())[1] is None
+    assert check_inputs(old, packages(MODEL + "unused = 1"))[1] == "__init__.py was changed"
+
+
+def simulated_seeds(sources, seeds=range(3)):
+    pairs = zip(seeds, sources, strict=True)
+    return [simulate_experiment(replace(notebook(text), seed=seed)) for seed, text in pairs]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "is_saved"),
+    ("old", "new", "seed", "note"),
     [
-        ("tanh", "sin", False),
-        ("scale=1", "scale=2", False),
-        ("\ndata", ";rows[30] = 0\ndata", True),
+        ("tanh", "sin", 2, "Net.forward was changed"),
+        ("square", "abs", 2, "a lambda of the problem was changed"),
+        ("width=3", "width=3, unbiased=True", 2, "parameter shapes differ"),
+        ("scale=1", "scale=2", 0, "one seed gave different results"),
     ],
 )
-def test_runs_from_before_and_after_an_edit_are_not_averaged_as_seeds(old, new, is_saved):
-    runs = []
-    for seed, source in enumerate([MODEL, MODEL, MODEL.replace(old, new)]):
-        experiment = replace(notebook(source.replace("seed=0", f"seed={seed}")), seed=seed)
-        run = simulate_experiment(experiment, directory=str(seed) if is_saved else None)
-        runs.append(offbeat.load_run(str(seed)) if is_saved else run)
+def test_other_code_shapes_or_results_are_separate_versions(old, new, seed, note):
+    model = MODEL.replace("args.width, 3", "args.width, 3, 'unbiased' not in args")
+    model = model.replace("nn.MSELoss()", "lambda a, b: (a - b).square().mean()")
+    runs = simulated_seeds([model, model, model.replace(old, new)], [0, 1, seed])
+    for k, run in enumerate(runs):
+        run.save(str(k))
+        runs[k] = offbeat.load_run(str(k))
     [ranking] = rankings(runs)
     assert ranking.groups == {"AsyncSGD, version 1": runs[:2], "AsyncSGD, version 2": runs[2:]}
     comparison = offbeat.compare_runs(runs)
     assert {entry.label: entry.runs for entry in comparison.entries} == ranking.groups
-    assert "changed" in comparison.notes[-1]
-    assert "changed" in ranking.notes[-1]
-    runs[2].inputs = None  # As in a run of an earlier release.
+    assert note in comparison.notes[-1]
+    assert comparison.notes[-1] == ranking.notes[-1]
+
+
+def test_seeds_are_averaged_whatever_their_numbers_data_and_callbacks(monkeypatch):
+    for strict in ("input_record.inputs_of", "digest.user_sources", "input_record.fingerprint"):
+        monkeypatch.setattr(f"offbeat.experiments.{strict}", None)
+    source = MODEL.replace("model_factory=Net", "model_factory=lambda k=TRIAL: build()")
+    source = source.replace(
+        "rows = ", "def build():\n  torch.manual_seed(TRIAL)\n  return Net()\nrows = TRIAL + "
+    )
+    experiments = [
+        replace(notebook(f"TRIAL = {k}\n{source}"), seed=k, track=[lambda state: {"one": 1}])
+        for k in range(3)
+    ]
+    runs = [simulate_experiment(each, directory=f"runs/{each.seed}") for each in experiments]
+    offbeat.run_sweep(experiments[0], {"seed": [0]})
+    offbeat.compare_methods([AsyncSGD()], experiments[0], tune="none")
+    for results in (runs, "runs"):
+        assert [list(ranking.groups) for ranking in rankings(results)] == [["AsyncSGD"]]
+        assert not offbeat.compare_runs(results).notes
+
+
+def test_the_checksums_of_version_2_do_not_split_runs():
+    runs = simulated_seeds([MODEL, MODEL, MODEL.replace("tanh", "sin")])
+    for k, run in enumerate(runs):
+        run.inputs = {"version": 2, "parts": [{"name": "problem", "code": {"Net": k}}]}
     assert len(offbeat.compare_runs(runs).entries) == 1
+
+
+def test_resume_checks_a_finished_run_fully_or_warns(capsys):
+    relabeled = notebook(MODEL.replace("\ndata", ";rows[30] = 0\ndata"))
+    for _ in range(2):
+        simulate_experiment(notebook(), directory="strict", resume=True)
+    assert not capsys.readouterr().err
+    with pytest.raises(ValueError, match="from before the code or data of its problem changed"):
+        simulate_experiment(relabeled, directory="strict", resume=True)
+    simulate_experiment(notebook(), directory="plain")
+    simulate_experiment(relabeled, directory="plain", resume=True)
+    assert "has no checksums of" in capsys.readouterr().err
 
 
 def test_runs_from_copies_of_a_project_are_seeds_of_one_experiment():
@@ -165,15 +242,6 @@ def test_runs_from_copies_of_a_project_are_seeds_of_one_experiment():
         simulate_experiment(replace(module(), seed=seed), directory=f"runs/{seed}")
     assert len(offbeat.compare_runs("runs").entries) == 1
     assert [list(ranking.groups) for ranking in rankings("runs")] == [["AsyncSGD"]]
-
-
-def test_a_replay_names_the_edit(monkeypatch, capsys):
-    simulate_experiment(module(), directory="run")
-    edited = module(MODEL.replace("tanh", "sin"))
-    monkeypatch.setattr("offbeat.experiments.saved.import_experiment", lambda _: edited)
-    with pytest.raises(ValueError, match="journal"):
-        offbeat.replay("run")
-    assert "from before edited.py was changed" in capsys.readouterr().err
 
 
 def test_annotations_of_notebook_classes_can_be_sent_to_workers():

@@ -13,7 +13,6 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ..experiments.config import DEFAULTS, build, experiment_parser, resolve
 from ..experiments.experiment import Experiment
-from ..experiments.input_record import InputRecord
 from ..experiments.parsing.command_options import Arguments
 from ..experiments.parsing.config_file import read_settings
 from ..experiments.progress import with_progress
@@ -150,12 +149,11 @@ def train_and_save(
     log: str | None,
     *,
     notes: Sequence[str] = (),
-    inputs: InputRecord | None = None,
     on_success: Callable[[], None] = lambda: None,
 ) -> Run:
     """Train with a progress bar, and save the run unless it failed to start.
 
-    `notes` and `inputs` are added to the run. `on_success` is called after a run without errors
+    `notes` are added to the run. `on_success` is called after a run without errors
     is saved, before any interrupt is handled.
     """
 
@@ -170,7 +168,6 @@ def train_and_save(
         return result
     set_sigterm_callback(lambda: None)  # Training is over, so SIGTERM has nothing to stop.
     result.notes += notes
-    result.inputs = result.inputs or inputs
     with ignore_interrupts():
         result.save(directory)
         if result.error is None:

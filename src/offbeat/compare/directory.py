@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
-from ..experiments.input_record import record_inputs
 from ..experiments.runs import run_directories
 from ..experiments.serialization import to_config
 from ..grid.early_stopping import SCREENING_FOLDER, is_stopped
 from ..grid.manifest import (
     EVALUATION_KEY,
+    UNSAVED,
     Settings,
     changed_settings,
     lock_manifest,
@@ -77,11 +77,11 @@ def open_comparison_directory(
         ValueError: if the directory contains something else or is in use.
     """
     directory = plan.directory
+    if directory is None:
+        yield UNSAVED
+        return
     finals = (plan.final(name, rates[0], 0) for name in plan.entries)
     experiments = [task.experiment for task in finals if task.experiment]
-    if directory is None:
-        yield {EVALUATION_KEY: 2, "inputs": record_inputs(experiments, "sample")}
-        return
     _require_distinct_folders(plan)
     manifest_path = directory / MANIFEST
     if _has_only_failures(directory):

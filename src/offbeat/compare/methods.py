@@ -172,7 +172,7 @@ def compare_methods(
         with (
             open_comparison_directory(plan, tune, rate_grid, trials, over) as manifest,
             count_runs(progress, "compare", total) as advance,
-            Executor(execution, plan.directory, advance, manifest["inputs"]) as executor,
+            Executor(execution, plan.directory, advance) as executor,
         ):
             runner.plan = replace(plan, manifest=manifest)
             runner.select_rates(executor, tune)

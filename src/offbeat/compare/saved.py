@@ -48,7 +48,7 @@ def compare_runs(
     """Compare finished runs. Runs that differ only in their seed form one entry.
 
     When a whole saved comparison is given, methods that failed keep their entries. Runs from
-    before and after an edit of their code or data get separate entries.
+    before and after an edit of their code get separate entries.
 
     Args:
         directories: runs, run directories, directories of runs, or sweep directories.
@@ -65,7 +65,6 @@ def compare_runs(
         directories = [directories]
     loaded = _load(_find_runs(directories))
     folders = [saved.where for saved in loaded if isinstance(saved.where, Path)]
-    edits = edit_notes([saved.run for saved in loaded])
     if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
     if target is None:
@@ -83,6 +82,7 @@ def compare_runs(
     saved_varying = [name for entry in stored.values() for name in entry.varying]
     _require_alike(loaded, [*varying, *saved_varying])
     groups, versions = _group_by_experiment(loaded)
+    edits = edit_notes([saved.run for saved in loaded], any(versions))
     if not edits and not any(is_within("seed", field) for field in varying):
         _require_same_seeds(groups)
     varied_names = [

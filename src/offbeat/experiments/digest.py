@@ -31,9 +31,8 @@ from ..util.file_cache import checksum
 from ..util.user_code import is_user_file, source_checksum, user_sources
 
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
-_MAIN_NAMES = ("__main__", "__mp_main__")
+MAIN_NAMES = ("__main__", "__mp_main__")
 """The module names of a script or notebook, and of a script in a spawned process."""
-_CLASS_METADATA = ("_abc_impl", "_is_protocol")
 
 
 def crc(*parts: object) -> int:
@@ -53,6 +52,8 @@ class Digester:
         is_plain: whether only values that a config file describes completely were reached. If so,
             comparing the configs is enough, and the checksum need not be stored.
     """
+
+    _class_metadata: tuple[str, ...] = ("_abc_impl", "_is_protocol")
 
     def __init__(self) -> None:
         self.named = defaultdict[str, set[int]](set)
@@ -76,7 +77,7 @@ class Digester:
             self._seen[key] = value, 0  # A placeholder that breaks reference cycles.
             result = crc(*self._components(value, files))
             self._seen[key] = value, result
-            is_in_main = isinstance(value, type | FunctionType) and value.__module__ in _MAIN_NAMES
+            is_in_main = isinstance(value, type | FunctionType) and value.__module__ in MAIN_NAMES
             if is_in_main and value.__qualname__.isidentifier():
                 self.named[value.__qualname__].add(result)
         _, result = self._seen[key]
@@ -162,7 +163,7 @@ class Digester:
         yield self.digest(value.__bases__)
         for name, member in vars(value).items():
             is_special = name.startswith("__") and not isinstance(member, FunctionType)
-            if not (is_special or name in _CLASS_METADATA or _is_cache(name, member)):
+            if not (is_special or name in self._class_metadata or _is_cache(name, member)):
                 yield name, self.digest(member, files=False)
 
     def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
@@ -193,7 +194,7 @@ class Digester:
         value = namespace[name]
         if name.startswith("__") or _is_cache(name, value):
             return 0
-        if namespace.get("__name__") not in _MAIN_NAMES:
+        if namespace.get("__name__") not in MAIN_NAMES:
             # Skip absolute paths: those derived from `__file__` differ after a project is moved.
             is_absolute = isinstance(value, str | PurePath) and os.path.isabs(value)
             return 0 if is_absolute else self.digest(value, files=False)
@@ -206,22 +207,22 @@ class Digester:
         module = value.__module__
         if isinstance(value, FunctionType):  # `functools.wraps` replaces `__module__`.
             module = value.__globals__.get("__name__", "")
-        return module in _MAIN_NAMES or module not in sys.modules or self._add_sources(module)
+        return module in MAIN_NAMES or module not in sys.modules or self._add_sources(module)
 
     def _add_sources(self, module: str) -> bool:
         """Add the user's files behind a module to `named`. Return whether it is the user's own."""
         if module not in self._user_modules:
-            sources = {} if module in _MAIN_NAMES else user_sources(module)
+            sources = {} if module in MAIN_NAMES else user_sources(module)
             file = getattr(sys.modules.get(module), "__file__", None)
-            if module not in _MAIN_NAMES and file and is_user_file(file):
+            if module not in MAIN_NAMES and file and is_user_file(file):
                 sources[module] = file
-            for source in sources.values():
-                self.named[os.path.basename(source)].add(self._source_checksum(source))
+            for name, source in sources.items():
+                self._add_source(name, source)
             self._user_modules[module] = module in sources
         return self._user_modules[module]
 
-    def _source_checksum(self, file: str) -> int:
-        return checksum(file)
+    def _add_source(self, module: str, file: str) -> None:
+        self.named[os.path.basename(file)].add(checksum(file))
 
 
 class PortableDigester(Digester):
@@ -229,6 +230,9 @@ class PortableDigester(Digester):
 
     `Digester` cannot, because its checksums must stay equal to those that earlier releases stored.
     """
+
+    # In Python 3.14, this function holds the class's namespace, and with it its line number.
+    _class_metadata = (*Digester._class_metadata, "__annotate_func__")
 
     def __init__(self) -> None:
         super().__init__()
@@ -244,47 +248,21 @@ class PortableDigester(Digester):
                     return crc(PurePath(value).relative_to(folder).as_posix())
         return super().digest(value, files=files)
 
-    def _source_checksum(self, file: str) -> int:
+    def _add_source(self, module: str, file: str) -> None:
+        """Name the file by its path within its top-level package, such as "models/net.py"."""
         self._folders.add(os.path.dirname(file))
-        return source_checksum(file)
+        depth = 1 + module.count(".") + file.endswith("__init__.py")
+        self.named["/".join(PurePath(file).parts[-depth:])].add(source_checksum(file))
 
     def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
-        for operation, argument in _operations(code):
+        for operation, argument in operations_of(code):
             if isinstance(argument, CodeType):
                 yield from self._code_components(argument, namespace)
             else:
                 yield operation, self.digest(argument, files=False)
 
 
-class CodeDigester(PortableDigester):
-    """Reads no data: it hashes definitions, and the numbers that they use other than seeds."""
-
-    def digest(self, value: Any, *, files: bool = True) -> int:
-        return super().digest(value, files=False)
-
-    def _state_components(self, value: Any, files: bool) -> Iterable[object]:
-        return ()
-
-    def _components(self, value: Any, files: bool) -> Iterable[object]:
-        # Code may fill a mutable container as it runs, so follow only the definitions in it.
-        if type(value) in (list, dict, set):
-            items = value.values() if type(value) is dict else value
-            return sorted(map(self.digest, filter(callable, items)))
-        return super()._components(value, files)
-
-    def _definition_components(self, value: type | FunctionType) -> Iterator[object]:
-        yield from super()._definition_components(value)
-        if isinstance(value, FunctionType) and self._is_user_code(value):
-            yield self.digest((value.__defaults__, *(value.__kwdefaults__ or {}).values()))
-
-    def _digest_global(self, name: str, namespace: Mapping[str, Any]) -> int:
-        value = namespace[name]
-        is_setting = isinstance(value, int | float) and "seed" not in name.lower()
-        is_code = callable(value) or isinstance(value, ModuleType)
-        return super()._digest_global(name, namespace) if is_setting or is_code else 0
-
-
-def _operations(code: CodeType) -> list[tuple[str, Any]]:
+def operations_of(code: CodeType) -> list[tuple[str, Any]]:
     """Return instructions and their arguments, without what depends on the layout of the source."""
     kept: list[tuple[dis.Instruction, str, Any]] = []
     for instruction in dis.get_instructions(code):

@@ -1,4 +1,4 @@
-"""Use the recorded inputs of runs to tell edited code and data from mere copies."""
+"""Tell the seeds of one experiment from runs before and after an edit."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import itertools
 from collections.abc import Sequence
 from typing import Any
 
-from ..util.userfile import is_reference
+import numpy as np
+
 from .config_diff import settings, without_addresses, without_folders
-from .input_record import InputRecord, find_change
+from .input_record import InputRecord, code_change
 from .outcome import History
 
 
 def split_at_edits(runs: Sequence[History], members: Sequence[int]) -> list[list[int]]:
-    """Split indices into `runs` by the version of the code and data, in order of appearance."""
+    """Split the indices of runs with equal settings into versions, in order of appearance."""
     versions: list[list[int]] = []
     for k in members:
         for version in versions:
-            records = _distinct_records([runs[other] for other in version])
-            if not any(find_change(record, _record_of(runs[k])) for record in records):
+            if not any(_are_versions(runs[other], runs[k]) for other in version):
                 version.append(k)
                 break
         else:
@@ -26,40 +26,53 @@ def split_at_edits(runs: Sequence[History], members: Sequence[int]) -> list[list
     return versions
 
 
-def edit_notes(runs: Sequence[History]) -> list[str]:
-    """Return a note that names an edit between any two of the runs, if there was one."""
-    for before, after in itertools.combinations(_distinct_records(runs), 2):
-        if change := find_change(before, after):
+def edit_notes(runs: Sequence[History], has_versions: bool) -> list[str]:
+    """Return a note that names an edit between any two of the runs, or explains their versions."""
+    by_code = {repr((_record_of(run) or {}).get("code")): _record_of(run) for run in runs}
+    for before, after in itertools.combinations(by_code.values(), 2):
+        if change := code_change(before, after):
             return [f"Between these runs, {change}."]
-    return []
+    reason = "their code or parameter shapes differ, or one seed gave different results"
+    return [f"Runs with equal settings are separate versions, since {reason}."] * has_versions
 
 
 def comparable_settings(runs: Sequence[History]) -> list[dict[str, Any]]:
     """Return each run's mode and settings, with one spelling for all copies of the same code.
 
-    A file's directory differs in a copy of the project, and a lambda's address in a new process.
+    A file's directory differs in a copy of the project, and each lambda has its own address.
     """
-    flats = [{"mode": run.mode} | settings(run.description.config) for run in runs]
-    first: dict[str, str] = {}
-    aliases: dict[str, str] = {}
-    for run, flat in zip(runs, flats, strict=True):
-        parts = (_record_of(run) or {}).get("parts", [])
+    first: dict[str, Any] = {}
+    flats: list[dict[str, Any]] = []
+    for run in runs:
+        flat = {"mode": run.mode} | settings(run.description.config)
         for name, value in flat.items():
-            owners = [part for part in parts if part["name"] == name.partition(".")[0]]
-            if not isinstance(value, str) or len(owners) != 1:
-                continue
-            if checksums := owners[0]["files" if is_reference(value) else "state"]:
-                key = without_addresses([name, without_folders(value), checksums])
-                aliases.setdefault(value, first.setdefault(key, value))
-    return [
-        {name: aliases.get(v, v) if isinstance(v, str) else v for name, v in flat.items()}
-        for flat in flats
+            if "at 0x" in repr(value):
+                flat[name] = first.setdefault(without_addresses([name, value]), value)
+            elif (bare := without_folders(value)) != value:
+                flat[name] = first.setdefault(repr([name, bare, _shapes_of(run)]), value)
+        flats.append(flat)
+    return flats
+
+
+def _are_versions(one: History, other: History) -> bool:
+    """Return whether two runs with equal settings cannot be seeds of one experiment."""
+    codes = [(_record_of(run) or {}).get("code", {}) for run in (one, other)]
+    if any(codes[0][python] != codes[1][python] for python in codes[0].keys() & codes[1].keys()):
+        return True
+    if _shapes_of(one) != _shapes_of(other):
+        return True
+    if one.mode != "simulated" or one.description.seed != other.description.seed:
+        return False
+    ends = [
+        [(r.loss, r.parameter_norm, r.samples) for r in run.metrics[-1:]] for run in (one, other)
     ]
+    return all(ends) and not np.allclose(ends[0], ends[1], rtol=1e-6, atol=0, equal_nan=True)
 
 
 def _record_of(run: History) -> InputRecord | None:
     return getattr(run, "inputs", None)  # Only a `Run` has one.
 
 
-def _distinct_records(runs: Sequence[History]) -> list[InputRecord]:
-    return list({repr(record): record for record in map(_record_of, runs) if record}.values())
+def _shapes_of(run: History) -> list[tuple[int, ...]]:
+    layout = getattr(run, "layout", None)
+    return [] if layout is None else list(map(tuple, layout.shapes))

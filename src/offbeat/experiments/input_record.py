@@ -1,7 +1,9 @@
 """The record of inputs that runs, checkpoints, sweeps and comparisons store.
 
-It is `{"version": 2, "parts": [...]}`, with an entry for each part of an experiment that its
-settings do not describe fully. Releases up to 0.6 stored the result of `inputs_of` instead.
+Its "parts" have an entry for each part of an experiment that its settings do not describe fully.
+They decide whether saved work is reused, and are computed only where it may be. A run's record also
+has "code", which decides whether runs are averaged. Releases up to 0.6 stored the result of
+`inputs_of` instead. In version 2, files had their base names, and a part's "state" could be empty.
 """
 
 from __future__ import annotations
@@ -10,16 +12,16 @@ import json
 import os
 import platform
 import sys
-from collections.abc import Iterable, Mapping
-from contextlib import nullcontext, suppress
-from typing import Any, Literal, TypedDict
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypedDict
 
 import torch
 
-from ..util.file_cache import checksum
 from ..util.formats import FormatError, newer_format_message
 from .config_diff import without_addresses, without_folders
-from .digest import CodeDigester, PortableDigester, crc, is_file
+from .definitions import definitions_of
+from .digest import PortableDigester, crc
 from .experiment import Experiment
 from .fingerprint import are_close, fingerprint
 from .inputs import (
@@ -27,17 +29,14 @@ from .inputs import (
     changed_inputs,
     combine_checksums,
     distinct_parts,
-    factories_of,
     inputs_of,
     is_own_problem,
     paths_of,
 )
 from .serialization import to_config
 
-VERSION = 2
+VERSION = 3
 InputRecord = dict[str, Any]
-Depth = Literal["code", "sample", "all"]
-"""How much is read: only code, also data files and a `fingerprint`, or all data and variables."""
 
 
 class _Part(TypedDict):
@@ -46,29 +45,28 @@ class _Part(TypedDict):
     settings: int
     """A checksum that distinguishes the values of that field in a sweep."""
     platform: str
-    """What the bytecode and the random numbers behind `code` and `fingerprint` depend on."""
-    files: Inputs
-    code: Inputs
+    """What the random numbers behind `fingerprint` depend on."""
     fingerprint: list[float]
     state: Inputs
-    """Checksums of everything that the part refers to, which decide whether work is reused."""
+    """Checksums of everything that the part refers to."""
 
 
-def record_inputs(experiments: Iterable[Experiment], depth: Depth = "all") -> InputRecord:
-    """Return the record of the experiments' inputs."""
-    described: list[tuple[Any, _Part | None]] = []
-    for name, part in distinct_parts(experiments):
-        # An object that cannot be inspected must not stop a run that reuses no work.
-        with nullcontext() if depth == "all" else suppress(Exception):
-            described.append((part, _describe(name, part, depth)))
-    entries: list[_Part] = []
-    for part, entry in described:  # Run the models last, since that may change their variables.
-        if entry is not None:
-            if depth != "code" and is_own_problem(part):
-                entry["fingerprint"] = fingerprint(part)
-            if entry not in entries:
-                entries.append(entry)
-    return {"version": VERSION, "parts": entries}
+def record_code(experiment: Experiment) -> InputRecord:
+    """Return the record that every run has. Its code is keyed by the version of the bytecode."""
+    code = {sys.implementation.cache_tag: definitions_of(experiment)}
+    return {"version": VERSION, "parts": [], "code": code}
+
+
+def code_change(before: InputRecord | None, after: InputRecord | None) -> str | None:
+    """Name the definitions that two runs have with different bytecode, as `changed_inputs` does."""
+    old, new = ((record or {}).get("code", {}) for record in (before, after))
+    changes = (_common_change(old[python], new[python]) for python in old.keys() & new.keys())
+    return next(changes, None)
+
+
+def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:
+    """Return the record of all inputs of the experiments. This reads their data and runs them."""
+    return {"version": VERSION, "parts": [entry for entry, _ in _describe_parts(experiments)]}
 
 
 def check_inputs(
@@ -79,21 +77,19 @@ def check_inputs(
     if not is_record(saved):
         change = changed_inputs(saved, inputs_of(experiments))
         return record_inputs(experiments), change
-    current = record_inputs(experiments)
+    described = _describe_parts(experiments)
+    changes = (_find_change(saved["parts"], entry, part) for entry, part in described)
     # Replace the entry of a problem that could not be run then, but can be now.
-    measured = {_key(entry) for entry in current["parts"] if entry["fingerprint"]}
+    measured = {_key(entry) for entry, _ in described if entry["fingerprint"]}
     kept = [old for old in saved["parts"] if old["fingerprint"] or _key(old) not in measured]
     known = set(map(_key, kept))
-    added = [entry for entry in current["parts"] if _key(entry) not in known]
-    change = find_change(saved, current, with_state=True)
-    return {"version": VERSION, "parts": [*kept, *added]}, change
+    added = [entry for entry, _ in described if _key(entry) not in known]
+    return {"version": VERSION, "parts": [*kept, *added]}, next(filter(None, changes), None)
 
 
-def select_inputs(record: Mapping[str, Any], experiment: Experiment) -> InputRecord:
-    """Return the record of one of the experiments in `record`, without reading its inputs again."""
-    names = {entry["name"] for entry in record["parts"]}
-    keys = {(name, _settings_checksum(getattr(experiment, name))) for name in names}
-    return {**record, "parts": [entry for entry in record["parts"] if _key(entry) in keys]}
+def has_checksums(record: InputRecord | None) -> bool:
+    """Return whether a run's record has what `check_inputs` compares."""
+    return any(part["state"] for part in (record or {}).get("parts", ()))
 
 
 def is_record(saved: Mapping[str, Any]) -> bool:
@@ -104,42 +100,26 @@ def is_record(saved: Mapping[str, Any]) -> bool:
     """
     if not isinstance(parts := dict(saved).get("parts"), list):
         return False
-    if (version := saved.get("version", 0)) != VERSION:
+    if (version := saved.get("version", 0)) not in (2, VERSION):
         raise FormatError(newer_format_message("the record of inputs", version, VERSION))
     if not all(isinstance(part, dict) and part.keys() >= _Part.__required_keys__ for part in parts):
         raise FormatError("the record of inputs is incomplete")
     return True
 
 
-def find_change(
-    before: Mapping[str, Any] | None, after: Mapping[str, Any] | None, *, with_state: bool = False
-) -> str | None:
-    """Name what differs between two records, as `changed_inputs` does. None matches any record.
-
-    `with_state` also compares all variables. These may differ between the seeds of one model, as
-    the parsed arguments of a script do.
-    """
-    if not (before and after):
-        return None
-    for new in after["parts"]:
-        olds = [old for old in before["parts"] if _key(old) == _key(new)]
-        changes = [_part_change(old, new, with_state) for old in olds]
-        if changes and all(changes):  # Several lambdas have the same settings; one must match.
-            return changes[0]
-        if not olds:  # A part with other settings may still share code with the earlier ones.
-            shared = (_shared_code_change(old, new) for old in before["parts"])
-            if change := next(filter(None, shared), None):
-                return change
-    return None
+def _find_change(saved: Sequence[_Part], new: _Part, part: Any) -> str | None:
+    """Name what differs between a part and its saved entry, or else the code that it shares."""
+    if olds := [old for old in saved if _key(old) == _key(new)]:
+        changes = [_part_change(old, new) for old in olds]
+        return changes[0] if all(changes) else None  # Lambdas have equal settings; one must match.
+    own = {new["name"], *(os.path.basename(os.path.normpath(path)) for path in paths_of(part))}
+    shared = {name: value for name, value in new["state"].items() if name not in own}
+    return next(filter(None, (_common_change(old["state"], shared) for old in saved)), None)
 
 
-def _part_change(old: _Part, new: _Part, with_state: bool) -> str | None:
-    change = _common_change(old["files"], new["files"])
-    if with_state:
-        change = change or _common_change(old["state"], new["state"])
-    if change or old["platform"] != new["platform"]:
-        return change
-    if change := _common_change(old["code"], new["code"]):
+def _part_change(old: _Part, new: _Part) -> str | None:
+    state = _by_base_name(new["state"]) if "files" in old else new["state"]  # As in version 2.
+    if (change := _common_change(old["state"], state)) or old["platform"] != new["platform"]:
         return change
     fingerprints = old["fingerprint"], new["fingerprint"]
     if all(fingerprints) and not are_close(*fingerprints):
@@ -147,39 +127,36 @@ def _part_change(old: _Part, new: _Part, with_state: bool) -> str | None:
     return None
 
 
-def _shared_code_change(old: _Part, new: _Part) -> str | None:
-    code = {name: value for name, value in old["files"].items() if name.endswith(".py")}
-    if old["platform"] == new["platform"]:
-        code |= {name: value for name, value in old["code"].items() if name != old["name"]}
-    return _common_change(code, new["files"] | new["code"])
+def _by_base_name(state: Inputs) -> Inputs:
+    by_name = defaultdict[str, set[int]](set)
+    for name, value in state.items():
+        by_name[name.rpartition("/")[2]].add(value)
+    return combine_checksums(by_name)
 
 
 def _common_change(old: Inputs, new: Inputs) -> str | None:
-    """Compare only the names that both have, since records differ in their `Depth`."""
+    """Compare only the names that both have."""
     return changed_inputs(new | old, old | new)
 
 
-def _describe(name: str, part: Any, depth: Depth) -> _Part | None:
-    """Return a part's entry without its fingerprint, or None if its settings say everything."""
-    digester, paths = CodeDigester(), list(paths_of(part))
-    digester.named[name].add(digester.digest((part, *factories_of(part))))
-    state = inputs_of([{name: part}], PortableDigester) if depth == "all" else {}
-    if digester.is_plain and not (state or paths or is_own_problem(part)):
-        return None
-    definitions = {key for key in digester.named if not key.endswith(".py")}
-    for path in paths:
-        if depth == "all" or (depth == "sample" and is_file(path)):
-            digester.named[os.path.basename(os.path.normpath(path))].add(checksum(path))
-    checksums = combine_checksums(digester.named)
-    return _Part(
-        name=name,
-        settings=_settings_checksum(part),
-        platform=f"{sys.implementation.cache_tag} torch-{torch.__version__} {platform.machine()}",
-        files={key: value for key, value in checksums.items() if key not in definitions},
-        code={key: value for key, value in checksums.items() if key in definitions},
-        fingerprint=[],
-        state=state,
-    )
+def _describe_parts(experiments: Iterable[Experiment]) -> list[tuple[_Part, Any]]:
+    """Return the distinct entries, each with its part, unless its settings say everything."""
+    host = f"{sys.implementation.cache_tag} torch-{torch.__version__} {platform.machine()}"
+    parts = list(distinct_parts(experiments))
+    states = [inputs_of([{name: part}], PortableDigester) for name, part in parts]
+    described: dict[str, tuple[_Part, Any]] = {}
+    # Run the models last, since that may change their variables.
+    for (name, part), state in zip(parts, states, strict=True):
+        if state or is_own_problem(part):
+            entry = _Part(
+                name=name,
+                settings=_settings_checksum(part),
+                platform=host,
+                fingerprint=fingerprint(part) if is_own_problem(part) else [],
+                state=state,
+            )
+            described[repr(entry)] = entry, part
+    return list(described.values())
 
 
 def _settings_checksum(part: Any) -> int:

@@ -95,8 +95,8 @@ def changed_inputs(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str 
 def say_unverified(directory: Path, names: Collection[str]) -> None:
     """Tell the user about inputs that were not recorded when a directory was written."""
     specific = sorted(name for name in names if name not in _PART_NAMES)
-    unverified = specific or (["its data"] if "problem" in names else [])
-    if unverified:
+    parts = ["its data" if name == "problem" else f"its {name}" for name in sorted(names)]
+    if unverified := specific or parts:
         say(
             f"{directory} has no checksums of {_format_names(unverified)}; its results are "
             "reused, so choose another directory if you have edited these since"

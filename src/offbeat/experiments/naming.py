@@ -47,7 +47,7 @@ class Group:
         members: the indices of the group's runs among the given runs.
         values: the settings that differ between groups with the same problem, as text.
         problem: a key that is equal for groups that are shown together.
-        version: such as "version 2", if other runs have these settings but other code or data.
+        version: such as "version 2", if other runs have these settings but cannot be its seeds.
     """
 
     name: str
@@ -67,7 +67,7 @@ def group_runs(
 ) -> list[Group]:
     """Return the groups in the order of their first runs. Their names need not be distinct.
 
-    Runs from before and after an edit of their code or data form separate, numbered groups.
+    Runs that `split_at_edits` separates form numbered groups.
 
     Args:
         labels: a base name for each run, to which distinguishing settings are appended. Default:

@@ -43,7 +43,7 @@ from .curves import (
 )
 from .description import Description, describe, describe_saved
 from .experiment import Experiment
-from .input_record import InputRecord, is_record
+from .input_record import InputRecord, is_record, record_code
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
 from .outcome import (
@@ -87,8 +87,8 @@ class Run:
         fused_conv: whether the model ran with fused convolutions, which round differently.
         summary: which workers were slow and how long the others waited. Set only for a script's
             job, which is a run recorded by `distribute` or `offbeat launch`.
-        inputs: checksums of the user's code and data, or None if they are unknown. Runs whose
-            inputs differ are not averaged as seeds.
+        inputs: checksums of the user's code, or None if they are unknown. Runs whose code differs
+            are not averaged as seeds. A run that can be resumed also has checksums of its data.
     """
 
     experiment: LazyExperiment = LazyExperiment()
@@ -109,6 +109,8 @@ class Run:
     inputs: InputRecord | None = None
 
     def __post_init__(self) -> None:
+        if self.inputs is None and isinstance(experiment := held_experiment(self), Experiment):
+            self.inputs = record_code(experiment)
         # Give every row the same extra metrics, with NaN where one was not recorded.
         blank = dict.fromkeys((name for row in self.metrics for name in row.extra), math.nan)
         if any(len(row.extra) < len(blank) for row in self.metrics):

@@ -13,7 +13,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
-from ..experiments.input_record import InputRecord
 from ..experiments.inputs import paths_of
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
@@ -54,7 +53,6 @@ class Executor:
     cells are already saved.
 
     Args:
-        inputs: the record of all experiments' inputs, from which each run takes its own.
         regroup: whether to simulate replicas without the saved ones, which affects rounding.
     """
 
@@ -63,7 +61,6 @@ class Executor:
         execution: Execution,
         directory: Path | None,
         progress: Callable[[str], None],
-        inputs: InputRecord | None = None,
         *,
         regroup: bool = False,
     ) -> None:
@@ -71,7 +68,6 @@ class Executor:
         self.computed = 0
         """The number of tasks that were run rather than loaded."""
         self._progress = progress
-        self._inputs = inputs
         self._regroup = regroup
         self._early_stopping = EarlyStopping(directory)
         self._cell_parents = set[Path]()
@@ -135,12 +131,7 @@ class Executor:
         for path in {path for problem in problems.values() for path in paths_of(problem)}:
             self._data_checksums.setdefault(path, checksum(path))
         batches = [
-            Batch(
-                group,
-                [task for task in group if task in missing],
-                self._data_checksums,
-                self._inputs,
-            )
+            Batch(group, [task for task in group if task in missing], self._data_checksums)
             for group in self._groups(tasks)
             if not missing.isdisjoint(group)
         ]

@@ -36,6 +36,8 @@ from ..util.notices import say
 Settings = Mapping[str, Any]
 EVALUATION_KEY = "evaluation_version"
 """It is missing or 1 in a grid that keeps the evaluation schedule of offbeat 0.6.0."""
+UNSAVED: Settings = {EVALUATION_KEY: 2}
+"""The manifest of a grid without a directory, whose work is never reused."""
 GROWN_KEY = "grown"
 """It is set once a sweep has been repeated with other values."""
 _VERSION_KEY = "versions.offbeat"

@@ -19,7 +19,6 @@ from typing import Any, Generic, TypeVar
 
 from ..experiments.config_diff import without_addresses
 from ..experiments.experiment import Experiment
-from ..experiments.input_record import InputRecord, select_inputs
 from ..experiments.runs import Metrics, Run
 from ..experiments.serialization import to_config
 from ..replicas import simulate_group
@@ -94,7 +93,6 @@ class Batch:
     missing: Sequence[Task[Any]]
     files: Mapping[str, int] = field(default_factory=dict[str, int])
     """The checksums that the data files had when the grid started, by path."""
-    inputs: InputRecord | None = None
 
     @property
     def experiments(self) -> list[Experiment]:
@@ -155,6 +153,5 @@ class Batch:
             if isinstance(run, str):  # An error message.
                 outcomes[task] = Outcome(error=run, cpu_seconds=seconds_each)
             else:
-                run.inputs = self.inputs and select_inputs(self.inputs, run.experiment)
                 outcomes[task] = Outcome(run=run, cpu_seconds=seconds_each)
         return outcomes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -20,7 +20,7 @@ from ..experiments.simulator.gradient_time import note_gradient_time
 from ..grid.backends import Backend
 from ..grid.cell_names import MANIFEST
 from ..grid.executor import Execution, Executor
-from ..grid.manifest import GROWN_KEY, with_evaluation_of, with_saved_data_version
+from ..grid.manifest import GROWN_KEY, UNSAVED, with_evaluation_of, with_saved_data_version
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, write_result
 from ..grid.tasks import Outcome, TrialTask
 from ..problems import Problem
@@ -134,12 +134,15 @@ def run_cells(
     runs = SweepRuns(directory)
     directory = runs.directory
     cells = with_data_version_of(cells, directory)
+    opened = (
+        nullcontext(UNSAVED)
+        if runs.is_temporary
+        else open_sweep_directory(directory, cells, light=light)
+    )
     with (
-        open_sweep_directory(directory, cells, light=light) as manifest,
+        opened as manifest,
         count_runs(progress, "sweep", len(cells)) as advance,
-        Executor(
-            execution, directory, advance, manifest["inputs"], regroup=GROWN_KEY in manifest
-        ) as executor,
+        Executor(execution, directory, advance, regroup=GROWN_KEY in manifest) as executor,
     ):
         tasks = [
             _CellTask(

@@ -6,12 +6,10 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-import torch
-
 from ...api import replay as replay_run
-from ...experiments.runs import load_parameters, require_finished
+from ...experiments.runs import require_finished
 from ...experiments.saved import NO_MODEL_MESSAGE
-from ...util.notices import say
+from ...experiments.training.replay import replay_difference
 from ..directories import require_unclaimed
 from ..errors import UsageError, one_line
 from ..output import print_summary
@@ -41,18 +39,13 @@ def replay(options: Sequence[str]) -> int:
         )
     try:
         replayed = replay_run(directory)
-        stored = load_parameters(directory, replayed.layout)
+        differs = replay_difference(replayed, directory) is not None  # `replay_run` has said how.
     except ValueError as error:
         raise UsageError(f"cannot replay {directory}: {one_line(error)}") from error
     print_summary(replayed, None, None)
     if replayed.error is not None:
         print(f"the replay reproduced the run's error: {one_line(replayed.error)}")
-    if torch.equal(stored, replayed.vector):
-        print(f"replayed {directory}: all {stored.numel():,} parameters are bitwise identical")
-        return 0
-    differences = (stored - replayed.vector).abs()
-    say(
-        f"replayed {directory}: {int((differences != 0).sum()):,} of {stored.numel():,} parameters "
-        f"differ, by up to {differences.max().item():.3g}"
-    )
-    return 1
+    if not differs:
+        count = replayed.vector.numel()
+        print(f"replayed {directory}: all {count:,} parameters are bitwise identical")
+    return int(differs)

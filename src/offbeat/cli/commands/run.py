@@ -15,7 +15,6 @@ from jsonargparse import Namespace
 
 from ...experiments.config import DEFAULTS
 from ...experiments.experiment import Experiment
-from ...experiments.input_record import record_inputs
 from ...experiments.parsing.command_options import read_arguments
 from ...experiments.processes.coordination.processes import require_fits_one_machine
 from ...experiments.training.validation import require_device
@@ -101,7 +100,6 @@ def _coordinate(
                 directory,
                 parsed.log,
                 notes=resumed.notes,
-                inputs=record_inputs([experiment], "sample"),
                 on_success=mark_finished,
             )
         except NotResumed as error:

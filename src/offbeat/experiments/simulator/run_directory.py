@@ -17,7 +17,7 @@ from ...util.notices import say
 from ..config_diff import differing_beyond_addresses, settings
 from ..description import _canonical
 from ..experiment import Experiment
-from ..input_record import check_inputs, find_change, record_inputs
+from ..input_record import check_inputs, code_change, has_checksums, record_code, record_inputs
 from ..inputs import inputs_of, say_unverified
 from ..locks import lock_run_directory
 from ..parsing.config_file import read_settings
@@ -68,10 +68,13 @@ def simulate_in(
     progress: Progress | None,
     directory: Path | None,
     checkpointing: Checkpointing | None = None,
+    *,
+    is_reusable: bool = False,
 ) -> Run:
     """Simulate an experiment. The caller saves the run, and then calls `clean_up`.
 
-    If training raises an exception, the partial run is saved before it propagates.
+    If training raises an exception, the partial run is saved before it propagates. A run with
+    `checkpointing` or `is_reusable` records all of its inputs, for `finished_run` to check.
     """
     is_resumed = checkpointing is not None and checkpointing.resumed is not None
     # Write metrics.csv during training only if that overwrites no other saved run.
@@ -84,14 +87,12 @@ def simulate_in(
         if progress is not None:
             progress(row)
 
-    # `Checkpointing` records all inputs itself. A run that is not saved reads no data for this.
-    depth = "sample" if directory and not checkpointing else "code"
-    inputs = record_inputs([experiment], depth)
+    inputs = record_inputs([experiment]) if is_reusable and not checkpointing else {}
     simulation = Simulation(experiment, report)
 
     def complete(run: Run) -> Run:
         run.notes += checkpointing.notes if checkpointing else []
-        run.inputs = checkpointing.inputs if checkpointing else inputs
+        run.inputs = (run.inputs or {}) | (checkpointing.inputs if checkpointing else inputs)
         return run
 
     try:
@@ -133,7 +134,7 @@ def warn_of_replacement(directory: Path, experiment: Experiment) -> None:
     names = [name for name in names if name != "evaluator"]  # It saved what "auto" selected.
     if names:
         say(f"this run will replace the one in {directory}, which differs in {', '.join(names)}")
-    elif change := find_change(old.inputs, record_inputs([experiment], "sample")):
+    elif change := code_change(old.inputs, record_code(experiment)):
         say(f"this run will replace the one in {directory}, which is from before {change}")
 
 
@@ -166,8 +167,9 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
 
 
 def _require_same_inputs(directory: Path, run: Run, experiment: Experiment) -> None:
+    saved = run.inputs if has_checksums(run.inputs) else None
     try:
-        saved = run.inputs or dict(json.loads((directory / INPUTS_FILE).read_bytes()))
+        saved = saved or dict(json.loads((directory / INPUTS_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
         say_unverified(directory, inputs_of([experiment]))
         return

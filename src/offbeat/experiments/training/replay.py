@@ -103,3 +103,20 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
         error="; ".join(str(error) for error in replay.failures.values()) or None,
         notes=notes,
     )
+
+
+def replay_difference(replayed: Run, directory: Path) -> str | None:
+    """Describe how a replay's parameters differ from the saved ones, if they do.
+
+    Raises:
+        ValueError: if the saved model is missing or corrupt.
+    """
+    stored, vector = load_parameters(directory, replayed.layout), replayed.vector.cpu()
+    differs = (stored != vector) & ~(stored.isnan() & vector.isnan())
+    if not differs.any():
+        return None
+    return (
+        f"{int(differs.sum()):,} of {len(stored):,} parameters differ, by up to "
+        f"{float((stored - vector)[differs].abs().max()):.3g}; the code, data, libraries or "
+        "processor may have changed"
+    )

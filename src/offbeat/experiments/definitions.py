@@ -1,0 +1,102 @@
+"""Checksums of the bytecode of a run's model, loss, optimizer and method.
+
+Every run records them, so that runs from before and after an edit are not averaged as seeds. They
+cover only the user's functions and classes, and never the value of a variable, a file or data.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from ..util.user_code import is_user_file
+from .digest import MAIN_NAMES, Digester, crc, operations_of
+from .experiment import Experiment
+from .inputs import Inputs, combine_checksums
+
+_PROBLEM_FIELDS = ("model_factory", "loss_function", "penalty", "function")
+_METHOD_TYPES = (FunctionType, property, staticmethod, classmethod)
+_IGNORED_METHODS = ("__repr__", "__annotate_func__")
+"""Python generates these in ways that depend on more than the class's own code."""
+
+
+def definitions_of(experiment: Experiment) -> Inputs:
+    """Return a checksum for each function, by a name such as "Net.forward"."""
+    problem = experiment.problem
+    parts: dict[str, list[object]] = {
+        "problem": [type(problem), *map(vars(problem).get, _PROBLEM_FIELDS)],
+        "optimizer": [experiment.optimizer],
+        "method": [experiment.method],
+    }
+    by_name = defaultdict[str, set[int]](set)
+    for part, pending in parts.items():
+        seen: dict[int, object] = {}
+        while pending:
+            if id(value := pending.pop()) in seen:
+                continue
+            seen[id(value)] = value
+            pending += _uses(value)
+            if isinstance(value, FunctionType) and _is_users(value.__globals__.get("__name__")):
+                is_lambda = value.__name__ == "<lambda>"
+                name = f"a lambda of the {part}" if is_lambda else value.__qualname__
+                by_name[name].add(_summarize(value.__code__)[0])
+    return combine_checksums(by_name)
+
+
+def _uses(value: Any) -> Iterator[object]:
+    """Yield the definitions that a value calls or consists of."""
+    if isinstance(value, FunctionType):
+        yield from (each for each in _variables(value) if isinstance(each, type | FunctionType))
+    elif isinstance(value, type):
+        if _is_users(value.__module__):
+            yield from value.__bases__
+            for name, member in vars(value).items():
+                if isinstance(member, _METHOD_TYPES) and name not in _IGNORED_METHODS:
+                    yield member.fget if isinstance(member, property) else member
+    elif isinstance(value, functools.partial):
+        yield from (value.func, *filter(callable, (*value.args, *value.keywords.values())))
+    elif isinstance(value, MethodType | staticmethod | classmethod):
+        yield value.__func__
+    else:
+        yield type(value)
+        if dataclasses.is_dataclass(value):  # A method holds its topology or its inner method.
+            yield from (getattr(value, field.name, None) for field in dataclasses.fields(value))
+
+
+def _variables(function: FunctionType) -> Iterator[object]:
+    """Yield a function's closure, and the globals and attributes of modules that it names."""
+    for cell in function.__closure__ or ():  # A library's decorator holds the user's function.
+        with suppress(ValueError):  # The cell is empty.
+            yield cell.cell_contents
+    if _is_users(function.__globals__.get("__name__")):
+        _, global_names, attributes = _summarize(function.__code__)
+        for value in map(function.__globals__.get, global_names):
+            is_own_module = isinstance(value, ModuleType) and _is_users(value.__name__)
+            yield from map(vars(value).get, attributes) if is_own_module else [value]
+
+
+@functools.lru_cache(maxsize=4096)
+def _summarize(code: CodeType) -> tuple[int, set[str], set[str]]:
+    """Return the checksum of code, and the names of the globals and attributes that it reads."""
+    components, global_names, attributes = list[object](), set[str](), set(code.co_names)
+    for operation, argument in operations_of(code):
+        if isinstance(argument, CodeType):
+            argument, inner_globals, inner_attributes = _summarize(argument)
+            global_names |= inner_globals
+            attributes |= inner_attributes
+        elif operation in ("LOAD_GLOBAL", "LOAD_NAME"):
+            global_names.add(argument)
+        components.append((operation, Digester().digest(argument, files=False)))
+    return crc(*components), global_names, attributes
+
+
+def _is_users(module: Any) -> bool:
+    if module in MAIN_NAMES or module not in sys.modules:
+        return True
+    return is_user_file(getattr(sys.modules[module], "__file__", None))
