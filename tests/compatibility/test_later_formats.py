@@ -13,6 +13,7 @@ import yaml
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 import offbeat
+from offbeat.experiments.input_record import check_inputs
 from offbeat.experiments.inputs import inputs_of
 from offbeat.experiments.runs import versions
 from tests.support.commands import Command
@@ -28,8 +29,8 @@ def written_by(*releases):
     return pytest.mark.parametrize("stored", releases, indirect=True)
 
 
-# 0.5.0 wrote the same formats as 0.6.0.
-@pytest.fixture(autouse=True, params=[name for name in RELEASES[1:] if name != "0.5.0"])
+# In the formats that these tests share, 0.5.0 and 0.6.0 wrote the same as their neighbors.
+@pytest.fixture(autouse=True, params=sorted({*RELEASES[1:]} - {"0.5.0", "0.6.0"}))
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
     yield
@@ -133,10 +134,20 @@ def test_an_own_model_replays_and_keeps_its_checksums():
         assert inputs_of([replayed.experiment]) == manifest["inputs"]
 
 
+@written_by("0.7.0")
+def test_a_record_of_inputs_of_version_2_still_matches_and_detects_an_edit():
+    experiment = offbeat.load_run(next(Path("tracked/cells").iterdir())).experiment
+    manifest = yaml.safe_load(Path("tracked/sweep.yaml").read_text())
+    if manifest["versions"] | {"offbeat": offbeat.__version__} == versions():  # They hash bytecode.
+        assert check_inputs(manifest["inputs"], [experiment])[1] is None
+    Path("my_code.py").write_text(Path("my_code.py").read_text() + "\nunused = 1\n")
+    assert "my_code.py" in check_inputs(manifest["inputs"], [experiment])[1]
+
+
 @pytest.mark.parametrize(
     ("stored", "folder"),
     [("0.4.0", f"paused-{kind}") for kind in ("async", "elastic", "gossip")]
-    + [("0.6.0", "paused-async")],
+    + [("0.6.0", "paused-async"), ("0.7.0", "paused-objective")],
     indirect=["stored"],
 )
 def test_an_interrupted_simulation_resumes(folder):
