@@ -15,14 +15,6 @@ from .experiment import DEFAULT_SAMPLES, Budget, Experiment
 from .overrides import replaced
 from .parsing.command_options import EXPERIMENT_FIELDS
 
-_DEFAULTS: dict[str, Any] = {
-    "method": None,  # There is none, so `Experiment` asks for one.
-    "problem": Digits(),
-    "cluster": Cluster(),
-    "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
-    "budget": Budget(samples=DEFAULT_SAMPLES),
-}
-
 
 def build_experiment(caller: str, base: Experiment | None = None, /, **given: Any) -> Experiment:
     """Apply settings to `base`, or else to the defaults. A value of None changes nothing.
@@ -41,8 +33,18 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
             settings["cluster"] = load_cluster(settings["cluster"])
         if base is None:
             fields = {name: settings.pop(name) for name in EXPERIMENT_FIELDS if name in settings}
-            base = Experiment(**_DEFAULTS | fields)
+            base = Experiment(**_defaults() | fields)
         return replaced(base, settings) if settings else base
     except ValueError as error:
         error.args = (f"{caller}: {error}",)
         raise
+
+
+def _defaults() -> dict[str, Any]:
+    return {
+        "method": None,  # There is none, so `Experiment` asks for one.
+        "problem": Digits(),
+        "cluster": Cluster(),
+        "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
+        "budget": Budget(samples=DEFAULT_SAMPLES),
+    }
