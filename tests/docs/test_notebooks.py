@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import nbformat
@@ -18,6 +19,15 @@ NOTEBOOKS = {
 }
 
 
+def shortened(source):
+    """Use one seed, one learning rate and short runs. The test does not check the results."""
+    source = source.replace("seeds = [0, 1, 2]", "seeds = [0]").replace(
+        "samples=1000", "samples=40"
+    )
+    source = source.replace("seeds=seeds", "tune='none', seeds=seeds")
+    return re.sub(r"\bepochs=\d+", "epochs=0.5", source)
+
+
 def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
@@ -26,12 +36,21 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
     joined = nbformat.v4.new_notebook()
     for notebook in NOTEBOOKS.values():
         sources = [cell.source for cell in notebook.cells if cell.cell_type == "code"]
-        joined.cells += map(nbformat.v4.new_code_cell, [*sources, "%reset -f"])
+        joined.cells += map(nbformat.v4.new_code_cell, [*map(shortened, sources), "%reset -f"])
     client = NotebookClient(joined, config=Config({"KernelManager": {"transport": "ipc"}}))
     outputs = [output for cell in client.execute().cells for output in cell.get("outputs")]
-    assert sum("image/png" in output.get("data", {}) for output in outputs) == len(NOTEBOOKS) == 2
+    assert sum("image/png" in output.get("data", {}) for output in outputs) == 11
     assert not any("Warning" in output.get("text", "") for output in outputs)
-    assert (tmp_path / "loss.pdf").read_bytes().startswith(b"%PDF")
+    assert (tmp_path / "paper" / "loss.pdf").read_bytes().startswith(b"%PDF")
+
+
+def test_each_answer_of_the_course_project_has_at_most_ten_lines_and_a_saved_figure():
+    cells = NOTEBOOKS["course-project"].cells
+    answers = [cell for cell in cells if cell.cell_type == "code" and "plot(" in cell.source]
+    assert len(answers) == 10
+    for cell in answers:
+        assert len(cell.source.splitlines()) <= 10
+        assert sum("image/png" in output.get("data", {}) for output in cell.outputs) == 1
 
 
 def test_method_tutorial_contains_the_whole_gosgd_example_of_at_most_40_lines():

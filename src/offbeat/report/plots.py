@@ -85,7 +85,7 @@ def timeline_figure(runs: Mapping[str, Run]) -> Figure:
         panels = figure.subplots(rows, columns, squeeze=False)
         span = max(_window_length(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):
-            _draw_timeline(axes, run, span)
+            draw_timeline(axes, run, span)
             axes.set_title(escape_label(textwrap.fill(label, 90 // columns)))
             axes.set_xlabel(f"{'simulated' if run.mode == 'simulated' else 'wall-clock'} time (ms)")
         for axes in panels.flat[len(runs) :]:
@@ -102,7 +102,7 @@ def timeline_figure(runs: Mapping[str, Run]) -> Figure:
         return figure
 
 
-def _draw_timeline(axes: Axes, run: Run, span: float) -> None:
+def draw_timeline(axes: Axes, run: Run, span: float) -> None:
     """Draw `span` seconds of a run, with a row for each worker and then for each server."""
     node_rows = min(_node_count(run), MAX_TIMELINE_NODES)
     trace, start = run.trace, _window_start(run)
