@@ -216,6 +216,13 @@ class Method(ABC):
         """
         return workers
 
+    def budget_shares(self, workers: int, gradients: float) -> dict[int, int]:
+        """Return how many of the budget's gradients each worker computes, if that is fixed.
+
+        The simulator enforces the shares unless the cluster has faults or outages.
+        """
+        return {}
+
     def staleness_bound(self, workers: int) -> int | None:
         """Return the maximum staleness of an applied gradient in steps, or None if unbounded."""
         return 0 if self.synchronous else None

@@ -109,6 +109,8 @@ class Node:
     """Implements `minibatch`. None under `distribute`, where the training loop supplies data."""
     local_data: LocalData = LocalData()
     """This worker's `samples` and `batches` per epoch. Zero on servers and under `distribute`."""
+    local_data_of: Callable[[int], LocalData] = lambda rank: LocalData()
+    """Returns the `local_data` of any worker."""
     shared: SharedParameters | None = None
     """The storage of `parameters`, if all workers share one vector."""
     replicated: bool = False

@@ -146,6 +146,8 @@ class Simulation(Executor):
         self.post, self.meetings = self._make_post_and_collectives()
         self.post.build = self._build if self._on_demand else None
         self.fault_schedule = FaultSchedule(self, cluster, experiment.quota)
+        if not (cluster.faults or cluster.outages):
+            self.fault_schedule.quota |= self.method.budget_shares(cluster.workers, self._allowed)
         if self.fault_schedule.coordinator is not None:
             self._allowed = float("inf")  # The quota applies; a rejoining worker may repeat steps.
         self._next_evaluation = experiment.evaluation_interval

@@ -204,7 +204,7 @@ class ExperimentSetup:
         if rank in self.servers:
             layout = self.server_layouts[rank - self.servers.start]
         else:
-            local_data = LocalData(self.batches[rank].samples, self.batches[rank].per_epoch)
+            local_data = self._local_data(rank)
         if replica is not None:
             storage, part = replica, layout.even_spans(len(self.workers))[rank]
         if shared is not None:
@@ -228,6 +228,7 @@ class ExperimentSetup:
             shards=self.shards,
             minibatches=self.minibatch,
             local_data=local_data,
+            local_data_of=self._local_data,
             shared=shared,
             replicated=method.replicated,
             part=part,
@@ -238,6 +239,9 @@ class ExperimentSetup:
             clip_norm=self.experiment.clip_norm if self.experiment.clips_mean else None,
             clips_in_blocks=self.clips_in_blocks,
         )
+
+    def _local_data(self, worker: int) -> LocalData:
+        return LocalData(self.batches[worker].samples, self.batches[worker].per_epoch)
 
     def minibatch(self, number: int) -> Tensor:
         """Return the sample indices (b,) of a minibatch of the unpartitioned training set."""
