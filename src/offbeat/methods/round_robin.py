@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -25,7 +26,8 @@ class RoundRobinSGD(AsyncSGD):
         Server, for each worker i in turn: x_{k+1} = x_k - lr * g_i(x_{k-tau})
 
     With n workers, staleness is exactly n - 1 from the second cycle onward. The server replies to a
-    worker after applying its gradient and skips departed workers.
+    worker after applying its gradient and skips departed workers. In a real run, or with faults or
+    outages, some gradients of the last cycle may be computed but not applied.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Langford, Smola and Zinkevich, "Slow Learners are Fast", NIPS 2009, algorithm 1.
@@ -37,6 +39,13 @@ class RoundRobinSGD(AsyncSGD):
 
     def staleness_bound(self, workers: int) -> int | None:
         return workers - 1
+
+    def budget_shares(self, workers: int, gradients: float) -> dict[int, int]:
+        # If the last gradients went to whoever asks first, the server would wait forever for a
+        # worker that got none. A subclass that overrides `serve` may use another order.
+        if gradients == math.inf or type(self).serve is not RoundRobinSGD.serve:
+            return {}
+        return {rank: len(range(rank, int(gradients), workers)) for rank in range(workers)}
 
     async def serve(self, node: Node) -> None:
         turn = node.state(Turn)

@@ -1,5 +1,7 @@
 """`RoundRobinSGD`, whose server applies the workers' gradients in a fixed order."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
@@ -31,8 +33,17 @@ def test_round_robin_is_sgd_with_gradients_delayed_by_one_cycle():
         at = x[k - n + 1] if turn else x[0]
         rows = setup.batches[worker].indices(turn)
         x.append(x[-1] - lr * A[rows].T @ (A[rows] @ at - b[rows]) / len(rows))
-    assert len(run.staleness) >= 150 - n
+    assert len(run.staleness) == 150
     torch.testing.assert_close(run.vector, x[-1], rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("gradients", [3, 12, 17])
+def test_every_gradient_is_applied_when_workers_ask_at_the_same_time(gradients):
+    cluster = Cluster(workers=7, compute=Constant(seconds=0.02), latency=0, bandwidth=float("inf"))
+    experiment = small_experiment(RoundRobinSGD(), cluster=cluster, lr=0.01)
+    budget = Budget(samples=gradients * experiment.batch_size)
+    run = simulated(replace(experiment, budget=budget))
+    assert len(run.staleness) == len(run.trace.gradients) == gradients
 
 
 def test_departed_workers_are_skipped_and_joining_workers_get_a_turn():
