@@ -13,8 +13,9 @@ from torch import Tensor
 from ..compression.compressor import require_fraction
 from ..core.messages import message
 from ..core.method import ServerMethod
-from ..core.node import Node
+from ..core.node import LocalData, Node
 from ..core.suspensions import Gradient, PeerLost
+from ..schedule import Constant
 from ..util.fields import OMIT_DEFAULT
 from .async_sgd import Pull
 from .diloco import check_outer_settings
@@ -24,6 +25,12 @@ from .diloco import check_outer_settings
 class ClientModel:  # worker -> server
     parameters: Tensor  # (d,)
     samples: int  # in the client's data shard
+
+
+@message
+class RoundSpan:  # server -> worker, before the invitation
+    start: int  # the schedule's position at the start of the round, in samples
+    samples: int  # that all sampled workers train on in the round
 
 
 @dataclass
@@ -45,6 +52,12 @@ class Cohort:
 class Client:
     remaining: int = 0
     """The number of local steps left in this round."""
+
+
+@dataclass
+class Positions:
+    samples: list[int] = field(default_factory=list[int])
+    """The schedule's position at each local step that is left in this round."""
 
 
 def require_one_server(servers: int, name: str) -> None:
@@ -74,7 +87,8 @@ class FedAvg(ServerMethod):
     Each round samples max(1, round(C n)) of the n live workers without replacement, and the sums
     run over those. n_i is the size of worker i's data shard. The other workers are idle. A sampled
     worker that fails or leaves is left out of the average. A server optimizer takes theta minus the
-    average as its gradient, which gives FedAvgM with momentum and FedAdam with Adam.
+    average as its gradient, which gives FedAvgM with momentum and FedAdam with Adam. A learning
+    rate schedule advances by each round's samples, evenly over each worker's local steps.
 
     Args:
         fraction: C, the fraction of workers per round. The paper mostly uses 0.1.
@@ -86,7 +100,7 @@ class FedAvg(ServerMethod):
         outer_momentum: SGD's momentum (default 0) or Adam's beta1 (default 0.9). beta2 is 0.99.
         outer_eps: Adam's epsilon.
 
-    Roles: worker, server. Messages: Pull, ClientModel.
+    Roles: worker, server. Messages: Pull, ClientModel, RoundSpan.
     Reference: McMahan et al., "Communication-Efficient Learning of Deep Networks from
     Decentralized Data", AISTATS 2017, algorithm 1.
     Differences: an epoch omits its last incomplete minibatch, unless it is the only one. Any inner
@@ -102,7 +116,7 @@ class FedAvg(ServerMethod):
     outer_eps: float = field(default=1e-3, metadata=OMIT_DEFAULT)
 
     family: ClassVar[str] = "local updates"
-    messages: ClassVar[tuple[type, ...]] = (Pull, ClientModel)
+    messages: ClassVar[tuple[type, ...]] = (Pull, ClientModel, RoundSpan)
     serial: ClassVar[dict[str, Any] | None] = None
     keeps_pace: ClassVar[bool] = True
     unequal_rounds: ClassVar[bool] = True
@@ -142,6 +156,8 @@ class FedAvg(ServerMethod):
         if not cohort.awaited and (live := live_workers(node)):
             count = max(1, round(self.fraction * len(live)))
             cohort.awaited = sorted(node.rng.sample(live, count))
+            if node.schedule != Constant():
+                self._send_span(node, cohort.awaited)
             for worker in cohort.awaited:
                 node.send(worker, self.invitation(node, worker))
             return
@@ -163,6 +179,19 @@ class FedAvg(ServerMethod):
             theta = self._outer_step(node, self.aggregate(node, models))
             node.load(theta, node.version + 1, taken_at=node.version)
 
+    def _send_span(self, node: Node, workers: list[int]) -> None:
+        """Tell the sampled workers which part of the learning rate schedule the round covers."""
+        steps = sum(self._steps_per_round(node.local_data_of(worker)) for worker in workers)
+        span = RoundSpan(node.samples, steps * node.batch_size)
+        node.samples += span.samples
+        for worker in workers:
+            node.send(worker, span)
+
+    def _steps_per_round(self, data: LocalData) -> int:
+        if self.local_epochs is not None:
+            return self.local_epochs * data.batches
+        return self.local_steps or 0
+
     def _outer_step(self, node: Node, mean: Tensor) -> Tensor:
         """Return the new theta, after a server step with theta - mean as the gradient."""
         lr, momentum, theta = self.outer_lr, self.outer_momentum, node.parameters
@@ -181,11 +210,17 @@ class FedAvg(ServerMethod):
         if not client.remaining:
             await self.begin(node)
             node.optimizer.reset()
-            client.remaining = self.local_steps or 0
-            if self.local_epochs is not None:
-                client.remaining = self.local_epochs * node.local_data.batches
+            client.remaining = steps = self._steps_per_round(node.local_data)
+            if node.schedule != Constant() and (received := node.poll(RoundSpan)):
+                _, span = received
+                positions = [span.start + span.samples * k // steps for k in range(steps)]
+                node.state(Positions).samples = positions
             return
-        self.local_step(node, await node.gradient())
+        gradient = await node.gradient()
+        if Positions in node.states:
+            # Replace the runtime's count of all workers' samples, which depends on their speeds.
+            node.samples = node.state(Positions).samples.pop(0)
+        self.local_step(node, gradient)
         client.remaining -= 1
         if not client.remaining:
             node.send(node.server, self.finish(node))

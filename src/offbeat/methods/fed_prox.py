@@ -30,7 +30,7 @@ class FedProx(FedAvg):
     Args:
         mu: The weight of the proximal term (mu / 2) |x - theta|^2. 0 gives FedAvg.
 
-    Roles: worker, server. Messages: Pull, ClientModel.
+    Roles: worker, server. Messages: Pull, ClientModel, RoundSpan.
     Reference: Li et al., "Federated Optimization in Heterogeneous Networks", MLSys 2020.
     Differences: the server waits for slow clients instead of taking their partial work. As in the
     authors' code, clients are sampled uniformly and weighted by their samples.

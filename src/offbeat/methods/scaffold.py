@@ -11,7 +11,7 @@ from torch import Tensor
 from ..core.messages import message
 from ..core.node import Node
 from ..core.suspensions import Gradient
-from .fed_avg import FedAvg, absent_workers
+from .fed_avg import FedAvg, RoundSpan, absent_workers
 
 
 @message
@@ -47,7 +47,7 @@ class SCAFFOLD(FedAvg):
     c_i estimates client i's gradient, and c is the mean of all c_i, so c - c_i cancels the drift
     toward the client's own optimum. Clients count equally. `outer_lr` is the global step size.
 
-    Roles: worker, server. Messages: ControlledModel.
+    Roles: worker, server. Messages: ControlledModel, RoundSpan.
     Reference: Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federated
     Learning", ICML 2020, algorithm 1 with option II.
     Differences: the new c_i is the mean of the round's gradients. With plain SGD this equals option
@@ -55,7 +55,7 @@ class SCAFFOLD(FedAvg):
     stores the c_i, so that it can remove departed clients from c. Message sizes are the same.
     """
 
-    messages: ClassVar[tuple[type, ...]] = (ControlledModel,)
+    messages: ClassVar[tuple[type, ...]] = (ControlledModel, RoundSpan)
     reply: ClassVar[type] = ControlledModel
     weights_by_samples: ClassVar[bool] = False
 

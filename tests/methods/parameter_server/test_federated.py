@@ -19,6 +19,7 @@ from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SCAFFOLD, FedAvg, FedBuff, FedProx
 from offbeat.methods.scaffold import Controls
 from offbeat.problems import Partition, Split, Supervised
+from offbeat.schedule import Polynomial
 from offbeat.testing import Quadratic, simulated, small_experiment
 from offbeat.testing.resumption import is_same_run, run_with_resumptions
 from tests.support.theory import close
@@ -42,28 +43,29 @@ def linear():
     return model
 
 
-def run_of(method, sizes, gradients=9 * STEPS, model=linear):
+def run_of(method, sizes, gradients=9 * STEPS, model=linear, slow=None, **settings):
     """Each client holds copies of one sample, so the order of its minibatches does not matter."""
     owners = torch.arange(3).repeat_interleave(torch.tensor(sizes))
     splits = dict.fromkeys(("train", "validation", "test"), Split(INPUTS[owners], owners))
     run = offbeat.simulate(
         replace(method, local_steps=STEPS),
         Supervised(model_factory=model, loss_function=F.cross_entropy, batch_size=BATCH, **splits),
-        cluster=Cluster(workers=3),
+        cluster=Cluster(workers=3, slow=slow or {}),
         partition=Blocks(sizes=sizes),
         optimizer=partial(torch.optim.SGD, lr=LR),
         budget=offbeat.Budget(samples=gradients * BATCH),
         evaluator="serial",
+        **settings,
     )
     assert run.error is None
     return run
 
 
-def trained(theta, client, mu=0.0, drift=0.0):
+def trained(theta, client, mu=0.0, drift=0.0, rates=(LR,) * STEPS):
     x = theta
-    for _ in range(STEPS):
+    for lr in rates:
         error = (x.view(3, 5) @ INPUTS[client]).softmax(0) - torch.eye(3)[client]
-        x = x - LR * (error.outer(INPUTS[client]).flatten() + mu * (x - theta) + drift)
+        x = x - lr * (error.outer(INPUTS[client]).flatten() + mu * (x - theta) + drift)
     return x
 
 
@@ -107,6 +109,25 @@ def test_scaffold_matches_option_two_of_its_paper(fraction, cohort):
         shared = shared + cohort / 3 * sum(changes.values()) / cohort
         theta = theta + 0.8 * sum(end - theta for end in ends.values()) / cohort
     close(run.vector, theta)
+
+
+@pytest.mark.parametrize(
+    ("method", "steps"),
+    [(FedProx(mu=0.5), (STEPS,) * 3), (FedAvg(local_epochs=1), (2, 2, 4))],
+    ids=["steps", "epochs"],
+)
+def test_a_schedule_advances_evenly_over_each_clients_steps_of_a_round(method, steps):
+    sizes, theta, mu = (16, 16, 32), ZERO, getattr(method, "mu", 0.0)
+    for round in range(3):
+        rates = [[LR * (1 - (round + k / count) / 3) for k in range(count)] for count in steps]
+        theta = sum(n * trained(theta, i, mu, rates=rates[i]) for i, n in enumerate(sizes)) / 64
+    run = run_of(method, sizes, 3 * sum(steps), slow={0: 10.0}, schedule=Polynomial())
+    close(run.vector, theta)
+
+
+def test_the_schedule_of_sampled_clients_does_not_depend_on_their_speeds():
+    run = partial(run_of, SCAFFOLD(fraction=0.6), (16, 16, 40), 8 * STEPS, schedule=Polynomial())
+    assert torch.equal(run(slow={0: 10.0}).vector, run().vector)
 
 
 def test_scaffold_drops_the_control_variate_of_a_crashed_client():
@@ -178,7 +199,7 @@ def test_building_clients_on_demand_changes_no_result(method, seconds, monkeypat
 @pytest.mark.parametrize("method", SAMPLING)
 def test_a_simulation_that_builds_clients_on_demand_resumes_identically(method, monkeypatch):
     monkeypatch.setattr(simulator, "MOST_PREBUILT", 0)
-    experiment = replace(crowd(method, 16, 24), evaluate_every=10**6)
+    experiment = replace(crowd(method, 16, 24), evaluate_every=10**6, schedule=Polynomial())
     expected = simulated(experiment)
     make, every = partial(Simulation, experiment), expected.seconds / 3
     run, resumptions = run_with_resumptions(make, Simulation.run, every)
