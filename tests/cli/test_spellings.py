@@ -11,7 +11,7 @@ from offbeat.experiments.parsing.assignments import with_overrides
 from offbeat.methods import ADPSGD, METHODS, SGD, SlowMo, StochasticGradientPush, method_class
 from offbeat.methods.names import ALIASES
 from offbeat.problems import LeastSquares
-from offbeat.util.call_syntax import with_underscores
+from offbeat.util.call_syntax import call_to_config, with_underscores
 
 PARSER = experiment_parser("offbeat")
 SMALL = "--problem LeastSquares --workers 2 --budget.samples 128"
@@ -19,6 +19,15 @@ SMALL = "--problem LeastSquares --workers 2 --budget.samples 128"
 
 def experiment(*options):
     return build(PARSER, parse(PARSER, with_underscores(options)))
+
+
+@pytest.mark.parametrize(
+    "path", ["data/cars.csv", "used-cars.csv", "/a b/2024.csv", "~/in.txt", ".", r"C:\new\5in.csv"]
+)
+def test_a_path_in_a_call_needs_no_quotes(path):
+    config = call_to_config(f"A(a={path}, b=[{path}, -1], c=B(d = {path} , ), e={{0: None}})")
+    inner = {"class_path": "B", "init_args": {"d": path}}
+    assert config["init_args"] == {"a": path, "b": [path, -1], "c": inner, "e": {0: None}}
 
 
 def test_method_names_and_paper_aliases_are_case_insensitive():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import difflib
 import re
+import warnings
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -13,10 +14,11 @@ from .userfile import import_path, is_reference
 _CALL = re.compile(r"([\w.]+|[^(]+\.py:\w+)\(.*\)", re.DOTALL)
 # Matches the name in `--name`, `--name=value` or `--name+=value`.
 _OPTION = re.compile(r"(?<=^--)\w[\w.-]*(?=\+?(=|$))")
-# Group 1 is a number with a unit. Quoted strings match first, so their contents are left alone.
-_STRING_OR_QUANTITY = re.compile(
+# Group 1 is a value without quotes or brackets, which has a colon only after a Windows drive.
+# Quoted strings match first, so their contents are left alone.
+_STRING_OR_BARE_VALUE = re.compile(
     r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|"""
-    r"(?<![\w.])(?!0[xX])([\d.]*\d(?:[eE][+-]?\d+)? ?[^\W\d_]+(?:/s)?)(?=\s*[,)\]])"
+    r"""(?<=[=:,(\[])((?:\s*[A-Za-z]:[\\/])?[^'"()\[\]{}=:,]+)(?=[,)\]}])"""
 )
 
 
@@ -36,13 +38,23 @@ def call_to_config(text: str) -> dict[str, Any]:
     """
     name, bracket, settings = (text, "", "") if is_reference(text) else text.partition("(")
     dotted = import_path(name) if is_reference(name) else name
-    # A quantity such as 50ms is not Python syntax, so quote it.
-    settings = _STRING_OR_QUANTITY.sub(lambda m: repr(m[1]) if m[1] else m[0], settings)
+    settings = _STRING_OR_BARE_VALUE.sub(lambda m: _as_literal(m[1]) if m[1] else m[0], settings)
     try:
         spec = _to_config(ast.parse(f"{dotted}{bracket}{settings}", mode="eval").body)
     except (SyntaxError, ValueError):
         raise ValueError(f"cannot parse {text!r}; expected Name or Name(setting=value)") from None
     return {"class_path": spec} if isinstance(spec, str) else spec
+
+
+def _as_literal(value: str) -> str:
+    """Quote a value such as 50ms or data/cars.csv. Numbers, booleans and None stay as they are."""
+    value = value.strip()
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python warns of text such as 5in.
+            ast.literal_eval(value)
+    except (SyntaxError, ValueError):
+        return repr(value) if value else ""  # A trailing comma is followed by no value.
+    return value
 
 
 def _to_config(node: ast.expr) -> Any:
