@@ -17,6 +17,7 @@ from torch.optim import SGD
 
 from ...methods import METHODS
 from ...util.call_syntax import did_you_mean
+from ...util.fields import Default
 from .argparse_private import actions_of, options_of, type_hint
 from .assignments import Assignment, expand_value
 from .classes import SettingError, parameters_of, selectable_base
@@ -142,9 +143,13 @@ def parse_values(
         parsed = parser.parse_object(values, defaults=complete)
         vars(parsed).update(repeatable)
         if (flags := dict(options).get("print_config")) is not None:
+            # As in a saved config, omit the defaults that an experiment may adapt.
+            omitted = [name for name, value in parsed.items() if isinstance(value, Default)]
+            for name in omitted:
+                del parsed[name]
             # Repeat the positional arguments, because parsing again would reset them.
             methods = parsed.get("methods", [])
-            parser.parse_args([f"--print_config={flags}", *methods], namespace=parsed)
+            parser.parse_args([f"--print_config={flags}", *methods], parsed, defaults=not omitted)
     except ArgumentError as error:
         raise SettingError.from_argument_error(error) from error
     return parsed
