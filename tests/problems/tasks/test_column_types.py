@@ -51,6 +51,7 @@ def test_dayfirst_resolves_ambiguous_dates():
         ["2", "3", "4", "5more"] * 2,
         ["1st", "2nd", "3rd"],
         ["12A", "13A"],
+        [f"{1970 + k}{'PASS' if k % 3 else 'FAIL'}" for k in range(40)],
         ["1.2.3", "1.10.0"],
     ],
 )
@@ -69,6 +70,7 @@ def test_alphanumeric_codes_are_read_as_categories(cells):
         (["2020-02-28", "2020-02-30"], ",", "'2020-02-30' in column 'x' is not a valid date"),
         ([*range(100, 200), "1O5"], ",", "'1O5' in column 'x' is not a number"),
         (["$5", "€7"], ",", "'€7' in column 'x' has another unit.*problem.categorical"),
+        ([*(f"{k}GB" for k in range(30)), "512MB"], ",", "'512MB' in column 'x' has another unit"),
         (["$5", "$6", "free"], ",", "'free' in column 'x' is not an amount.*problem.missing"),
         ([*range(30), *["unknown"] * 9], ",", "'unknown' in column 'x' .*problem.missing"),
     ],

@@ -291,6 +291,9 @@ def _infer_amounts(table: Table, name: str) -> Amounts | None:
     # The suffixes are not units if there are many kinds, or if few values have one, except money.
     if not formatted or len(units) > 4 or (units and not (is_money or mostly_formatted)):
         return None
+    # Several words in capitals, as in 2012PASS and 2013FAIL, are codes. Units such as GB are short.
+    if len(units) > 1 and all(unit.isupper() and len(unit) > 3 for unit in units):
+        return None
     # Inconsistent values are errors in money or among many values. Otherwise they are categories.
     if len(units) > 1 and (is_money or has_many_values):
         remedy = "convert them to one unit, or add the column to problem.categorical"
