@@ -46,9 +46,15 @@ def differing_settings(one: Mapping[str, Any], other: Mapping[str, Any]) -> list
         )
         # `repr` makes NaNs equal, also in lists.
         same = ours == theirs or repr(ours) == repr(theirs)
-        if not (parent_differs or same or moved):
+        if not (parent_differs or same or moved or _is_libsvm_default(name, one, other)):
             names.append(name)
     return names
+
+
+def _is_libsvm_default(name: str, one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Whether a setting is `LIBSVM`'s default batch size, which only some releases save."""
+    is_libsvm = str(one.get(name.removesuffix(".batch_size"))).endswith(".LIBSVM")
+    return is_libsvm and one.get(name, 32) == other.get(name, 32)
 
 
 def differing_beyond_addresses(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
