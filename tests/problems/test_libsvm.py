@@ -8,7 +8,9 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.methods import SGD
+from offbeat.experiments.config_diff import differing_settings, settings
+from offbeat.experiments.serialization import to_config
+from offbeat.methods import SGD, AsyncSGD
 from offbeat.models import SparseLinear
 from offbeat.problems import LIBSVM, DataError
 from offbeat.problems.svmlight import RaggedSplit, pack, read_svmlight
@@ -169,7 +171,7 @@ def test_byte_order_marks_and_zero_based_indices_are_accepted(tmp_path):
 
 
 @pytest.mark.parametrize("objective", ["logistic", "hinge"])
-def test_libsvm_learns_a_three_class_file_with_either_objective(tmp_path, objective):
+def test_libsvm_learns_a_three_class_file_with_either_objective(tmp_path, objective, capsys):
     path = written(tmp_path, "7 1:1 4:1\n-2 2:1 4:1\n3 3:1\n" * 40)
     problem = LIBSVM(train=str(path), objective=objective)
     assert read_svmlight(path).classes[:3].tolist() == [2, 0, 1]
@@ -179,6 +181,20 @@ def test_libsvm_learns_a_three_class_file_with_either_objective(tmp_path, object
     assert run.parameters["weights.weight"].shape == (4, 3)
     assert run.metrics[0].loss == pytest.approx(math.log(3) if objective == "logistic" else 2 / 3)
     assert run.metrics[-1].accuracy == 1
+    assert capsys.readouterr().err.count("predicting 3 classes; for regression, use") == 1
+
+
+def test_the_default_batch_size_is_lowered_for_a_small_file_only(tmp_path):
+    problem = LIBSVM(train=str(written(tmp_path, "1 1:1\n-1 2:1\n" * 50)))
+    run = offbeat.simulate(AsyncSGD(), problem, budget=offbeat.Budget(samples=320))
+    assert (run.experiment.batch_size, run.metrics[-1].accuracy) == (72 // 16, 1)
+    assert to_config(LIBSVM())["init_args"]["batch_size"] == 32
+
+
+@pytest.mark.parametrize(("saved", "differing"), [(32, []), (8, ["problem.batch_size"])])
+def test_an_omitted_batch_size_matches_a_saved_default(saved, differing):
+    omitted = settings({"problem": to_config(LIBSVM(train="f"))})
+    assert differing_settings(omitted | {"problem.batch_size": saved}, omitted) == differing
 
 
 @pytest.mark.parametrize("outputs", [1, 3])

@@ -18,6 +18,8 @@ from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, sea
 from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, Problem, Summary
 from offbeat.problems.svmlight import as_split, read_svmlight_files
+from offbeat.problems.tasks.common import note
+from offbeat.util.fields import Default
 from offbeat.util.file_cache import file_cache
 
 Name = Literal["a9a", "w8a", "rcv1"]
@@ -70,7 +72,7 @@ class LIBSVM(Problem):
         objective: the loss of a sample with label y = -1 or 1 and score s: "logistic",
             log(1 + exp(-y s)), or "hinge", max(0, 1 - y s). With more than two classes:
             cross-entropy, or the multiclass hinge loss of `torch.nn.MultiMarginLoss`.
-        batch_size: batch size per worker.
+        batch_size: batch size per worker. The default is lowered if `train` has too few rows.
         validation: fraction of the training data held out for validation.
 
     Raises:
@@ -88,12 +90,14 @@ class LIBSVM(Problem):
     test: str | None = None
     features: int | None = None
     objective: Literal["logistic", "hinge"] = "logistic"
-    batch_size: int = 32
+    batch_size: int = Default(32)
     validation: float = 0.1
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_fraction(self.validation)
+        if self.train is None:  # A named dataset keeps its batch size with any number of workers.
+            object.__setattr__(self, "batch_size", int(self.batch_size))
         if self.test is not None and self.train is None:
             raise ValueError(f"test {self.test} requires a train file")
         if self.train is not None and self.data_dir is not None:
@@ -192,4 +196,7 @@ def _load(source: _Source) -> tuple[Data, int, int]:
     whole, test = parts if has_test_file else hold_out(parts[0], TEST_FRACTION)
     train, held = hold_out(whole, source.validation)
     features = source.features or max(part.features for part in rows)
-    return Data(train=train, validation=held, test=test), features, len(rows[0].labels)
+    classes = len(rows[0].labels)
+    if classes > 2:  # They may be meant as whole-number regression targets.
+        note(f"{source.train}: predicting {classes:,} classes; for regression, use the CSV problem")
+    return Data(train=train, validation=held, test=test), features, classes
