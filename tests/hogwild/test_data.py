@@ -46,7 +46,7 @@ def test_ratings_are_read_in_every_movielens_format(tmp_path, text):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (TABBED + "7\t8\t6\t1\n", r"line 4: rating 6 is outside the range 0.5 to 5"),
+        (TABBED + "7\t8\t6\t1\n", r"line 4: rating 6 is outside the range 0.5 to 5; .* and most"),
         (COMMAS + "7,8,nan,1\n", r"line 5: expected a number in column 'rating', got 'nan'"),
         (COLONS + "7::8\n", r"line 4: expected a number in column 3, got ''"),
         (TABBED + "7\teight\t3\t1\n", r"line 4: expected a number in column 2"),
@@ -79,6 +79,18 @@ def test_matrix_completion_learns_from_a_ratings_file(tmp_path):
     problem = MatrixCompletion(ratings=str(path), rank=2, penalty=0)
     found = train(problem, Settings(epochs=60, decay=0.98, step=0.02))
     assert found.errors["test error"] < 0.1 < found.epochs[0].errors["test error"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("most", [5, 100])
+def test_the_default_step_suits_the_scale_of_the_ratings(tmp_path, most):
+    rng = np.random.default_rng(0)
+    pairs = rng.choice(200 * 400, 8000, replace=False)
+    ratings = rng.choice(5, len(pairs), p=[0.06, 0.11, 0.27, 0.34, 0.22]) * most // 5 + most // 5
+    np.savetxt(path := tmp_path / "ratings", np.c_[pairs // 400, pairs % 400, ratings], fmt="%d")
+    problem = MatrixCompletion(ratings=str(path), most=most)
+    found = train(problem, Settings(scheme="serial", workers=1))
+    assert found.errors["train error"] < ratings.std()
 
 
 SQUARE = """c a square with a terminal at two corners

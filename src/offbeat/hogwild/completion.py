@@ -5,6 +5,7 @@ Each observed entry is an edge of the hypergraph. Its two vertices are a row of 
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
@@ -38,7 +39,7 @@ class MatrixCompletion(SparseProblem):
         held_out: fraction of the entries used as the test set.
         seed: seed for the data, the initial factors and the test split.
         ratings: MovieLens file (u.data, ratings.dat or ratings.csv) to use instead of synthetic
-            data.
+            data. The default step size is divided by the ratings' root mean square, if above 1.
         least: lowest valid rating.
         most: highest valid rating.
 
@@ -100,7 +101,8 @@ class MatrixCompletion(SparseProblem):
             count=vertices,
         )
         # Scale the initial factors so that their products are about as large as the ratings.
-        scale = (max(np.mean(train.values**2), 1e-12) / self.rank) ** 0.25
+        mean_square = max(np.mean(train.values**2), 1e-12)
+        scale = (mean_square / self.rank) ** 0.25
         factors = scale * rng.standard_normal((vertices, self.rank))
         costs = FactorCosts(
             vertices=edges.vertices,
@@ -121,6 +123,8 @@ class MatrixCompletion(SparseProblem):
                 if len(part.values)
             },
             optimum=0.0 if has_zero_optimum else None,
+            # The curvature grows with the size of the entries, which is about 1 if synthetic.
+            step=None if self.ratings is None else self.step / max(1.0, math.sqrt(mean_square)),
         )
 
     def _draw(self, rng: np.random.Generator) -> Ratings:

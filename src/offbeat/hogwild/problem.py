@@ -37,6 +37,7 @@ class Instance:
         start: initial parameters (d,), where d is the number of vertices times their width.
         errors: metrics other than the objective, keyed by names such as "train error".
         optimum: the optimal objective, if known.
+        step: a step size suited to this data, if not the problem's `step`.
     """
 
     costs: Costs
@@ -46,6 +47,7 @@ class Instance:
     start: NDArray[Any]
     errors: Errors
     optimum: float | None = None
+    step: float | None = None
 
     def objective(self, x: NDArray[Any]) -> float:
         """Return f(x), the mean cost over edges, for x of shape (d,)."""

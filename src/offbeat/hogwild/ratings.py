@@ -68,7 +68,8 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
     out_of_range = (values < least) | (values > most)
     if out_of_range.any():
         k = int(out_of_range.argmax())
-        raise table.error(k, f"rating {values[k]:g} is outside the range {least:g} to {most:g}")
+        reason = f"rating {values[k]:g} is outside the range {least:g} to {most:g}"
+        raise table.error(k, f"{reason}; for another scale, set the problem's least and most")
     rows, columns = int(row.max()) + 1, int(column.max()) + 1
     entries = row * columns + column
     first_occurrences = np.unique(entries, return_index=True)[1]

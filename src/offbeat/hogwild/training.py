@@ -57,7 +57,7 @@ class Training:
     def __init__(self, problem: SparseProblem, settings: Settings) -> None:
         self.problem = problem
         self.instance = instance_for(problem, settings)
-        self.step = problem.step if settings.step is None else settings.step
+        self.step = settings.step or self.instance.step or problem.step
         hold = settings.hold
         if settings.scheme == "hogwild++" and hold is None:
             mean_edge_size = float(self.instance.sizes().mean()) * self.instance.width
@@ -90,7 +90,7 @@ class Training:
             if not np.isfinite(self.epochs[-1].objective):
                 raise Diverged(
                     f"{self.settings.scheme} diverged in epoch {number + 1} with step "
-                    f"{self.step:g}; use a smaller step size"
+                    f"{self.step:g}; use a smaller step size (--step)"
                 )
 
     def _evaluate(self, seconds: float) -> Epoch:
