@@ -38,6 +38,13 @@ def legend(figure):
     return [text.get_text() for text in figure.legends[0].get_texts()]
 
 
+def test_a_legend_entry_with_many_settings_fits_the_figure():
+    name = "SparseLeastSquares(rows=1000, features=400, nonzeros=4), hogwild"
+    figure = draw(Chart(x="x", panels=[Panel(y="y", series=[Series(name, [Mark(1, [1])])])]))
+    assert legend(figure)[0].split() == name.split()
+    assert figure.legends[0].get_window_extent().width <= figure.bbox.width
+
+
 def test_seeds_become_a_mean_with_a_band_on_linear_axes(base):
     figure = offbeat.plot({"a": seeds(base, [4, 1], [4, 3]), "b": seeds(base, [4, 3], [4, 3])})
     (axes,) = figure.axes

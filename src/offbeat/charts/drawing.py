@@ -129,7 +129,11 @@ def _has_many_categories(chart: Chart) -> bool:
 
 def _wrap(text: str, width: int) -> str:
     """Wrap a label, but not inside parentheses that fit on one line."""
-    joined = re.sub(rf"\([^()]{{0,{width}}}\)", lambda m: m[0].replace(" ", "\0"), text)
+
+    def join(word: re.Match[str]) -> str:
+        return word[0].replace(" ", "\0") if len(word[0]) <= width + 2 else word[0]
+
+    joined = re.sub(r"[^\s()]*\([^()]*\)", join, text)
     return escape_label(textwrap.fill(joined, width, break_long_words=False).replace("\0", " "))
 
 
