@@ -35,7 +35,7 @@ def test_arrays_and_many_tensors_are_stored_once_and_not_sent_back():
     np.save("data.npy", array)
     mapped = np.load("data.npy", mmap_mode="r")
     values = [array, array.T[::-2, 3:], mapped[7:], np.asarray(mapped)[:, 1], *tensor, tensor.T]
-    values += [np.array([{}]), np.array(["ab"]), np.array(2), np.empty(0), torch.empty(0)]
+    values += [np.array(["ab"]), np.array(2), np.empty(0), torch.empty(0)]
     values += [torch.tensor(True), torch.ones(3, dtype=torch.bfloat16)]
     arrays = SharedArrays("shared")
     for call in (Call(contents, values, arrays), Call(contents, values, arrays)):
@@ -45,6 +45,22 @@ def test_arrays_and_many_tensors_are_stored_once_and_not_sent_back():
         assert lists == contents(values)[1]
         assert list(map(id, returned)) == list(map(id, values))
     assert Path("shared").stat().st_size < array.nbytes + tensor.nbytes + 1000
+
+
+def test_a_small_slice_is_stored_without_the_rest_of_its_array():
+    array = np.arange(40_000.0).reshape(200, 200)
+    values = [array[5:7], array[::-50, 3]]
+    call = Call(contents, values, SharedArrays("shared"))
+    assert call.result(pickle.loads(pickle.dumps(call))())[1] == contents(values)[1]
+    assert Path("shared").stat().st_size == sum(value.nbytes for value in values)
+
+
+def test_an_object_array_can_hold_a_class_that_workers_cannot_import():
+    class Sample:
+        label = 7
+
+    call = Call(lambda array: array[0].label, np.array([Sample()]), SharedArrays("shared"))
+    assert call.result(pickle.loads(pickle.dumps(call))()) == 7
 
 
 def test_a_worker_that_writes_to_an_array_changes_only_its_own_copy():

@@ -1,7 +1,5 @@
 """Run with `python -c` by test_pickling.py: as in a notebook, children cannot import this code."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json
@@ -38,7 +36,7 @@ class Counter:
 
 @dataclass(frozen=True, kw_only=True)
 class Swap(offbeat.Method):
-    weight: float = 0.5
+    weight: float | None = 0.5
 
     messages = (Weights,)
     synchronous = True

@@ -13,6 +13,7 @@ import io
 import marshal
 import pickle
 import sys
+import types
 import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -65,8 +66,8 @@ class Pickler(cloudpickle.Pickler):
         # cloudpickle returns NotImplemented for everything but the definitions it sends by value.
         if reduced is NotImplemented or obj.__module__ == "builtins":
             return reduced
-        if isinstance(obj, type) and obj.__module__ == "types" and _lookup(obj) is obj:
-            return reduced  # A built-in type such as `GenericAlias`, which cannot be renamed.
+        if any(obj is built_in for built_in in vars(types).values()):
+            return reduced  # A type such as that of `int | None`, which cannot be renamed.
         is_current = _lookup(obj) is obj
         if is_current and obj.__module__ == "__main__" and self.imports_main:
             return NotImplemented  # Pickle it by name, since the child imports the script.
@@ -208,7 +209,8 @@ class _RequestPickler(Pickler):
         self._types = {torch.Tensor, torch.nn.Parameter, *also}
 
     def persistent_id(self, obj: Any) -> int | None:
-        if type(obj) not in self._types:
+        # An object array may hold instances of a notebook's classes, so it needs this pickler.
+        if type(obj) not in self._types or (isinstance(obj, np.ndarray) and obj.dtype.hasobject):
             return None
         self.tensors.append(obj)
         return len(self.tensors) - 1

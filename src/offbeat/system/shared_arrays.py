@@ -7,6 +7,7 @@ tensor. Here, data is written once to one file, which workers map copy-on-write.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -47,12 +48,15 @@ class SharedArrays:
         has_many = (
             len({id(value) for value in values if torch.is_tensor(value)}) > MAX_SHARED_TENSORS
         )
+        used_bytes = Counter[int]()
+        for array in {id(v): v for v in values if isinstance(v, np.ndarray)}.values():
+            used_bytes[id(_owner(array))] += array.nbytes
         with suppress(OSError):  # If the disk is full, the pool sends the rest itself.
             for value in values:
                 if id(value) in self._references:
                     continue
                 if isinstance(value, np.ndarray):
-                    self._add_array(value)
+                    self._add_array(value, used_bytes[id(_owner(value))])
                 elif has_many:
                     self._add_tensor(value)
 
@@ -60,15 +64,16 @@ class SharedArrays:
         """Return an object that unpickles as `value`."""
         return self._references.get(id(value), value)
 
-    def _add_array(self, array: NDArray[Any]) -> None:
-        owner = array
-        while isinstance(owner.base, np.ndarray):
-            owner = owner.base
+    def _add_array(self, array: NDArray[Any], used_bytes: int) -> None:
+        """Share an array. `used_bytes` is the size of all of the call's views of its owner."""
+        view, owner = array, _owner(array)
+        if 2 * used_bytes < owner.nbytes and _place_on_disk(owner) is None:
+            view = owner = array.copy("K")  # Write a small slice without the rest of its owner.
         if owner.dtype.hasobject or not (array.nbytes and owner.flags.forc):
             return
         mapping, start = self._place(owner, owner.ravel("K").view(np.uint8))
-        start += array.ctypes.data - owner.ctypes.data
-        layout = array.shape, array.dtype, mapping, start, array.strides
+        start += view.ctypes.data - owner.ctypes.data
+        layout = array.shape, array.dtype, mapping, start, view.strides
         self._references[id(array)] = Reduced(np.ndarray, *layout)
         self._held.append(array)
 
@@ -97,6 +102,11 @@ class SharedArrays:
             start = file.tell()
             file.write(content.data)
         return self._mapping, start
+
+
+def _owner(array: NDArray[Any]) -> NDArray[Any]:
+    """Return the array that `array` is a view of, or else `array` itself."""
+    return _owner(array.base) if isinstance(array.base, np.ndarray) else array
 
 
 def _place_on_disk(owner: object) -> tuple[Reduced, int] | None:
