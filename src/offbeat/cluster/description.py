@@ -32,6 +32,7 @@ from .units import (
 AllReduce = Literal["ring", "whole-ring", "direct", "tree", "server", "shared", "gloo", "nccl"]
 """Algorithms available for `node.all_reduce`."""
 ALL_REDUCES: tuple[AllReduce, ...] = get_args(AllReduce)
+"""The names of the all-reduce algorithms."""
 MAX_WORKERS = 1_000_000
 """Maximum number of workers; a cluster stores data per worker."""
 DType = Literal["float64", "float32", "bfloat16", "float16"]

@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from .sync_sgd import SyncSGD as SyncSGD
 
 METHODS: dict[str, type[Method]]
+"""The built-in methods, by class name."""
 _MODULES = {
     "SGD": "sgd",
     "AllReduceSGD": "all_reduce",

@@ -13,6 +13,7 @@ ImageNetwork = Literal[
     "lenet5", "course-lenet", "resnet8-gn", "resnet20-gn", "resnet8-bn", "resnet20-bn", "mlp",
     "tanh-mlp",
 ]  # fmt: skip
+"""The name of a network in `IMAGE_NETWORKS`."""
 
 RESNET_WIDTH = 16
 COURSE_LENET_WIDTH = 64
@@ -51,7 +52,6 @@ def _padding(shape: tuple[int, int, int]) -> dict[str, int]:
     return {"padding": (padded_size - shape[-1]) // 2, "padded_size": padded_size}
 
 
-# Each value builds a network from the image shape, the number of classes and the width.
 IMAGE_NETWORKS: dict[ImageNetwork, Callable[[tuple[int, int, int], int, int], nn.Module]] = {
     "lenet5": lambda shape, classes, width: lenet5(shape[0], classes, **_padding(shape)),
     "course-lenet": lambda shape, classes, width: course_lenet(
@@ -84,3 +84,4 @@ IMAGE_NETWORKS: dict[ImageNetwork, Callable[[tuple[int, int, int], int, int], nn
         nn.Linear(TANH_WIDTH, classes),
     ),
 }
+"""Functions that build a network from the image shape, the number of classes and the width."""

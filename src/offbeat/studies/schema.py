@@ -12,6 +12,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_valida
 from ..experiments.metrics import higher_is_better
 
 SCALES = ("smoke", "quick", "laptop", "paper")
+"""The sizes at which a study can run, from the smallest to the largest."""
 CATALOG = Path(__file__).with_name("catalog")
 
 Settings = dict[str, Any]
