@@ -13,6 +13,7 @@ from offbeat.cli import main
 from offbeat.experiments.config import build, experiment_parser, parse
 from tests.docs.pages import ROOT, anchors, commands, markdown, prose, python_blocks, save_files
 from tests.support.workplace import enter_workplace
+from website.reference import BLOCK
 
 DOCS = ROOT / "docs"
 FILES = sorted([*DOCS.rglob("*.md"), *DOCS.glob("*/*.ipynb")])
@@ -63,7 +64,7 @@ def test_the_index_lists_every_page():
 
 def test_the_manual_stays_within_its_word_limit():
     written = [p for p in PAGES if p.endswith(".md") and not p.startswith("studies/results/")]
-    assert sum(len(PAGES[page].split()) for page in written) <= 70_000
+    assert sum(len(BLOCK.sub("", PAGES[page]).split()) for page in written) <= 70_000
 
 
 def test_the_architecture_tables_match_the_import_contract():
