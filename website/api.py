@@ -4,6 +4,7 @@ import importlib
 import inspect
 import pkgutil
 import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 import offbeat
@@ -21,12 +22,6 @@ class Page:
 
 
 TASKS = {
-    "distribute": Page(
-        "distribute",
-        "Train with an offbeat method in [your own loop](../how-to/training-loop.md).",
-        "distribute DistributedOptimizer rank_and_size reestimate_statistics replay_loop "
-        "TrainingFinished",
-    ),
     "simulate": Page(
         "simulate",
         "Train in the [simulator](../tutorials/getting-started.md), and read the results.",
@@ -36,6 +31,21 @@ TASKS = {
         "compare",
         "[Compare methods](../how-to/compare-and-sweep.md) with equal budgets and equal tuning.",
         "compare_methods Comparison compare_runs compare.*",
+    ),
+    "sweeps": Page(
+        "Sweeps",
+        "Simulate an experiment over a [grid of settings](../how-to/compare-and-sweep.md).",
+        "run_sweep sweep.Rows sweep.Row sweep.*",
+    ),
+    "reports": Page(
+        "Plots and reports",
+        "Turn results into [figures, tables and HTML reports](../how-to/reports.md).",
+        "plot write_report export_results",
+    ),
+    "studies": Page(
+        "Studies",
+        "Run [studies](../reference/studies.md), which test stated claims over several seeds.",
+        "load_study run_study studies.load_results studies.StudyResult studies.*",
     ),
     "run": Page(
         "run",
@@ -48,20 +58,11 @@ TASKS = {
         "[Predict](../how-to/plan.md) which method trains a model fastest on a cluster.",
         "plan planning.Plan planning.Row planning.*",
     ),
-    "reports": Page(
-        "Plots and reports",
-        "Turn results into [figures, tables and HTML reports](../how-to/reports.md).",
-        "plot write_report export_results",
-    ),
-    "sweeps": Page(
-        "Sweeps",
-        "Simulate an experiment over a [grid of settings](../how-to/compare-and-sweep.md).",
-        "run_sweep sweep.Rows sweep.Row sweep.*",
-    ),
-    "studies": Page(
-        "Studies",
-        "Run [studies](../reference/studies.md), which test stated claims over several seeds.",
-        "load_study run_study studies.load_results studies.StudyResult studies.*",
+    "distribute": Page(
+        "distribute",
+        "Train with an offbeat method in [your own loop](../how-to/training-loop.md).",
+        "distribute DistributedOptimizer rank_and_size reestimate_statistics replay_loop "
+        "TrainingFinished",
     ),
 }
 """The entry points, with the most used first."""
@@ -132,6 +133,15 @@ def module_page(name: str) -> Page:
     return Page(f"offbeat.{name}", literal(summary), f"{MODULES[name]} {name}.*")
 
 
+def contents(by_hand: Iterable[str]) -> Iterator[tuple[str, Page, list[str]]]:
+    """Yield each page's stem, the page, and its names that no earlier or handwritten page has."""
+    listed = set(by_hand)
+    for stem, page in (TASKS | {name: module_page(name) for name in MODULES}).items():
+        names = dict.fromkeys(each for pattern in page.names.split() for each in expand(pattern))
+        yield stem, page, [name for name in names if name not in listed]
+        listed.update(names)
+
+
 def add_api(pages: dict[str, str]) -> list[str]:
     """Add the API pages to `pages`, and return their navigation items.
 
@@ -139,12 +149,10 @@ def add_api(pages: dict[str, str]) -> list[str]:
     """
     by_hand = re.findall(r"^::: offbeat\.(\S+)", "\n".join(pages.values()), re.MULTILINE)
     listed, links = set(by_hand), {}
-    for stem, page in (TASKS | {name: module_page(name) for name in MODULES}).items():
+    for stem, page, names in contents(by_hand):
         parts, aliases = [f"# {page.title}", page.summary], []
-        for name in (each for pattern in page.names.split() for each in expand(pattern)):
-            if name in listed:
-                continue
-            listed.add(name)
+        listed.update(names)
+        for name in names:
             value = resolve(name)
             if is_definition(value) and value in links:
                 aliases.append(f"- `offbeat.{name}` is {links[value]}.")

@@ -12,11 +12,11 @@ from .api import add_api
 from .commands import add_commands
 from .methods.page import add_methods
 from .paths import DOCS, ROOT
+from .reference import BLOCK
 
 TOP_PAGES = {"README.md": "overview.md", "docs/README.md": "contents.md"}
 # Code is matched first, so that nothing inside it counts as a link.
 LINK = re.compile(r"```.*?```|`[^`\n]*`|\]\((?!\w+:|#)([^)#\s]+)", re.DOTALL)
-STUB_NOTE = re.compile(r"^\*This page is a stub\..*\n\n", re.MULTILINE)
 SITE_ONLY = re.compile(r"^<!-- Only on the site:\n(.*?)^-->$", re.MULTILINE | re.DOTALL)
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 FULL_WIDTH = "---\nhide: [navigation, toc, path, footer]\n---\n\n"
@@ -68,8 +68,8 @@ def source_page(path: Path, files: dict[str, str | bytes]) -> str:
 
 
 def completed(text: str) -> str:
-    """Remove a stub's note, and reveal the directives that it keeps in a comment."""
-    return SITE_ONLY.sub(r"\1", STUB_NOTE.sub("", text))
+    """Remove a reference page's generated list, and reveal the directives in its comment."""
+    return SITE_ONLY.sub(r"\1", BLOCK.sub("", text))
 
 
 def add(path: Path, files: dict[str, str | bytes]) -> None:

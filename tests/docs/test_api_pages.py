@@ -7,7 +7,7 @@ import pytest
 
 import offbeat
 from tests.docs.pages import ROOT
-from website import api, defaults
+from website import api, defaults, reference
 
 
 def handwritten() -> dict[str, str]:
@@ -18,11 +18,20 @@ def handwritten() -> dict[str, str]:
 def test_reference_starts_with_the_entry_points_and_describes_each_name_once():
     pages = handwritten()
     titles = re.findall(r"\[(.*?)\]", "".join(api.add_api(pages)))
-    assert titles[:5] == ["distribute", "simulate", "compare", "run", "plan"]
+    assert titles[:3] == ["simulate", "compare", "Sweeps"]
     described = re.findall(r"^::: (\S+)", "\n".join(pages.values()), re.MULTILINE)
     assert len(described) == len(set(described))
     for name in offbeat.__all__:
         assert f"offbeat.{name}" in described or not api.is_definition(getattr(offbeat, name))
+
+
+def test_the_committed_lists_of_names_and_commands_are_current():
+    files = reference.committed_files()
+    stale = [path.name for path, text in files.items() if path.read_text("utf-8") != text]
+    assert not stale, "run `python -m website.reference`"
+    listed = "".join(files.values())
+    for name in offbeat.__all__:
+        assert f"[`offbeat.{name}`]" in listed or not api.is_definition(getattr(offbeat, name))
 
 
 def test_an_export_without_a_page_fails_the_build(monkeypatch):

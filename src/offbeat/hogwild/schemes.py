@@ -18,7 +18,9 @@ from .kernels.loops import LOCK_EDGE, LOCK_NOTHING, LOCK_ROUND_ROBIN, LOCK_VECTO
 Scheme = Literal[
     "serial", "hogwild", "hogwild++", "locked", "round-robin", "vector-lock", "averaging"
 ]
+"""How workers update the shared parameters."""
 SCHEMES: tuple[Scheme, ...] = get_args(Scheme)
+"""The names of all schemes."""
 ABOUT: dict[Scheme, str] = {
     "serial": "one thread",
     "hogwild": "no locks",
@@ -28,6 +30,7 @@ ABOUT: dict[Scheme, str] = {
     "vector-lock": "one global lock held during each update",
     "averaging": "each thread trains a replica on all edges; the replicas are averaged",
 }
+"""A short description of each scheme."""
 LOCKING_MODES: dict[Scheme, int] = {
     "serial": LOCK_NOTHING,
     "hogwild": LOCK_NOTHING,
