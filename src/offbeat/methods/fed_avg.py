@@ -182,8 +182,10 @@ class FedAvg(ServerMethod):
     def _send_span(self, node: Node, workers: list[int]) -> None:
         """Tell the sampled workers which part of the learning rate schedule the round covers."""
         steps = sum(self._steps_per_round(node.local_data_of(worker)) for worker in workers)
-        span = RoundSpan(node.samples, steps * node.batch_size)
-        node.samples += span.samples
+        samples = steps * node.batch_size
+        # A checkpoint of release 0.7 or earlier has no position, so count its rounds.
+        span = RoundSpan(node.samples or node.version * samples, samples)
+        node.samples = span.start + samples
         for worker in workers:
             node.send(worker, span)
 
