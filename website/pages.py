@@ -14,12 +14,11 @@ from .methods.page import add_methods
 from .paths import DOCS, ROOT
 from .reference import BLOCK
 
-TOP_PAGES = {"README.md": "overview.md", "docs/README.md": "contents.md"}
+TOP_PAGES = {"README.md": "index.md", "docs/README.md": "contents.md"}
 # Code is matched first, so that nothing inside it counts as a link.
 LINK = re.compile(r"```.*?```|`[^`\n]*`|\]\((?!\w+:|#)([^)#\s]+)", re.DOTALL)
 SITE_ONLY = re.compile(r"^<!-- Only on the site:\n(.*?)^-->$", re.MULTILINE | re.DOTALL)
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
-FULL_WIDTH = "---\nhide: [navigation, toc, path, footer]\n---\n\n"
 
 
 def site_name(path: Path) -> str:
@@ -100,8 +99,7 @@ def add(path: Path, files: dict[str, str | bytes]) -> None:
 
 def navigation(contents: str, generated: dict[str, list[str]]) -> str:
     """Return the sections of docs/README.md and the `generated` ones as a nested list."""
-    sections = {"Home": ["- [offbeat](index.md)", "- [Overview](overview.md)"]}
-    sections["Home"].append("- [Contents](contents.md)")
+    sections = {"Home": ["- [offbeat](index.md)", "- [Contents](contents.md)"]}
     for section in contents.split("\n## ")[1:]:
         title, *lines = section.splitlines()
         sections[title] = [line for line in lines if line.startswith("- [")]
@@ -129,7 +127,6 @@ def collect() -> dict[str, str | bytes]:
     for path in [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]:
         add(path, files)
     pages = {name: text for name, text in files.items() if isinstance(text, str)}
-    pages["index.md"] = FULL_WIDTH + pages["index.md"]
     generated = {
         "Studies": study_navigation(),
         "Methods": add_methods(pages),

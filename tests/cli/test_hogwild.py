@@ -6,10 +6,11 @@ import json
 import numpy as np
 import pytest
 
+from offbeat.charts.numbers import percentage, with_one_precision
 from offbeat.cli import main
 from offbeat.hogwild import load
 from offbeat.report.hogwild.figures import charts, hogwild_exhibits
-from offbeat.report.hogwild.table import percentage, rows, with_one_precision
+from offbeat.report.hogwild.table import rows
 
 SMALL = "SparseSVM(rows=300,features=2000,nonzeros=10)"
 

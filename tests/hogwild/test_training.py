@@ -73,6 +73,7 @@ def test_matrix_completion_reaches_the_serial_objective_except_with_averaging():
         assert found.objective == pytest.approx(serial.objective, rel=0.02), scheme
     # The problem is not convex: two good pairs of factors may have a bad mean.
     averaged = train(problem, Settings(scheme="averaging"))
+    assert f"<td>objective</td><td>{averaged.objective:.4g}</td>" in averaged._repr_html_()
     assert averaged.objective > 1.1 * serial.objective
 
 

@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
+from offbeat.hogwild import count_collisions
 from offbeat.methods import DPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.report.runs.ranking import rankings
@@ -181,6 +182,11 @@ def test_a_result_that_can_mislead_is_never_the_headline():
     assert rankings(result)[0].answer.startswith("AllReduceSGD reaches")
     assert "fastest='AllReduceSGD'" in repr(result)
     assert "first average" in html.unescape(result._repr_html_())
+
+
+def test_collisions_display_as_a_table():
+    collisions = count_collisions(PROBLEM, 2, budget=SETTINGS["budget"])
+    assert f"<td>{collisions.rows[-1]['collided']:.2%}</td>" in collisions._repr_html_()
 
 
 def test_anything_else_gets_one_error():

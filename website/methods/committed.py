@@ -28,10 +28,6 @@ VARIANTS = (
 )
 """Settings that change where a method runs."""
 FIGURES: dict[str, dict[str, Method]] = {
-    "home": {
-        "Synchronous SGD waits for the slow worker": methods.AllReduceSGD(),
-        "Asynchronous gossip (AD-PSGD) keeps computing": methods.ADPSGD(),
-    },
     "all-reduce": {"": methods.AllReduceSGD()},
     "parameter-server": {"": methods.SyncSGD()},
     "asynchronous": {"": methods.AsyncSGD()},

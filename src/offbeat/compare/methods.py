@@ -203,6 +203,7 @@ def compare_methods(
 
 
 compare = compare_methods
+"""Another name for `offbeat.compare_methods`."""
 
 
 def _named_methods(methods: Any) -> Mapping[str, Method]:

@@ -12,6 +12,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ..charts.model import Table
+from ..charts.numbers import percentage, with_one_precision
 from ..cluster import Cluster
 from ..core.node import Node
 from ..experiments.curves import extra_metric_names, main_metric
@@ -29,6 +31,13 @@ if TYPE_CHECKING:
 DEFAULT_WORKERS = (1, 4, 16)
 DEFAULT_LR = 0.1
 WHOLE_MODEL = "(all)"
+DEFINITIONS = (
+    "A write is a nonzero entry of a gradient, and collides if another worker wrote that entry "
+    "since the read. Touched is the mean share of the entries that one gradient writes, and "
+    "collided the share of the writes that collide. Lost writes are not counted. Staleness is the "
+    "mean number of updates between a gradient's read and its writes."
+)
+_FORMATS = {"workers": "d", "size": ",", "staleness": ".2f"}
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -48,11 +57,36 @@ class ModelCollisions:
     recent: dict[int, dict[str, NDArray[np.float64]]] = field(default_factory=dict, repr=False)
     errors: dict[int, str] = field(default_factory=dict)
 
+    def _repr_html_(self) -> str:
+        return collision_table(self).html()
+
     def to_dataframe(self) -> DataFrame:
         """Return `rows` as a table."""
         import pandas
 
         return pandas.DataFrame(self.rows)
+
+
+def collision_table(result: ModelCollisions) -> Table:
+    """Return the rates of each tensor, with a note on their meaning and on any errors."""
+    keys = list(dict.fromkeys(key for row in result.rows for key in row))
+    columns = [with_one_precision([_cell(row, key) for row in result.rows]) for key in keys]
+    note = f"Simulated Hogwild with plain SGD at learning rate {result.lr:g}. {DEFINITIONS}"
+    note += "".join(f" With {workers_text(k)}: {error}." for k, error in result.errors.items())
+    rows = [list(row) for row in zip(*columns, strict=True)]
+    return Table("Collisions by tensor", [key.replace("_", " ") for key in keys], rows, note, 2)
+
+
+def _cell(row: dict[str, Any], key: str) -> str | float:
+    if isinstance(value := row.get(key, ""), str):
+        return value
+    if key in ("touched", "collided", "test_accuracy") or math.isnan(value):
+        return percentage(value)
+    return format(value, _FORMATS[key]) if key in _FORMATS else value
+
+
+def workers_text(count: int) -> str:
+    return "1 worker" if count == 1 else f"{count} workers"
 
 
 def count_collisions(

@@ -19,6 +19,7 @@ from zipfile import BadZipFile
 import numpy as np
 from numpy.typing import NDArray
 
+from ..charts.model import Table
 from ..system.cores import available_cores
 from ..util.files import atomic_write
 from ..util.formats import FormatError, format_entry, pop_format_version
@@ -108,6 +109,11 @@ class Outcome:
     collisions: Collisions | None = None
     machine: str = ""
     notes: list[str] = field(default_factory=list[str])
+
+    def _repr_html_(self) -> str:
+        values = {"seconds": self.seconds, "objective": self.objective, **self.errors}
+        rows = [[name, f"{value:.4g}"] for name, value in values.items()]
+        return Table(self.label, ["", "final"], rows, self.problem).html(self.notes)
 
     @property
     def seconds(self) -> float:

@@ -111,6 +111,7 @@ def run_sweep(
 
 
 sweep = run_sweep
+"""Another name for `offbeat.run_sweep`."""
 
 
 def run_cells(

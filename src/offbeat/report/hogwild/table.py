@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.markup import escape
 
-from ...charts.model import EMPTY_CELL
+from ...charts.numbers import percentage, with_one_precision
 from ...hogwild import Outcome
 from ..columns import Column, fit_tables
 
@@ -48,21 +48,6 @@ class Row:
             cells["writes lost"] = percentage(collisions.loss_rate)
             cells["staleness"] = f"{collisions.mean_lag:.2f}"
         return cells
-
-
-def percentage(fraction: float) -> str:
-    """Format a share with two decimals, without rounding a positive one to zero."""
-    if math.isnan(fraction):
-        return EMPTY_CELL
-    return "<0.01%" if 0 < fraction < 5e-5 else f"{fraction:.2%}"
-
-
-def with_one_precision(cells: Sequence[str | float]) -> list[str]:
-    """Format the numbers of a column alike, with three significant digits for the smallest."""
-    sizes = [abs(cell) for cell in cells if not isinstance(cell, str) and 0 < abs(cell) < math.inf]
-    decimals = max(0, 2 - math.floor(math.log10(min(sizes, default=1))))
-    form = f".{decimals}f" if decimals <= 6 and max(sizes, default=0) < 1e6 else ".2e"
-    return [cell if isinstance(cell, str) else format(cell, form) for cell in cells]
 
 
 def rows(outcomes: Sequence[Outcome]) -> list[Row]:
