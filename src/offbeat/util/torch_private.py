@@ -144,6 +144,11 @@ def has_global_module_hooks() -> bool:
     return any(_GLOBAL_MODULE_HOOKS)
 
 
+def has_global_step_hooks() -> bool:
+    """Return whether step hooks are registered for all optimizers."""
+    return bool(_GLOBAL_STEP_PRE_HOOKS or _GLOBAL_STEP_POST_HOOKS)
+
+
 def has_step_hooks(optimizer: Optimizer, ignored: int = 0) -> bool:
     """Return whether hooks run around an optimizer's step, not counting `ignored` pre-hooks."""
     return bool(
