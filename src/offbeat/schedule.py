@@ -13,6 +13,8 @@ from typing import Self
 
 from .util.fields import OMIT_DEFAULT
 
+SCHEDULER_ADVICE = "to replace a torch scheduler, see docs/how-to/from-your-training-loop.md"
+
 
 class Schedule(ABC):
     """A learning rate multiplier. Counting samples makes it comparable across methods."""

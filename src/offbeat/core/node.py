@@ -19,6 +19,7 @@ from torch import Tensor
 
 from ..schedule import Schedule
 from ..tensors.clipping import clip_dense_gradient
+from ..tensors.fast_paths import is_user_factory
 from ..tensors.flat_optimizer import OptimizerFactory, OuterOptimizer, ParameterOptimizer
 from ..tensors.missing import SkippingOptimizer
 from ..tensors.mixed_precision import MixedPrecisionOptimizer
@@ -100,6 +101,8 @@ class Node:
     """Names and shapes of `parameters`."""
     runtime: Runtime
     optimizer_factory: OptimizerFactory
+    optimizer_source: Callable[..., Any] | None = None
+    """The class or function that `optimizer_factory` calls. None under `distribute`."""
     schedule: Schedule
     batch_size: int
     seed: int
@@ -258,12 +261,13 @@ class Node:
         Args:
             name: identifies the optimizer on this node.
             start: initial value of the vector to optimize.
-            factory: a `torch.optim` class.
+            factory: an optimizer class, such as `torch.optim.SGD`.
             settings: keyword arguments for `factory`.
         """
         if name not in self._outer:
+            kind = partial(MixedPrecisionOptimizer, isolate=self._isolates(factory))
             self._outer[name] = OuterOptimizer(
-                start, lambda named: factory([p for _, p in named], **settings)
+                start, lambda named: factory([p for _, p in named], **settings), kind
             )
             saved = self.saved_outer.pop(name, None)
             if saved is not None:
@@ -281,16 +285,20 @@ class Node:
     def make_optimizer(self) -> ParameterOptimizer:
         """Create a new inner optimizer over all parameters."""
         arguments = self.parameters, self.layout, self.optimizer_factory
-        dtypes = self.dtypes
-        if self.skips_missing:
-            vector_dtypes = [self.parameters.dtype] * len(self.layout.names)
-            optimizer = SkippingOptimizer(*arguments, dtypes or vector_dtypes)
-        elif dtypes:
-            optimizer = MixedPrecisionOptimizer(*arguments, dtypes)
+        # Only PyTorch's optimizers update a `part`, and copying would overwrite the other parts.
+        isolate = self.part is None and self._isolates(self.optimizer_source)
+        if isolate or self.skips_missing or self.dtypes:
+            kind = SkippingOptimizer if self.skips_missing else MixedPrecisionOptimizer
+            is_concurrent = self.shared is not None and self.shared.is_concurrent
+            optimizer = kind(*arguments, self.dtypes, isolate=isolate, is_concurrent=is_concurrent)
         else:
             optimizer = ParameterOptimizer(*arguments)
         optimizer.scale(self.schedule.factor(self.samples))
         return optimizer
+
+    def _isolates(self, factory: Any) -> bool:
+        """Return whether optimizers from `factory` may need copies. `distribute` makes none."""
+        return self.optimizer_source is not None and is_user_factory(factory)
 
     def take_optimizer(self, optimizer: ParameterOptimizer) -> None:
         """Replace the inner optimizer, restricting it to `part` if that is set."""
@@ -678,6 +686,9 @@ class Elastic(Protocol):
 
 class SharedParameters(Protocol):
     """One vector that all workers of a machine change in place, without locks."""
+
+    is_concurrent: bool
+    """Whether a worker may write to the vector during another's optimizer step."""
 
     @property
     def vector(self) -> Tensor:

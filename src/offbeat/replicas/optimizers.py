@@ -19,9 +19,10 @@ from torch.optim import SGD, Adam, AdamW
 
 from ..encoding import decode, encode
 from ..experiments.experiment import Experiment
-from ..experiments.training.optimizers import make_optimizer
-from ..tensors.fast_paths import has_unmodified_step
+from ..experiments.training.optimizers import Attributes, make_optimizer
+from ..tensors.fast_paths import has_unmodified_step, is_user_factory
 from ..tensors.flat_optimizer import OptimizerFactory, ParameterOptimizer
+from ..tensors.mixed_precision import MixedPrecisionOptimizer
 from ..tensors.optimizer_state import OptimizerState
 from ..tensors.parameters import Layout
 from ..util.labels import optimizer_class
@@ -159,8 +160,13 @@ class SeparateOptimizers(ReplicaOptimizer):
         stack: Stack,
         running: Sequence[int],
         parameters: Tensor,
+        *,
+        isolate: bool,
     ) -> None:
         super().__init__(parameters)
+        self._kind = (
+            partial(MixedPrecisionOptimizer, isolate=True) if isolate else ParameterOptimizer
+        )
         self._factories = factories
         self._stack = stack
         self._running = running
@@ -172,7 +178,7 @@ class SeparateOptimizers(ReplicaOptimizer):
     @cached_property
     def _optimizers(self) -> list[ParameterOptimizer]:
         pairs = zip(self._rows, self._factories, strict=True)
-        return [ParameterOptimizer(row, self._stack.single, factory) for row, factory in pairs]
+        return [self._kind(row, self._stack.single, factory) for row, factory in pairs]
 
     @property
     def rates(self) -> Tensor:
@@ -211,6 +217,7 @@ def optimizer_factory(
     stack: Stack,
     like: Tensor,
     running: Sequence[int],
+    attributes: Attributes,
 ) -> Callable[[Tensor], ReplicaOptimizer]:
     """Return a function that creates the optimizer for a node's stacked parameters.
 
@@ -219,8 +226,11 @@ def optimizer_factory(
         stack: the layout of the node, which may be a server's shard.
         like: supplies the dtype and device.
         running: the replicas that have not ended. The caller updates it in place.
+        attributes: those of the model's parameters.
     """
-    factories = [partial(make_optimizer, experiment, model) for experiment in experiments]
+    factories = [
+        partial(make_optimizer, each, model, attributes=attributes) for each in experiments
+    ]
     kind = optimizer_class(experiments[0].optimizer)
     if kind in _BATCHED:
         # Build each optimizer on one scalar, so that PyTorch validates its settings and fills in
@@ -238,7 +248,7 @@ def optimizer_factory(
             and all(group.get("betas") == first.get("betas") for group in groups)
         ):
             return partial(_BATCHED[kind], Settings(groups, stack, like))
-    return partial(SeparateOptimizers, factories, stack, running)
+    return partial(SeparateOptimizers, factories, stack, running, isolate=is_user_factory(kind))
 
 
 def save_optimizer(optimizer: ReplicaOptimizer) -> bytes:

@@ -25,7 +25,10 @@ from torch.optim.radam import radam
 from torch.optim.rmsprop import rmsprop
 from torch.optim.sgd import sgd
 
-from ..util.torch_private import has_step_hooks
+from ..optim.combined import Combined
+from ..optim.delayed import Delayed
+from ..util.labels import optimizer_class
+from ..util.torch_private import has_global_step_hooks, has_step_hooks
 from .vectors import descend
 
 _FUNCTIONAL_FORMS: dict[type[Optimizer], tuple[Callable[..., None], tuple[str, ...]]] = {
@@ -46,6 +49,7 @@ _ACCEPTED_SETTINGS = {
     for function, _ in _FUNCTIONAL_FORMS.values()
 }
 """The keys of a parameter group that each function may take as arguments."""
+_OPTIMIZER_PACKAGES = ("torch.optim.", "offbeat.optim.")
 
 
 def gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequence[Tensor]:
@@ -58,6 +62,26 @@ def has_unmodified_step(optimizer: Optimizer) -> bool:
     """Return whether a step runs only library code: there is no hook, and `step` is original."""
     is_replaced = "step" in vars(optimizer) or not has_original_step(type(optimizer))
     return not (is_replaced or has_step_hooks(optimizer))
+
+
+def runs_user_code(optimizer: Optimizer) -> bool:
+    """Return whether a step may run code that is neither PyTorch's nor offbeat's.
+
+    Any class of the user's counts, because it may override what `step` calls, or wrap an optimizer.
+    """
+    if is_user_factory(type(optimizer)) or not has_unmodified_step(optimizer):
+        return True
+    if isinstance(optimizer, Combined):
+        return any(map(runs_user_code, optimizer.optimizers))
+    return isinstance(optimizer, Delayed) and runs_user_code(optimizer.optimizer)
+
+
+def is_user_factory(factory: Callable[..., Any]) -> bool:
+    """Return whether `runs_user_code` may hold for an optimizer from this class or function."""
+    kind: Any = optimizer_class(factory)
+    if not isinstance(kind, type) or not f"{kind.__module__}.".startswith(_OPTIMIZER_PACKAGES):
+        return True
+    return has_global_step_hooks() or not has_original_step(kind)
 
 
 def has_original_step(kind: type[Optimizer]) -> bool:

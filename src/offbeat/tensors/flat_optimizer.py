@@ -61,6 +61,8 @@ class ParameterOptimizer:
     unusable: ClassVar[Mapping[str, str]] = UNUSABLE_OPTIMIZERS
     is_separate = False
     """Whether a subclass sets each parameter's `.grad` itself; see `separate`."""
+    is_isolated = False
+    """Whether a subclass keeps the optimizer, which runs the user's code, off the node's memory."""
 
     def __init__(self, parameters: Tensor, layout: Layout, factory: OptimizerFactory) -> None:
         self._layout = layout
@@ -71,7 +73,7 @@ class ParameterOptimizer:
             self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
         """Each group's members of `_tensors`. `_arrange` may fuse those in `inner.param_groups`."""
-        self._preserves_gradients = _preserves_gradients(self.inner)
+        self._preserves_gradients = not self.is_isolated and _preserves_gradients(self.inner)
         self.part: slice | None = None
         """The slice of the vector that is updated, or None for all of it."""
         self._may_fuse = (
@@ -193,7 +195,7 @@ class ParameterOptimizer:
             stepped_states = [state_of.get(stepped.parameter) for stepped in self._stepped]
         self.inner.state.clear()
         for stepped, state in zip(self._stepped, stepped_states, strict=True):
-            if state:
+            if state or (self.is_isolated and state is not None):  # Even an empty one is saved.
                 self.inner.state[stepped.parameter] = state
 
     def _parameter_state(
@@ -374,10 +376,15 @@ class OuterOptimizer:
     That copy and the optimizer's state stay on the device of `start`, which may be the CPU.
     """
 
-    def __init__(self, start: Tensor, factory: OptimizerFactory) -> None:
+    def __init__(
+        self,
+        start: Tensor,
+        factory: OptimizerFactory,
+        kind: Callable[[Tensor, Layout, OptimizerFactory], ParameterOptimizer] = ParameterOptimizer,
+    ) -> None:
         self.parameters = start.clone()
         layout = Layout(("outer",), (tuple(start.shape),))
-        self._optimizer = ParameterOptimizer(self.parameters, layout, factory)
+        self._optimizer = kind(self.parameters, layout, factory)
 
     def pseudo_gradient(self, x: Tensor) -> Tensor:
         """Return `parameters - x` on the device of `x`."""

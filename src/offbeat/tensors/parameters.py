@@ -51,6 +51,12 @@ def aligned_rows(like: Tensor, rows: int) -> Tensor:
     return like.new_empty(rows, len(like) + padding)[:, : len(like)]
 
 
+def equally_aligned(vector: Tensor) -> Tensor:
+    """Return an uninitialized vector with the alignment of `vector`, so that both round alike."""
+    offset = vector.data_ptr() % ALIGNMENT // vector.itemsize
+    return vector.new_empty(offset + len(vector))[offset:]
+
+
 def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
     """Return the named parameters that require gradients. Frozen ones are treated like buffers."""
     return [(name, p) for name, p in module.named_parameters() if p.requires_grad]

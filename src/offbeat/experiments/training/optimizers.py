@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from ...optim.combined import Combined
 from ...optim.delayed import Delayed, NormalDelay
+from ...schedule import SCHEDULER_ADVICE
 from ...tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from ...tensors.parameters import Layout
 from ...util.callers import OWN_OPTIMIZERS, set_context_var
 from ..experiment import Experiment
+
+Attributes = Mapping[str, Mapping[str, Any]]
+"""By parameter name, the Python attributes that the model has set on it, such as `no_decay`."""
 
 
 def takes_names(factory: Callable[..., Any]) -> bool:
@@ -30,6 +35,7 @@ def make_optimizer(
     layout: Layout,
     named: Iterable[tuple[str, nn.Parameter]],
     by_name: bool | None = None,
+    attributes: Attributes | None = None,
 ) -> Optimizer:
     """Return the optimizer for `named`: all parameters of `layout`, or a server's shard.
 
@@ -37,6 +43,7 @@ def make_optimizer(
     """
     factory, parameters = experiment.optimizer, dict(named)
     if not (takes_names(factory) if by_name is None else by_name):
+        _set_attributes(parameters, attributes or {})
         optimizer = _as_one_optimizer(factory(list(parameters.values())))
     else:
         # Pass the factory the whole model, so that none of its parameter groups is empty on a
@@ -46,6 +53,7 @@ def make_optimizer(
             (name, parameters[name] if name in parameters else nn.Parameter(zero.expand(shape)))
             for name, shape in zip(layout.names, layout.shapes, strict=True)
         ]
+        _set_attributes(dict(whole), attributes or {})
         optimizer = _as_one_optimizer(factory(whole))
         placeholders = {parameter for name, parameter in whole if name not in parameters}
         _remove_placeholders(optimizer, placeholders)
@@ -58,7 +66,16 @@ def make_optimizer(
     return Delayed(optimizer, experiment.delay) if experiment.delay else optimizer
 
 
+def _set_attributes(parameters: Mapping[str, Tensor], attributes: Attributes) -> None:
+    """Set the model's attributes. Tensors are copied, because an optimizer may update them."""
+    for name, parameter in parameters.items():
+        for key, value in attributes.get(name, {}).items():
+            vars(parameter)[key] = value.detach().clone() if isinstance(value, Tensor) else value
+
+
 def _as_one_optimizer(result: Any) -> Optimizer:
+    if isinstance(result, list | tuple) and any(isinstance(item, LRScheduler) for item in result):
+        raise ValueError(f"the optimizer factory returned a scheduler; {SCHEDULER_ADVICE}")
     optimizer = Combined(result) if isinstance(result, list | tuple) else result
     if not isinstance(optimizer, Optimizer):
         raise ValueError(

@@ -27,6 +27,7 @@ class CommonParameters:
     def __init__(self, vector: Tensor) -> None:
         self.vector = vector
         self.version = 0
+        self.is_concurrent = False
 
     def count(self, rank: int) -> None:
         self.version += 1
@@ -65,6 +66,7 @@ class MappedParameters:
         self._fd = fd
         weakref.finalize(self, os.close, fd)
         self._workers = workers
+        self.is_concurrent = workers > 1
         memory = mmap.mmap(fd, 0)
         # A tensor keeps the mapping alive, as does the view of the counts.
         self.vector = torch.frombuffer(memory, dtype=dtype, offset=_vector_offset(workers))
