@@ -20,7 +20,7 @@ from ..optim import Delayed
 from ..problems import IID, AllData, Objective, Partition, Problem
 from ..problems.tasks.common import note
 from ..problems.tasks.user_data import DataVersion, UserData
-from ..schedule import Constant, Schedule
+from ..schedule import SCHEDULER_ADVICE, Constant, Schedule
 from ..tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from ..util.arguments import require_instance
 from ..util.fields import OMIT_DEFAULT, Default
@@ -84,7 +84,7 @@ _PARTS = {
     "problem": (Problem, "Digits(); offbeat.problems.Supervised wraps your own model and data"),
     "cluster": (Cluster, "Cluster(workers=4)"),
     "budget": (Budget, "Budget(samples=30_000)"),
-    "schedule": (Schedule, "Cosine(total=30_000)"),
+    "schedule": (Schedule, f"Cosine(total=30_000); {SCHEDULER_ADVICE}"),
     "partition": (Partition, "IID()"),
 }
 """The required type of each component of an experiment, and an example for error messages."""

@@ -45,7 +45,9 @@ class ReplicaSetup(ExperimentSetup):
             for shard in single.shards
         )
         self._optimizer_factories = {
-            layout: optimizer_factory(experiments, single.layout, stack, self.initial, running)
+            layout: optimizer_factory(
+                experiments, single.layout, stack, self.initial, running, self.parameter_attributes
+            )
             for layout, stack in {stack.layout: stack for stack in stacks}.items()
         }
 

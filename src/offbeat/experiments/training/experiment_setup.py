@@ -105,6 +105,7 @@ class ExperimentSetup:
         self._has_batch_norm = any(map(is_batch_norm, self.module.modules()))
         self.layout = Layout.of(self.module)
         trained = trained_parameters(self.module)
+        self.parameter_attributes = {name: dict(vars(p)) for name, p in trained if vars(p)}
         initial = torch.cat([p.detach().reshape(-1) for _, p in trained])
         self.model_dtype = initial.dtype
         self.initial = initial.to(experiment.method.vector_dtype(initial.dtype))
@@ -222,6 +223,7 @@ class ExperimentSetup:
             layout=layout,
             runtime=runtime,
             optimizer_factory=self.make_optimizer,
+            optimizer_source=self.experiment.optimizer,
             schedule=self.schedule,
             batch_size=self.batch_size,
             seed=self.experiment.seed,
@@ -321,7 +323,8 @@ class ExperimentSetup:
         return shard(partition, labels.cpu(), workers, seed, indices=indices, groups=groups)
 
     def make_optimizer(self, named: Iterable[tuple[str, nn.Parameter]]) -> torch.optim.Optimizer:
-        return make_optimizer(self.experiment, self.layout, named, self._optimizer_takes_names)
+        by_name, attributes = self._optimizer_takes_names, self.parameter_attributes
+        return make_optimizer(self.experiment, self.layout, named, by_name, attributes)
 
     @cached_property
     def _optimizer_takes_names(self) -> bool:

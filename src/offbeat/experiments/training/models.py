@@ -182,9 +182,10 @@ def _copy_of(module: nn.Module) -> nn.Module:
 
 
 def _copy_hooks(original: nn.Module, module: nn.Module) -> None:
-    """Copy the parameters' hooks, which `deepcopy` leaves out."""
+    """Copy the parameters' hooks and attributes, which `deepcopy` leaves out."""
     for source, target in zip(original.parameters(), module.parameters(), strict=True):
         if target is not source and target.requires_grad:
+            vars(target).update(vars(source) | vars(target))
             for hook in (GRADIENT_HOOKS.of(source) or {}).values():
                 target.register_hook(hook)
             for hook in (ACCUMULATION_HOOKS.of(source) or {}).values():
