@@ -98,6 +98,20 @@ def test_a_comment_above_a_dataclass_is_no_edit():
     assert record_code(before) == record_code(after)
 
 
+@pytest.mark.parametrize("name", ["Mine", "Child"])
+def test_using_an_optimizer_class_is_no_edit_of_it(name):
+    source = (
+        "import torch\nclass Mine(torch.optim.SGD):\n def step(self): 1\nclass Child(Mine): ..."
+    )
+    exec(source, names := {"__name__": "__main__"})
+    experiment = replace(notebook(), optimizer=names[name])
+    saved = record_inputs([experiment])
+    experiment.optimizer([torch.zeros(1)])
+    assert check_inputs(saved, [experiment])[1] is None
+    exec(source.replace(": 1", ": return 2"), names)
+    assert "Mine" in check_inputs(saved, [replace(experiment, optimizer=names[name])])[1]
+
+
 def test_a_setting_read_from_a_file_is_an_edit_but_rounding_and_a_failed_read_are_not():
     state = torch.get_rng_state()
     saved = record_inputs([notebook()])
@@ -165,8 +179,8 @@ def test_files_are_told_apart_by_module_and_a_record_of_version_2_by_base_name()
     assert check_inputs(saved, edited)[1] == "edited/__init__.py was changed"
     [part] = saved["parts"]
     part["state"]["__init__.py"] = part["state"].pop("edited/__init__.py")
-    old = {"version": 2, "parts": [part | {"files": {}, "code": {}}]}
-    assert check_inputs(old, packages())[1] is None
+    old = {"version": 2, "parts": [part]}
+    assert check_inputs(old, packages()[:1])[1] is None
     assert check_inputs(old, packages(MODEL + "unused = 1"))[1] == "__init__.py was changed"
 
 

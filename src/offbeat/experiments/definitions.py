@@ -16,14 +16,12 @@ from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from ..util.user_code import is_user_file
-from .digest import MAIN_NAMES, Digester, crc, operations_of
+from .digest import MAIN_NAMES, Digester, crc, operations_of, written_members
 from .experiment import Experiment
 from .inputs import Inputs, combine_checksums
 
 _PROBLEM_FIELDS = ("model_factory", "loss_function", "penalty", "function")
 _METHOD_TYPES = (FunctionType, property, staticmethod, classmethod)
-_IGNORED_METHODS = ("__repr__", "__annotate_func__")
-"""Python generates these in ways that depend on more than the class's own code."""
 
 
 def definitions_of(experiment: Experiment) -> Inputs:
@@ -56,8 +54,9 @@ def _uses(value: Any) -> Iterator[object]:
     elif isinstance(value, type):
         if _is_users(value.__module__):
             yield from value.__bases__
-            for name, member in vars(value).items():
-                if isinstance(member, _METHOD_TYPES) and name not in _IGNORED_METHODS:
+            for name, member in written_members(value).items():
+                # The generated `__repr__` of every dataclass has the same qualified name.
+                if isinstance(member, _METHOD_TYPES) and name != "__repr__":
                     yield member.fget if isinstance(member, property) else member
     elif isinstance(value, functools.partial):
         yield from (value.func, *filter(callable, (*value.args, *value.keywords.values())))

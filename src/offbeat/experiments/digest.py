@@ -10,6 +10,7 @@ import bisect
 import dataclasses
 import dis
 import functools
+import inspect
 import os
 import pickle
 import re
@@ -33,6 +34,7 @@ from ..util.user_code import is_user_file, source_checksum, user_sources
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
 MAIN_NAMES = ("__main__", "__mp_main__")
 """The module names of a script or notebook, and of a script in a spawned process."""
+_CLASS_METADATA = ("_abc_impl", "_is_protocol")
 
 
 def crc(*parts: object) -> int:
@@ -52,8 +54,6 @@ class Digester:
         is_plain: whether only values that a config file describes completely were reached. If so,
             comparing the configs is enough, and the checksum need not be stored.
     """
-
-    _class_metadata: tuple[str, ...] = ("_abc_impl", "_is_protocol")
 
     def __init__(self) -> None:
         self.named = defaultdict[str, set[int]](set)
@@ -161,10 +161,13 @@ class Digester:
             yield from self._code_components(value.__code__, value.__globals__)
             return
         yield self.digest(value.__bases__)
-        for name, member in vars(value).items():
+        for name, member in self._members(value).items():
             is_special = name.startswith("__") and not isinstance(member, FunctionType)
-            if not (is_special or name in self._class_metadata or _is_cache(name, member)):
+            if not (is_special or name in _CLASS_METADATA or _is_cache(name, member)):
                 yield name, self.digest(member, files=False)
+
+    def _members(self, cls: type) -> Mapping[str, Any]:
+        return vars(cls)
 
     def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
         yield code.co_code, code.co_names
@@ -231,9 +234,6 @@ class PortableDigester(Digester):
     `Digester` cannot, because its checksums must stay equal to those that earlier releases stored.
     """
 
-    # In Python 3.14, this function holds the class's namespace, and with it its line number.
-    _class_metadata = (*Digester._class_metadata, "__annotate_func__")
-
     def __init__(self) -> None:
         super().__init__()
         script = getattr(sys.modules["__main__"], "__file__", None) or "notebook"
@@ -249,10 +249,11 @@ class PortableDigester(Digester):
         return super().digest(value, files=files)
 
     def _add_source(self, module: str, file: str) -> None:
-        """Name the file by its path within its top-level package, such as "models/net.py"."""
         self._folders.add(os.path.dirname(file))
-        depth = 1 + module.count(".") + file.endswith("__init__.py")
-        self.named["/".join(PurePath(file).parts[-depth:])].add(source_checksum(file))
+        self.named[self._file_name(module, file)].add(source_checksum(file))
+
+    def _file_name(self, module: str, file: str) -> str:
+        return os.path.basename(file)
 
     def _bytecode(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
         for operation, argument in operations_of(code):
@@ -260,6 +261,30 @@ class PortableDigester(Digester):
                 yield from self._code_components(argument, namespace)
             else:
                 yield operation, self.digest(argument, files=False)
+
+
+class ModuleDigester(PortableDigester):
+    """Names each file by its module, and ignores what Python and PyTorch add to a class.
+
+    `PortableDigester` cannot, because its checksums must stay equal to those that 0.7 stored.
+    """
+
+    def _file_name(self, module: str, file: str) -> str:
+        depth = 1 + module.count(".") + file.endswith("__init__.py")
+        return "/".join(PurePath(file).parts[-depth:])  # Such as "models/net.py".
+
+    def _members(self, cls: type) -> Mapping[str, Any]:
+        return written_members(cls)
+
+
+def written_members(cls: type) -> dict[str, Any]:
+    """Return a class's attributes, such that they depend on neither its position nor its use."""
+    members = dict(vars(cls))
+    members.pop("__annotate_func__", None)  # In Python 3.14, it holds the class's line number.
+    if issubclass(cls, torch.optim.Optimizer):  # The first instance wraps `step` in its class.
+        members.pop("step", None)
+        members["step"] = inspect.unwrap(cls.step)
+    return members
 
 
 def operations_of(code: CodeType) -> list[tuple[str, Any]]:

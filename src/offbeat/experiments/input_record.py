@@ -12,7 +12,6 @@ import json
 import os
 import platform
 import sys
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
@@ -21,13 +20,12 @@ import torch
 from ..util.formats import FormatError, newer_format_message
 from .config_diff import without_addresses, without_folders
 from .definitions import definitions_of
-from .digest import PortableDigester, crc
+from .digest import ModuleDigester, PortableDigester, crc
 from .experiment import Experiment
 from .fingerprint import are_close, fingerprint
 from .inputs import (
     Inputs,
     changed_inputs,
-    combine_checksums,
     distinct_parts,
     inputs_of,
     is_own_problem,
@@ -36,6 +34,8 @@ from .inputs import (
 from .serialization import to_config
 
 VERSION = 3
+_DIGESTERS = {2: PortableDigester, VERSION: ModuleDigester}
+"""A record keeps its version, and is checked by that version's rules."""
 InputRecord = dict[str, Any]
 
 
@@ -66,7 +66,10 @@ def code_change(before: InputRecord | None, after: InputRecord | None) -> str | 
 
 def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:
     """Return the record of all inputs of the experiments. This reads their data and runs them."""
-    return {"version": VERSION, "parts": [entry for entry, _ in _describe_parts(experiments)]}
+    return {
+        "version": VERSION,
+        "parts": [entry for entry, _ in _describe_parts(experiments, VERSION)],
+    }
 
 
 def check_inputs(
@@ -77,14 +80,14 @@ def check_inputs(
     if not is_record(saved):
         change = changed_inputs(saved, inputs_of(experiments))
         return record_inputs(experiments), change
-    described = _describe_parts(experiments)
+    described = _describe_parts(experiments, saved["version"])
     changes = (_find_change(saved["parts"], entry, part) for entry, part in described)
     # Replace the entry of a problem that could not be run then, but can be now.
     measured = {_key(entry) for entry, _ in described if entry["fingerprint"]}
     kept = [old for old in saved["parts"] if old["fingerprint"] or _key(old) not in measured]
     known = set(map(_key, kept))
     added = [entry for entry, _ in described if _key(entry) not in known]
-    return {"version": VERSION, "parts": [*kept, *added]}, next(filter(None, changes), None)
+    return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), None)
 
 
 def has_checksums(record: InputRecord | None) -> bool:
@@ -100,7 +103,7 @@ def is_record(saved: Mapping[str, Any]) -> bool:
     """
     if not isinstance(parts := dict(saved).get("parts"), list):
         return False
-    if (version := saved.get("version", 0)) not in (2, VERSION):
+    if (version := saved.get("version", 0)) not in list(_DIGESTERS):
         raise FormatError(newer_format_message("the record of inputs", version, VERSION))
     if not all(isinstance(part, dict) and part.keys() >= _Part.__required_keys__ for part in parts):
         raise FormatError("the record of inputs is incomplete")
@@ -118,8 +121,8 @@ def _find_change(saved: Sequence[_Part], new: _Part, part: Any) -> str | None:
 
 
 def _part_change(old: _Part, new: _Part) -> str | None:
-    state = _by_base_name(new["state"]) if "files" in old else new["state"]  # As in version 2.
-    if (change := _common_change(old["state"], state)) or old["platform"] != new["platform"]:
+    change = _common_change(old["state"], new["state"])
+    if change or old["platform"] != new["platform"]:
         return change
     fingerprints = old["fingerprint"], new["fingerprint"]
     if all(fingerprints) and not are_close(*fingerprints):
@@ -127,23 +130,16 @@ def _part_change(old: _Part, new: _Part) -> str | None:
     return None
 
 
-def _by_base_name(state: Inputs) -> Inputs:
-    by_name = defaultdict[str, set[int]](set)
-    for name, value in state.items():
-        by_name[name.rpartition("/")[2]].add(value)
-    return combine_checksums(by_name)
-
-
 def _common_change(old: Inputs, new: Inputs) -> str | None:
     """Compare only the names that both have."""
     return changed_inputs(new | old, old | new)
 
 
-def _describe_parts(experiments: Iterable[Experiment]) -> list[tuple[_Part, Any]]:
+def _describe_parts(experiments: Iterable[Experiment], version: int) -> list[tuple[_Part, Any]]:
     """Return the distinct entries, each with its part, unless its settings say everything."""
     host = f"{sys.implementation.cache_tag} torch-{torch.__version__} {platform.machine()}"
     parts = list(distinct_parts(experiments))
-    states = [inputs_of([{name: part}], PortableDigester) for name, part in parts]
+    states = [inputs_of([{name: part}], _DIGESTERS[version]) for name, part in parts]
     described: dict[str, tuple[_Part, Any]] = {}
     # Run the models last, since that may change their variables.
     for (name, part), state in zip(parts, states, strict=True):

@@ -9,14 +9,14 @@ from __future__ import annotations
 import functools
 import pkgutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from types import FunctionType
 from typing import Any
 
 import numpy as np
 import torch
 
-from ..experiments.digest import Digester
+from ..experiments.digest import Digester, written_members
 from ..experiments.experiment import Experiment
 from ..system.pickling import is_sent_by_name
 from ..util.user_code import is_user_file
@@ -49,6 +49,9 @@ class _ProcessDigester(Digester):
         if isinstance(value, str) and value == "__mp_main__":
             value = "__main__"
         return super().digest(value, files=False)
+
+    def _members(self, cls: type) -> Mapping[str, Any]:
+        return written_members(cls)
 
 
 def code_of(experiments: Sequence[Experiment]) -> Code:
