@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 
@@ -15,6 +15,7 @@ from .core.method import Method
 from .experiments.building import build_experiment
 from .experiments.experiment import Budget, Experiment, OptimizerClass
 from .experiments.notes import print_failure_and_notes
+from .experiments.parsing.command_options import EXPERIMENT_FIELDS
 from .experiments.progress import with_progress
 from .experiments.runs import Run
 from .experiments.simulator.default_rate import with_stable_learning_rate
@@ -113,31 +114,7 @@ def simulate(
         ValueError: If the configuration is invalid.
         KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
-    experiment = build_experiment(
-        "simulate",
-        method=method,
-        problem=problem,
-        cluster=cluster,
-        optimizer=optimizer,
-        budget=budget,
-        schedule=schedule,
-        partition=partition,
-        seed=seed,
-        evaluate_every=evaluate_every,
-        evaluate_on=evaluate_on,
-        evaluator=evaluator,
-        threads=threads,
-        device=device,
-        evaluate_train=evaluate_train,
-        full_batch=full_batch,
-        delay=delay,
-        delay_std=delay_std,
-        fuse_conv=fuse_conv,
-        clip_norm=clip_norm,
-        clip_mean=clip_mean,
-        plain=plain,
-        track=track,
-    )
+    experiment = _experiment_of("simulate", locals())
     if optimizer is None:
         experiment = with_stable_learning_rate(experiment)
     result = simulate_experiment(
@@ -194,34 +171,17 @@ def run(
         RunError: If the run could not start.
         KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
-    experiment = build_experiment(
-        "run",
-        method=method,
-        problem=problem,
-        cluster=cluster or Cluster(workers=2),
-        optimizer=optimizer,
-        budget=budget,
-        schedule=schedule,
-        partition=partition,
-        seed=seed,
-        evaluate_every=evaluate_every,
-        evaluate_on=evaluate_on,
-        threads=threads,
-        device=device,
-        evaluate_train=evaluate_train,
-        full_batch=full_batch,
-        delay=delay,
-        delay_std=delay_std,
-        fuse_conv=fuse_conv,
-        clip_norm=clip_norm,
-        clip_mean=clip_mean,
-        plain=plain,
-        track=track,
-        inject=inject,
-    )
+    cluster = cluster or Cluster(workers=2)
+    experiment = _experiment_of("run", locals())
     result = run_experiment(experiment, progress, directory)
     print_failure_and_notes(result)
     return result
+
+
+def _experiment_of(caller: str, arguments: Mapping[str, Any]) -> Experiment:
+    """Build the experiment from those of a function's arguments that are named like its fields."""
+    settings = {name: arguments[name] for name in EXPERIMENT_FIELDS if name in arguments}
+    return build_experiment(caller, **settings)
 
 
 def replay(directory: Path | str) -> Run:

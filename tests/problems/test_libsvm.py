@@ -13,7 +13,7 @@ from offbeat.experiments.serialization import to_config
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.models import SparseLinear
 from offbeat.problems import LIBSVM, DataError
-from offbeat.problems.svmlight import RaggedSplit, pack, read_svmlight
+from offbeat.problems.svmlight import RaggedSplit, pack, read_svmlight_files
 from tests.support.experiments import NEVER
 from tests.support.published import REAL_DATA, needs_data, one_line
 
@@ -30,7 +30,7 @@ def written(tmp_path, content, name="f"):
     ("name", "packing"), [("f", bytes), ("f.gz", gzip.compress), ("f.bz2", bz2.compress)]
 )
 def test_packed_samples_are_padded_pairs_of_feature_index_and_value(tmp_path, name, packing):
-    rows = read_svmlight(written(tmp_path, packing(LINES.encode()), name))
+    [rows] = read_svmlight_files([written(tmp_path, packing(LINES.encode()), name)])
     assert rows.labels == (-1, 1)
     assert rows.features == 4
     split = pack(rows)
@@ -45,7 +45,7 @@ def test_packed_samples_are_padded_pairs_of_feature_index_and_value(tmp_path, na
 
 
 def test_samples_without_any_feature_can_be_packed(tmp_path):
-    split = pack(read_svmlight(written(tmp_path, "1\n2\n"), features=3))
+    split = pack(*read_svmlight_files([written(tmp_path, "1\n2\n")], features=3))
     assert split.inputs.tolist() == [[[0, 0]], [[0, 0]]]
 
 
@@ -67,7 +67,7 @@ def test_samples_without_any_feature_can_be_packed(tmp_path):
 def test_invalid_samples_are_reported_with_their_line_number(tmp_path, content, text):
     path = written(tmp_path, content)
     with pytest.raises(DataError) as caught:
-        read_svmlight(path, features=5)
+        read_svmlight_files([path], features=5)
     assert one_line(caught) == f"{path}, {text}"
 
 

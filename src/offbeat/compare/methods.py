@@ -354,19 +354,6 @@ def _resolve_extend(
     return extend
 
 
-def run_count(
-    methods: int,
-    rates: Sequence[float],
-    tune: Tune,
-    trials: int,
-    seeds: Sequence[int],
-    others: int = 1,
-) -> int:
-    """Return the number of tuning and final runs, with `others` combinations of other settings."""
-    searched = {"grid": len(set(rates)) * others, "optuna": trials, "none": 0}[tune]
-    return methods * (len(tuning_seeds(seeds)) * searched + len(seeds))
-
-
 def check_goals(target: float | str, seconds: float | None) -> Target:
     """Return the parsed target. Raises ValueError if it or the common time is invalid."""
     if seconds is not None and not 0 < seconds < math.inf:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 from matplotlib.figure import Figure
 
@@ -19,11 +19,11 @@ from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
 from ..charts.model import Chart, Exhibits, Table
 from ..experiments.setting_text import problem_name
-from ..grid.cell_names import MANIFEST as SWEEP
+from ..sweep import Rows
 from ..util.files import atomic_write
 from ..util.labels import file_name
 from .plots import timeline_figure
-from .ready_made import exhibits_of, marker_of
+from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
 from .runs.ranking import CHOSEN_TARGET_NOTE, MISSED_TARGET_NOTE, Ranking, rankings
 from .runs.sources import Sources
@@ -76,7 +76,9 @@ def export_results(
         ValueError: if the results cannot be read, an argument does not fit them, or they have
             nothing in this format.
     """
-    results, out = _only_result(directory), Path(out)
+    results, out = directory, Path(out)
+    if isinstance(results, list | tuple) and len(results) == 1 and not isinstance(results, Rows):
+        results = results[0]  # It may be the directory of a study or an analysis.
     if format not in get_args(Format):
         raise ValueError(f"format is {format!r}; choose from {', '.join(get_args(Format))}")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
@@ -110,18 +112,6 @@ def export_results(
         with atomic_write(paths[-1]) as temporary:
             temporary.write_text(text, encoding="utf-8")
     return paths
-
-
-def _only_result(results: Any) -> Any:
-    """Return the item of a list of one directory. A longer list may have only runs and sweeps."""
-    listed = results if isinstance(results, list | tuple) else ()
-    paths = [each for each in listed if isinstance(each, Path | str)]
-    if paths and len(results) == 1:
-        return paths[0]
-    for path in paths:
-        if marker_of(Path(path)) not in (None, SWEEP):
-            raise ValueError(f"{path} cannot be combined with other results; export it alone")
-    return results
 
 
 def _tex_files(

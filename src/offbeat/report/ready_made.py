@@ -39,7 +39,7 @@ def exhibits_of(
         run_options: the arguments that apply only to runs. With any of them, a sweep is read as
             runs, and other results raise ValueError.
     """
-    marker = marker_of(Path(results)) if isinstance(results, Path | str) else None
+    marker = _marker_of(Path(results)) if isinstance(results, Path | str) else None
     if isinstance(results, Rows) or marker == SWEEP:
         if kind is None and any(value is not None for value in run_options.values()):
             return None
@@ -57,7 +57,7 @@ def exhibits_of(
     return select_figures(exhibits or _saved_exhibits(Path(results), marker), metrics)
 
 
-def marker_of(directory: Path) -> str | None:
+def _marker_of(directory: Path) -> str | None:
     """Return the file that shows a directory to hold more than runs, if it has one."""
     return next((name for name in _MARKERS if (directory / name).is_file()), None)
 

@@ -56,13 +56,13 @@ class Counter:
     """The callback of `counting_progress`, which can also show the progress within a unit."""
 
     def __init__(self, show: Show | None, total: int, unit: str, log: bool) -> None:
-        self._show, self._total, self._unit, self._log = show, total, unit, log
+        self._show, self.total, self._unit, self._log = show, total, unit, log
         self._done, self._position, self._status = 0, 0.0, ""
         self._logged_at = time.monotonic()
 
     def __call__(self, name: str) -> None:
         self._done += 1
-        done, total = self._done, self._total
+        done, total = self._done, self.total
         # `done` can exceed `total`, because extending a tuning grid adds runs.
         count = f"{done}/{total}" if done <= total else f"{total} + {done - total} added"
         if self._show is not None:
@@ -76,12 +76,12 @@ class Counter:
         """Move the bar forward to this many units beyond the finished ones."""
         if self._show is not None:
             self._position = max(self._position, self._done + units)
-            self._show(self._position / max(1, self._total), self._status)
+            self._show(self._position / max(1, self.total), self._status)
 
 
 @contextmanager
 def counting_progress(
-    label: str, total: int, unit: str = "run", *, transient: bool = True, log: bool = False
+    label: str, total: int = 0, unit: str = "run", *, transient: bool = True, log: bool = False
 ) -> Generator[Callable[[str], None]]:
     """Yield a callback that takes the name of each finished unit and advances a progress bar.
 
@@ -96,6 +96,8 @@ def count_runs(
     progress: Callable[[str], None] | bool | None, label: str, total: int
 ) -> Generator[Callable[[str], None]]:
     """Turn a `progress` argument into a callback that takes the name of each finished run."""
+    if isinstance(progress, Counter):  # A command has opened its own bar.
+        progress.total = total
     if progress is True:
         with counting_progress(label, total, transient=False) as advance:
             yield advance

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 import os
 from abc import ABC
 from collections.abc import Iterable, Sequence
@@ -21,7 +20,7 @@ from jsonargparse import ArgumentParser, Namespace
 from ...cluster import Cluster
 from ...compare import HALF_DECADES, Comparison, compare_runs
 from ...compare.directory import has_comparison, with_data_version_of
-from ...compare.methods import DEFAULT_EXTRA_RATES, compare_methods, run_count
+from ...compare.methods import DEFAULT_EXTRA_RATES, compare_methods
 from ...compare.settings import (
     Variant,
     build_candidates,
@@ -263,13 +262,11 @@ def _compare_methods(
     _warn_of_unused_options(arguments, parsed.tune)
     listed = (split_name_and_values("--over", text) for text in parsed.over)
     over = {name: _parse_values(name, texts, methods.values()) for name, texts in listed}
-    entries, over_combinations = len(candidates), math.prod(map(len, over.values()))
-    total_runs = run_count(entries, rates, parsed.tune, parsed.trials, seeds, over_combinations)
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
         resume_hint = f"rerun the command with --out {directory} to resume"
         try:
             with (
-                counting_progress("compare", total_runs, log=True) as advance,
+                counting_progress("compare", log=True) as advance,
                 set_context_var(CALLER_SUMMARIZES),
             ):
                 result = compare_methods(
