@@ -20,6 +20,10 @@ from tests.support.published import REAL_DATA, needs_data, one_line
 LINES = "-1 1:1 3:0.5 4:-2\n+1 2:3\n\n-1 # nothing is known\n+1 1:1e-1 4:2 # a note\n"
 
 
+def read_svmlight(path, features=None):
+    return read_svmlight_files([path], features)[0]
+
+
 def written(tmp_path, content, name="f"):
     path = tmp_path / name
     path.write_bytes(content.encode() if isinstance(content, str) else content)
@@ -30,7 +34,7 @@ def written(tmp_path, content, name="f"):
     ("name", "packing"), [("f", bytes), ("f.gz", gzip.compress), ("f.bz2", bz2.compress)]
 )
 def test_packed_samples_are_padded_pairs_of_feature_index_and_value(tmp_path, name, packing):
-    [rows] = read_svmlight_files([written(tmp_path, packing(LINES.encode()), name)])
+    rows = read_svmlight(written(tmp_path, packing(LINES.encode()), name))
     assert rows.labels == (-1, 1)
     assert rows.features == 4
     split = pack(rows)
@@ -45,7 +49,7 @@ def test_packed_samples_are_padded_pairs_of_feature_index_and_value(tmp_path, na
 
 
 def test_samples_without_any_feature_can_be_packed(tmp_path):
-    split = pack(*read_svmlight_files([written(tmp_path, "1\n2\n")], features=3))
+    split = pack(read_svmlight(written(tmp_path, "1\n2\n"), features=3))
     assert split.inputs.tolist() == [[[0, 0]], [[0, 0]]]
 
 
@@ -67,7 +71,7 @@ def test_samples_without_any_feature_can_be_packed(tmp_path):
 def test_invalid_samples_are_reported_with_their_line_number(tmp_path, content, text):
     path = written(tmp_path, content)
     with pytest.raises(DataError) as caught:
-        read_svmlight_files([path], features=5)
+        read_svmlight(path, features=5)
     assert one_line(caught) == f"{path}, {text}"
 
 
