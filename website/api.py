@@ -73,7 +73,7 @@ MODULES = {
     "schedule": "",
     "topology": "",
     "compression": "",
-    "analysis": "analysis.analyze",
+    "analysis": "analyze analysis.analyze",
     "hogwild": "hogwild.train hogwild.simulate hogwild.Settings",
     "models": "fuse_conv conv_relu_pool",
     "loggers": "loggers.TensorBoard loggers.WeightsAndBiases",

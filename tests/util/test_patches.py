@@ -133,5 +133,6 @@ def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources)
         "util/callers.py",  # Matches modules, and finds the user's line.
         "distributed/collective_calls.py",  # Names a call in messages.
         "experiments/digest.py",
+        "experiments/definitions.py",
         "core/messages.py",
     }

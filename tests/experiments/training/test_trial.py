@@ -76,7 +76,9 @@ class Reading(nn.Module):
     [
         lambda layer, maps: F.avg_pool2d((maps > 0).float(), 2),
         lambda layer, maps: 0 if layer.training else F.avg_pool2d(maps, 2),
-        lambda layer, maps: torch.distributions.Normal(F.avg_pool2d(maps, 2), 1).mean,
+        lambda layer, maps: (
+            torch.distributions.Normal(F.avg_pool2d(maps, 2), 1, validate_args=True).mean
+        ),
     ],
     ids=["threshold", "in eval mode", "raises"],
 )
