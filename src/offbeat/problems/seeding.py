@@ -13,7 +13,7 @@ import numpy as np
 from ..util.random_state import (
     get_random_state,
     keeping_random_state,
-    seed_generators,
+    seed_cpu_generators,
     set_random_state,
 )
 
@@ -36,7 +36,7 @@ class GlobalRandomState:
         """
         with keeping_random_state():
             if self._state is None:
-                seed_generators(*self._seeds)
+                seed_cpu_generators(*self._seeds)
             else:
                 set_random_state(self._state)
             try:

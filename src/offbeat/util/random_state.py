@@ -23,7 +23,7 @@ def set_random_state(state: tuple[Any, ...]) -> None:
     random.setstate(python_state)
 
 
-def seed_generators(torch_seed: int, numpy_seed: int, python_seed: int) -> None:
+def seed_cpu_generators(torch_seed: int, numpy_seed: int, python_seed: int) -> None:
     torch.default_generator.manual_seed(torch_seed)
     np.random.seed(numpy_seed)
     random.seed(python_seed)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from ...util.random_state import keeping_random_state, seed_generators
+from ...util.random_state import keeping_random_state, seed_cpu_generators
 from ...util.torch_private import with_subclass_overrides
 from .settings import CannotBalance
 
@@ -95,7 +95,7 @@ class _Probe(Dataset[Fingerprint]):
         """Summarize one sample. Random augmentations get the same seed on all ranks."""
         # This may run inside a tensor subclass's `backward`, which disables `__torch_function__`.
         with keeping_random_state(), with_subclass_overrides():
-            seed_generators(0, 0, 0)
+            seed_cpu_generators(0, 0, 0)
             try:
                 return [*_summarize(self._dataset[index])]
             except Exception:  # It may be unreadable, or the dataset may take other kinds of index.
