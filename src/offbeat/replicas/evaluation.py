@@ -32,7 +32,9 @@ class ReplicaEvaluation(Evaluation):
 
     def __init__(self, setup: ExperimentSetup, model: StackedModel) -> None:
         data, size = setup.evaluation_batches()
-        super().__init__(setup.experiment, setup.models, data, setup.initial, setup.notes, size)
+        super().__init__(
+            setup.experiment, setup.policy, setup.models, data, setup.initial, setup.notes, size
+        )
         self._layout = setup.layout
         self._fuse = model.fuse
         is_standard = model.is_cross_entropy and _has_standard_metrics(setup.problem)

@@ -11,6 +11,7 @@ from offbeat.encoding import decode
 from offbeat.experiments.simulator.checkpoints import Checkpointing, schema
 from offbeat.experiments.simulator.fault_schedule import FaultSchedule
 from offbeat.experiments.training import checkpoint
+from offbeat.experiments.training.policy import resolve_policy
 from offbeat.testing.experiments import fingerprint
 from offbeat.testing.resumption import is_same_run
 from tests.support.releases import unpack
@@ -60,7 +61,8 @@ def save(simulation, directory):
 @pytest.mark.parametrize("name", SIMULATIONS)
 def test_checkpoint_in_format_1_resumes_like_an_uninterrupted_run(released, name):
     uninterrupted = SIMULATIONS[name]()
-    uninterrupted.evaluation.is_legacy = True  # That release recorded no suboptimality.
+    # That release recorded no suboptimality.
+    uninterrupted.evaluation.policy = resolve_policy(uninterrupted.experiment, is_legacy=True)
     expected = runs_of(uninterrupted)
     directories = sorted(path.parent for path in (released / name).glob("*/checkpoints"))
     results = [resumed(name, directory) for directory in directories]

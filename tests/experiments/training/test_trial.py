@@ -17,9 +17,12 @@ from offbeat.cli.output import summary_lines
 from offbeat.experiments.training import evaluation_size
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.gradient_backends import PendingGradient
+from offbeat.experiments.training.policy import resolve_policy
 from offbeat.experiments.training.trial import Trial, are_close, sketch
+from offbeat.methods import AsyncSGD
 from offbeat.replicas import group_experiments
 from offbeat.tensors import conv_pool
+from offbeat.testing import small_experiment
 from offbeat.util.random_state import comparable_random_state
 from offbeat.util.torch_private import without_subclass_overrides
 from tests.support import habits
@@ -233,7 +236,8 @@ def test_the_evaluation_size_sees_outputs_in_tuples():
 
     own = problem(data=TensorDataset(torch.zeros(512, 64, 1), torch.zeros(512).long()))
     model = Recurrent(1, 64, batch_first=True)
-    assert evaluation_size.proposed_batch_size(own, model, own.test, False) == 128
+    policy = resolve_policy(small_experiment(AsyncSGD(), problem=own))
+    assert evaluation_size.proposed_batch_size(own, model, own.test, policy) == 128
 
 
 def test_the_comparison_sees_one_element_a_small_tensor_and_nan():

@@ -26,7 +26,7 @@ def next_evaluation(experiment: Experiment, evaluation: Evaluation, rows: Sequen
     """Return the sample count at which the evaluation after `rows` is due."""
     budget, samples, cost = experiment.budget, rows[-1].samples, evaluation.samples
     due = samples + experiment.evaluation_interval
-    if not _is_adaptive(experiment, evaluation):
+    if not evaluation.policy.adapts_schedule:
         return due
     if (count := _reduced_count(experiment, evaluation, rows[-1])) is not None:
         remaining = _expected_samples(experiment, rows[-1]) - samples
@@ -49,13 +49,13 @@ def schedule_notes(
 
     `tracked` is the number of samples that tracking adds to each evaluation.
     """
-    if not rows or evaluation.is_legacy:
+    if not rows or not evaluation.policy.notes_schedule:
         return []
     count, trained, cost = len(rows) - 1, rows[-1].samples, evaluation.samples + tracked
     has_fewer = count < min(USUAL_COUNT, trained // experiment.evaluation_interval)
     if (
         has_fewer
-        and _is_adaptive(experiment, evaluation)
+        and evaluation.policy.adapts_schedule
         and _reduced_count(experiment, evaluation, rows[-1])
     ):
         return [
@@ -75,11 +75,6 @@ def schedule_notes(
             "raise --evaluate_every to save time"
         ]
     return []
-
-
-def _is_adaptive(experiment: Experiment, evaluation: Evaluation) -> bool:
-    is_default = experiment.evaluate_every is None and experiment._evaluations == "auto"
-    return is_default and experiment.budget.accuracy is None and evaluation.adapts_to_model
 
 
 def _is_small(evaluation: Evaluation) -> bool:

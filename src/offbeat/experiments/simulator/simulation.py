@@ -185,7 +185,7 @@ class Simulation(Executor):
             return None
         evaluation, samples = setup.evaluation, setup.evaluation.train_samples
         passes = samples + evaluation.estimation_samples
-        if evaluation.adapts_to_model and evaluation.exceeds(passes, CHEAP_WORK):
+        if setup.policy.adapts_evaluation and evaluation.exceeds(passes, CHEAP_WORK):
             return CostlyLossChecks(target, passes / (3 * setup.batch_size))
         return LossChecks(target, check_cost(setup.layout.size, setup.batch_size, samples))
 

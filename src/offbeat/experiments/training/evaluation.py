@@ -27,12 +27,12 @@ from ...tensors.batch_norm import (
 )
 from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
-from ..inputs import is_own_problem
 from ..metrics import COLUMNS
 from .determinism import fork_generators, seeded
 from .forward_cost import ForwardCost, uncompiled
 from .gradient_backends import EvaluationBuffer
 from .models import Models
+from .policy import Policy
 from .validation import require_evaluable
 
 MAX_TRAIN_SAMPLES = 1024
@@ -58,6 +58,7 @@ class Evaluation:
     def __init__(
         self,
         experiment: Experiment,
+        policy: Policy,
         models: Models,
         data: Data,
         initial: Tensor,
@@ -67,8 +68,7 @@ class Evaluation:
         module = models.make()
         self._models = models
         self._problem = problem = experiment.problem
-        self.is_legacy = experiment._evaluations == "legacy"
-        """Whether to evaluate like offbeat 0.6.0, in order to continue what it began."""
+        self.policy = policy
         self._penalty = penalty_of(problem)
         self._seed = experiment.seed
         self._initial = initial
@@ -93,11 +93,6 @@ class Evaluation:
         """The number of samples that `held_out` passes through the model."""
 
     @property
-    def adapts_to_model(self) -> bool:
-        """Whether the model's cost decides how it is evaluated. Never for built-in problems."""
-        return is_own_problem(self._problem) and not self.is_legacy
-
-    @property
     def samples(self) -> int:
         """The number of samples that `columns` passes through the model."""
         sample, train = self._train_sample, self._train
@@ -116,7 +111,7 @@ class Evaluation:
     def _checked_size(self) -> int:
         """The batch size at which the metrics are checked for dependence on it."""
         smaller = min(self._batch_size, max(self._problem.batch_size, CHECKED_BATCH_SIZE))
-        return smaller if self.adapts_to_model else self._batch_size
+        return smaller if self.policy.adapts_evaluation else self._batch_size
 
     def exceeds(self, samples: int, work: float) -> bool:
         """Return whether this many samples take more than `work` multiplications."""
@@ -170,7 +165,7 @@ class Evaluation:
             "distance_from_start": _distance(vector, self._initial),
             "distance_to_optimum": math.nan if optimum is None else _distance(vector, optimum),
         }
-        if optimum is not None and not self.is_legacy:
+        if optimum is not None and self.policy.records_suboptimality:
             loss = train["loss"] if sample is self._train else self._loss_on(self._train, vector)
             # A problem's own metric of this name keeps its column.
             columns["suboptimality"] = loss - self._optimal_loss
@@ -262,7 +257,7 @@ class Evaluation:
     @contextmanager
     def _restoring_generators(self) -> Generator[None]:
         """Undo the block's random draws, so that `columns` and `train_loss` make the same ones."""
-        if self.adapts_to_model:
+        if self.policy.adapts_evaluation:
             with fork_generators(self._initial.device), keeping_random_state():
                 yield
         else:
@@ -276,7 +271,7 @@ class Evaluation:
         with self._seeded_without_grad():
             if layers := updated_layers(module):
                 # Averaging would break a compiled graph at every layer.
-                eagerly = uncompiled(module) if self.adapts_to_model else nullcontext()
+                eagerly = uncompiled(module) if self.policy.adapts_evaluation else nullcontext()
                 with eagerly, average_statistics(layers):
                     for inputs, _ in self._statistics_batches():
                         call_model(module, inputs)
@@ -285,7 +280,7 @@ class Evaluation:
 
     def _estimation_batch_size(self) -> int:
         """Return the largest usual size whose activations take about the memory of training."""
-        if not self.adapts_to_model:
+        if not self.policy.adapts_evaluation:
             return MAX_ESTIMATION_BATCH_SIZE
         # Training keeps all activations, and a pass without gradients only a few at a time.
         limit = max(SMALL_ACTIVATION_BYTES, self._problem.batch_size * self._cost.total_bytes)

@@ -19,14 +19,11 @@ from ...problems.batch import leaves
 from ...problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
 from ...util.devices import is_out_of_memory
 from .determinism import seeded
+from .policy import Policy
 from .thread_checks import is_compiled
 
-ACTIVATION_BYTES = 2 << 20
-"""The size that the largest tensor of a forward pass should have."""
-LEGACY_ACTIVATION_BYTES = 8 << 20
-"""The same for built-in problems, and for sweeps that offbeat 0.6.0 began."""
 DEVICE_ACTIVATION_BYTES = 256 << 20
-"""The same on an accelerator, where each batch waits for the device."""
+"""Replaces `Policy.activation_bytes` on an accelerator, where each batch waits for the device."""
 MIN_BATCH = 64
 """Smaller batches would use each weight too rarely to repay loading it."""
 SHARPENING = 16
@@ -57,34 +54,32 @@ class _LargestResult(TorchFunctionMode):
 
 @torch.no_grad()
 def proposed_batch_size(
-    problem: Problem, module: nn.Module, samples: Samples, is_legacy: bool
+    problem: Problem, module: nn.Module, samples: Samples, policy: Policy
 ) -> int:
     """Return the size that suits the model's activations. Leaves the module in eval mode."""
     module.eval()
     try:
-        return _fitting_size(problem, module, samples, is_legacy)
+        return _fitting_size(problem, module, samples, policy)
     except Exception as error:  # The evaluation itself reports what is wrong.
         if is_out_of_memory(error):
             raise
         return problem.batch_size
 
 
-def _fitting_size(problem: Problem, module: nn.Module, samples: Samples, is_legacy: bool) -> int:
+def _fitting_size(problem: Problem, module: nn.Module, samples: Samples, policy: Policy) -> int:
     usual = evaluation_batch_size(problem, module, samples)
     is_uniform = isinstance(samples, DatasetSplit) and samples.is_uniform(problem.batch_size)
     if not (is_uniform or isinstance(samples, Split)) or is_compiled(module):
         return usual
     count = min(problem.batch_size, len(samples))
     inputs, targets = next(samples.batches(count))
-    # The built-in problems keep the sizes of their published results.
-    with _LargestResult(sees_tuples=not is_legacy) as largest:
+    with _LargestResult(sees_tuples=policy.adapts_evaluation) as largest:
         outputs = call_model(module, inputs)
     # A dataset's metrics are means over its batches. Others than these may agree by chance, as the
     # recall of a rare class does. A split's metrics are computed from the outputs of all batches.
     if is_uniform and problem.evaluate(outputs, targets).keys() - {"loss", "accuracy"}:
         return usual
-    cpu_limit = LEGACY_ACTIVATION_BYTES if is_legacy else ACTIVATION_BYTES
-    limit = cpu_limit if next(module.parameters()).is_cpu else DEVICE_ACTIVATION_BYTES
+    limit = policy.activation_bytes if next(module.parameters()).is_cpu else DEVICE_ACTIVATION_BYTES
     fitting = max(limit * count // largest.nbytes, min(MIN_BATCH, usual))
     size = min(fitting, MAX_BATCH if is_uniform else usual)
     return usual if min(size, len(samples)) == min(usual, len(samples)) else size

@@ -56,6 +56,7 @@ from .gradient_backends import (
 from .loading import BatchLoader
 from .models import Models
 from .optimizers import make_optimizer, takes_names
+from .policy import resolve_policy
 from .speedups import Speedups
 from .trial import Trial
 from .validation import probe_model, require_device, require_no_self_updates, require_own_parameters
@@ -89,6 +90,7 @@ class ExperimentSetup:
         began = time.monotonic()
         self.experiment = experiment
         self.problem = experiment.problem
+        self.policy = resolve_policy(experiment)
         require_device(experiment.device)
         configure_cublas(experiment.device)
         self.data = self.problem.data().to(experiment.device)
@@ -141,7 +143,9 @@ class ExperimentSetup:
         self.notes = [*partition_notes, *self.models.notes, *self._weight_decay_notes()]
         """One-line messages for the user about this experiment."""
         trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
-        self.speedups = Speedups(experiment, trial, self.module, self.behavior, self.notes)
+        self.speedups = Speedups(
+            experiment, self.policy, trial, self.module, self.behavior, self.notes
+        )
         if recorded is None:
             self.speedups.examine()
             self.speedups.choose_fusion(self.module, defer=defer_conv)
@@ -410,7 +414,9 @@ class ExperimentSetup:
     @cached_property
     def evaluation(self) -> Evaluation:
         data, size = self.evaluation_batches()
-        return Evaluation(self.experiment, self.models, data, self.initial, self.notes, size)
+        return Evaluation(
+            self.experiment, self.policy, self.models, data, self.initial, self.notes, size
+        )
 
     def evaluation_batches(self) -> tuple[Data, int]:
         """Return the data as evaluations read it, and the samples in each forward pass."""

@@ -7,6 +7,7 @@ of parameters. The simulator submits a job with `ask` when a worker requests a g
 
 from __future__ import annotations
 
+import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -346,10 +347,6 @@ class PoolEvaluator(Evaluator):
 
 SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
 """Layers that `vmap` cannot batch, and loops over instead."""
-MAX_BATCHED_PARAMETERS = 64_000
-"""On CPU, batching larger models costs more in memory traffic than it saves in overhead."""
-MAX_BATCHED_BUILT_IN = 200_000
-"""The limit for the built-in problems, which keep the backend of their published results."""
 BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
 """The numbers of gradients that `vmap` computes at once."""
 MAX_BATCHED_BYTES = 2 << 30
@@ -383,7 +380,7 @@ def choose_evaluator(
     jobs_in_flight: int,
     *,
     draws: bool = False,
-    is_built_in: bool = False,
+    max_vmap_parameters: float = math.inf,
     saved_bytes: int = 0,
 ) -> EvaluatorName:
     """Select a gradient backend from the module and the number of concurrent gradients.
@@ -407,6 +404,5 @@ def choose_evaluator(
         jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
         return "vmap" if jobs * job_bytes <= MAX_BATCHED_BYTES else "serial"
     convolutional = any(isinstance(m, Convolution) for m in layers)
-    limit = MAX_BATCHED_BUILT_IN if is_built_in else MAX_BATCHED_PARAMETERS
-    large = sum(p.numel() for p in module.parameters()) > limit
+    large = sum(p.numel() for p in module.parameters()) > max_vmap_parameters
     return "pool" if convolutional or large else "vmap"

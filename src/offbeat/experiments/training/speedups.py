@@ -22,7 +22,6 @@ from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
 from ...util.devices import is_out_of_memory
 from ..experiment import Experiment
-from ..inputs import is_own_problem
 from .determinism import deterministic_kernels, seeded
 from .evaluation_size import ignores_batch_size, proposed_batch_size
 from .gradient_backends import (
@@ -33,6 +32,7 @@ from .gradient_backends import (
     require_suitable,
 )
 from .lockstep import LockstepPool
+from .policy import Policy
 from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads, saved_sizes
 from .trial import (
     MINIBATCHES,
@@ -59,6 +59,7 @@ class Speedups:
     def __init__(
         self,
         experiment: Experiment,
+        policy: Policy,
         trial: Trial,
         module: nn.Module,
         behavior: Behavior,
@@ -69,8 +70,7 @@ class Speedups:
         """The reason for each speed-up that failed its trial."""
         self.findings = Findings()
         self._experiment, self._behavior, self._notes = experiment, behavior, notes
-        self._is_built_in = not is_own_problem(experiment.problem)
-        self._is_exempt = self._is_built_in and trial.initial.is_cpu
+        self._policy = policy
         # A problem stays equal when a notebook redefines its model, so also key by what it ran.
         code = tuple(getattr(type(layer), "forward", None) for layer in module.modules())
         self._key = experiment.device, trial.layout, code, behavior.operations
@@ -80,7 +80,7 @@ class Speedups:
 
     def passes(self, name: str, agrees: Callable[[], bool], variant: Hashable = None) -> bool:
         """Return whether to use a speed-up. If `agrees` is false or raises, note the reason."""
-        if self._is_exempt:
+        if not self._policy.runs_trial:
             return True
         reason = self._once((name, variant), partial(_failure, agrees))
         if reason is not None and name not in self.dropped:
@@ -111,7 +111,7 @@ class Speedups:
 
     def examine(self) -> None:
         """Set `findings`. Raise ValueError if no backend can train the model."""
-        if not self._is_exempt:
+        if self._policy.runs_trial:
             self.findings = self._once("findings", self.trial.examine)
         if outside := self.findings.outside:
             self._notes.append(
@@ -217,7 +217,7 @@ class Speedups:
             module,
             workers,
             draws=behavior.draws,
-            is_built_in=self._is_built_in,
+            max_vmap_parameters=self._policy.max_vmap_parameters,
             saved_bytes=sum(count * itemsize for count, itemsize in saved),
         )
         # With more than one thread, the serial backend rounds differently from the pool.
@@ -269,17 +269,16 @@ class Speedups:
         trial, problem, split = self.trial, self.trial.problem, self._experiment.evaluate_on
         if self._experiment.plain:
             return problem.batch_size
-        is_legacy = self._is_built_in or self._experiment._evaluations == "legacy"
 
         def propose() -> int:
             with trial.model(plain=False) as module:
-                return proposed_batch_size(problem, module, samples, is_legacy)
+                return proposed_batch_size(problem, module, samples, self._policy)
 
         def agrees() -> bool:
             with trial.model(plain=False) as module:
                 return ignores_batch_size(problem, module, samples, size)
 
-        size = self._once(("evaluation size", split, is_legacy, trial.models.fusion), propose)
+        size = self._once(("evaluation size", split, self._policy, trial.models.fusion), propose)
         name = f"an evaluation batch size of {size}"
         is_kept = size == problem.batch_size or self.passes(name, agrees, split)
         return size if is_kept else problem.batch_size

@@ -54,10 +54,8 @@ FIELDS: dict[type, dict[str, str]] = {}
 """For each class, the attribute that each stored field name stands for."""
 CALLBACKS: dict[type, dict[str, str]] = {}
 """For each class, the method that each stored callback name stands for."""
-ADDED_IN = {"loss_checks": 3, "is_legacy": 4}
-"""The format that added each later field."""
-EARLIER_VALUES = {"is_legacy": True}
-"""The values of such fields in older checkpoints. Other fields keep their initial values."""
+ADDED_IN = {"loss_checks": 3}
+"""The format that added each later field. With older checkpoints, it keeps its initial value."""
 
 
 def declare(cls: type, fields: str, *, callbacks: str = "", name: str | None = None) -> None:
@@ -101,8 +99,6 @@ def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None
     saved = {stored_name(name, version): value for name, value in saved.items()}
     for name, attribute in declared(FIELDS, type(instance)).items():
         if version < ADDED_IN.get(name, 1):
-            if name in EARLIER_VALUES:
-                setattr(instance, attribute, EARLIER_VALUES[name])
             continue
         current = getattr(instance, attribute, None)
         if isinstance(current, WeakTensorKeyDictionary | defaultdict):  # Refill it in place.
@@ -126,7 +122,7 @@ declare(
 declare(Scheduler, "nodes tasks mailboxes receivers=_receivers next_id=_next_id")
 declare(VirtualClock, "now heap=_heap counter=_counter ties=_ties")
 declare(Trace, "kinds kind_numbers=_kind_numbers")
-declare(Evaluation, "checks_left=_checks_left batch_size=_batch_size is_legacy")
+declare(Evaluation, "checks_left=_checks_left batch_size=_batch_size")
 declare(
     FaultSchedule,
     "departed leaving slowed quota lives=_lives requests=_requests",
