@@ -1,5 +1,6 @@
 """`Objective`: a function with noisy gradients and exact evaluations."""
 
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -38,6 +39,13 @@ def test_workers_draw_independent_noise_and_evaluations_have_none():
     assert run.vector.std().item() == pytest.approx(0.25 * 2 / 4**0.5, rel=0.03)
     assert run.metrics[-1].loss == bowl(run.vector).item()
     assert run.metrics[0]["gradient_norm"] == 0
+
+
+def test_objectives_are_equal_if_they_hold_the_same_tensors():
+    problem = Objective(function=bowl, start=START, optimum=START + 1)
+    assert len({problem, replace(problem)}) == 1
+    assert problem != replace(problem, start=START + 1)
+    assert problem != replace(problem, noise=1)
 
 
 @pytest.mark.parametrize(

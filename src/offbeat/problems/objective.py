@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from offbeat.problems.optimum import as_finite_tensor
-from offbeat.problems.problem import Data, Problem
+from offbeat.problems.problem import Data, Problem, have_equal_fields
 from offbeat.problems.samples import Split
 
 
@@ -37,6 +37,8 @@ class Objective(Problem):
     noise: float = 0.1
     optimum: Tensor | NDArray[Any] | None = None
     batch_size: int = 1
+
+    __eq__ = have_equal_fields
 
     def __post_init__(self) -> None:
         if self.batch_size != 1:

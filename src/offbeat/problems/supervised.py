@@ -20,7 +20,7 @@ from offbeat.problems.holdout import are_class_indices, check_fraction, hold_out
 from offbeat.problems.means import LossObserver
 from offbeat.problems.optimum import as_finite_tensor
 from offbeat.problems.partition import group_numbers
-from offbeat.problems.problem import Accumulator, Data, Problem
+from offbeat.problems.problem import Accumulator, Data, Problem, have_equal_fields
 from offbeat.problems.samples import Samples, Split
 from offbeat.util.errors import user_code_location
 from offbeat.util.fields import (
@@ -80,6 +80,8 @@ class Supervised(Problem):
     groups: Tensor | Sequence[Any] | None = field(default=None, metadata=OMIT_DEFAULT)
     optimum: Any = field(default=None, metadata=OVERRIDABLE)
     penalty: Penalty | None = field(default=None, metadata=OVERRIDABLE)
+
+    __eq__ = have_equal_fields
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)

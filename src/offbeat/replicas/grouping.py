@@ -6,6 +6,7 @@ can therefore be simulated together, as *replicas* whose parameters are stacked 
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
@@ -117,7 +118,9 @@ def _hashable(value: Any) -> Hashable:
         return tuple(map(_hashable, value))
     try:
         hash(value)
-    except TypeError:
+        if isinstance(value, Problem):  # From Python 3.13 on, a tensor field makes this raise.
+            bool(value == copy.copy(value))
+    except (TypeError, RuntimeError):
         if is_dataclass(value):
             return type(value), _hashable([getattr(value, field.name) for field in fields(value)])
         return type(value), id(value)

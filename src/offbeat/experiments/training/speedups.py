@@ -75,7 +75,8 @@ class Speedups:
         code = tuple(getattr(type(layer), "forward", None) for layer in module.modules())
         self._key = experiment.device, trial.layout, code, behavior.operations
         self._answers: dict[Hashable, Any] = {}
-        with suppress(TypeError):  # The problem may be unhashable.
+        # A problem may be unhashable, or have tensor fields that Python 3.13 cannot compare.
+        with suppress(TypeError, RuntimeError):
             self._answers = _ANSWERS.setdefault(experiment.problem, {})
 
     def passes(self, name: str, agrees: Callable[[], bool], variant: Hashable = None) -> bool:
