@@ -129,6 +129,15 @@ class DatasetSplit(_LazySplit):
                 batch = _index_tensors(self.dataset, self._dataset_indices(indices).numpy())
                 stays = self._device == "cpu" and batch[0].is_cpu and batch[1].is_cpu
                 return batch if stays else to_device(batch, self._device)
+        return self._collate(self._read(indices))
+
+    def in_memory(self) -> Self:
+        """Return a split that holds these samples, so that random transforms run only once."""
+        if self.is_one_tensor or type(self).batch is not DatasetSplit.batch:
+            return self
+        return self._with(dataset=self._read(torch.arange(len(self))), _subset=None)
+
+    def _read(self, indices: Tensor) -> list[Any]:
         keys: list[int] = self._dataset_indices(indices).tolist()
         samples: list[Any] = []
         read_many = getattr(self.dataset, "__getitems__", None)
@@ -142,7 +151,7 @@ class DatasetSplit(_LazySplit):
         except Exception as error:
             what = "a batch" if read_many else f"sample {keys[len(samples)]}"
             raise self._error(f"read {what}", error) from error
-        return self._collate(samples)
+        return samples
 
     def take(self, indices: Tensor) -> Self:
         uploaded = None if self._uploaded is None else self._uploaded.take(indices)

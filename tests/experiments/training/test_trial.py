@@ -2,8 +2,9 @@
 
 import random
 import threading
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import TensorDataset
+from torch.utils.data import TensorDataset, default_collate
 
 from offbeat.cli.output import summary_lines
 from offbeat.experiments.training import evaluation_size
@@ -20,6 +21,7 @@ from offbeat.experiments.training.gradient_backends import PendingGradient
 from offbeat.experiments.training.policy import resolve_policy
 from offbeat.experiments.training.trial import Trial, are_close, sketch
 from offbeat.methods import AsyncSGD
+from offbeat.problems import Digits, Split
 from offbeat.replicas import group_experiments
 from offbeat.tensors import conv_pool
 from offbeat.testing import small_experiment
@@ -147,6 +149,71 @@ def test_a_trainable_tensor_of_the_loss_gets_a_note_and_no_gradient():
     (note,) = simulate(problem(loss=lambda o, t: F.cross_entropy(o + shift, t)), plain=True).notes
     assert "trainable tensor of shape (3,)" in note
     assert shift.grad is None
+
+
+class Noisy(TensorDataset):
+    """Has a transform with its own generator."""
+
+    generator = torch.Generator().manual_seed(0)
+
+    def __getitem__(self, index):
+        image, label = super().__getitem__(index)
+        return image + torch.randn(image.shape, generator=self.generator), label
+
+
+def test_data_with_its_own_generator_keeps_every_speed_up():
+    def flip(inputs, targets):
+        return inputs.flip(-1) * torch.rand((), generator=Noisy.generator), targets
+
+    own = problem(body=convolutional, data=Noisy(habits.IMAGES, habits.CLASSES))
+    run = simulate(replace(own, augment=flip), evaluator="pool")
+    assert (run.notes, run.fused_conv) == ([], bool(conv_pool.LANES))
+
+
+@pytest.mark.parametrize("extra", [None, threading.Lock()], ids=["copyable", "not copyable"])
+def test_a_model_may_modify_its_batch(extra):
+    class Halving(nn.Linear):
+        def forward(self, batch):
+            batch.images = batch.images.flatten(1).div_(2)
+            return super().forward(batch.images)
+
+    def collate(samples):
+        images, labels = default_collate(samples)
+        return SimpleNamespace(images=images, extra=extra), labels
+
+    own = problem(data=habits.DATASETS[3])
+    own = replace(own, model_factory=partial(Halving, 128, 3), collate_fn=collate)
+    assert simulate(own).notes == []
+
+
+@pytest.mark.parametrize("evaluator", ["serial", "vmap"])
+def test_tensors_with_a_graph_train_like_their_detached_copies(evaluator):
+    def train(images, targets, weight):
+        def loss(outputs, targets):
+            return F.cross_entropy(outputs * weight, targets)
+
+        return simulate(problem(loss=loss, data=Split(images, targets)), evaluator=evaluator)
+
+    scale = torch.ones(3, requires_grad=True)
+    tensors = (habits.IMAGES * scale[0], (habits.IMAGES[:, 0, 0, :3] * scale).softmax(1), scale**2)
+    run = train(*tensors)
+    assert_agree(run, train(*(tensor.detach() for tensor in tensors)))
+    assert scale.grad is None
+    assert not run.vector.requires_grad
+
+
+def test_a_problem_whose_tensor_fields_cannot_be_compared_runs_twice_and_as_replicas():
+    @dataclass(frozen=True, kw_only=True)
+    class Scaled(Digits):
+        scale: torch.Tensor
+
+        def __eq__(self, other):  # As Python 3.13 generates it.
+            return self is other or (self.scale == other.scale and self.hidden == other.hidden)
+
+    first = Scaled(scale=torch.ones(3), hidden=4)
+    runs = [simulate(each) for each in (first, replace(first))]
+    assert torch.equal(runs[0].vector, runs[1].vector)
+    assert group_experiments([run.experiment for run in runs]) == [[0, 1]]
 
 
 def test_a_loss_that_counts_its_calls_is_not_traced():

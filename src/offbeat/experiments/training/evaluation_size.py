@@ -96,6 +96,8 @@ def ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples, si
     for weight in [p for p in module.parameters() if p.requires_grad and p.ndim > 1][-1:]:
         weight.mul_(SHARPENING)
     few, parameter = samples.sample(max(size, problem.batch_size)), next(module.parameters())
+    if isinstance(few, DatasetSplit):
+        few = few.in_memory()
     with seeded(0, parameter.device):
         expected = mean_metrics(problem, module, few, problem.batch_size)
     with seeded(0, parameter.device):

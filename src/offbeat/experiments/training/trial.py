@@ -1,18 +1,21 @@
 """Compare ways of computing a model's results with plain PyTorch, on a few minibatches.
 
 The reference is the user's unchanged model with `loss.backward()`. Every comparison uses new
-instances of the model and private random state, so a trial does not affect the run.
+instances of the model and private random state, so a trial does not affect the run. Each batch is
+read only once, because an augmentation may have a generator that offbeat cannot seed.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from ...problems import Data, Problem, call_model
 from ...problems.batch import Batch, leaves
@@ -24,6 +27,7 @@ from .determinism import seeded
 from .loading import BatchLoader
 from .models import Models
 from .side_effects import gradient_leaves
+from .thread_checks import is_compiled
 from .validation import minibatch_indices
 
 MINIBATCHES = (0, 1)
@@ -53,6 +57,17 @@ class Findings(NamedTuple):
     outside: Sequence[tuple[int, ...]] = ()
 
 
+class _DetachedCopies(TorchFunctionMode):
+    """Makes `deepcopy` cut tensors from their graph. A copy may still require gradients."""
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func is Tensor.__deepcopy__:
+            return args[0].detach().requires_grad_(args[0].requires_grad).clone()
+        return func(*args, **(kwargs or {}))
+
+
 class Trial:
     """Computes a problem's gradients and outputs near its initial parameters (d,)."""
 
@@ -61,6 +76,7 @@ class Trial:
     ) -> None:
         self.problem, self.models, self.data = problem, models, data
         self.layout, self.initial = layout, initial
+        self._batches: dict[int | str, Batch] = {}
         self._outside: list[set[Tensor]] = []
         """For each backward pass, the tensors outside the model that it would train."""
 
@@ -91,7 +107,16 @@ class Trial:
         return minibatch_indices(self.problem, self.data.train, number * self.problem.batch_size)
 
     def batch(self, number: int) -> Batch:
-        return BatchLoader(self.data, str(self.initial.device)).read(self.indices(number), seed=0)
+        loader = BatchLoader(self.data, str(self.initial.device))
+        return self._read_once(number, lambda: loader.read(self.indices(number), seed=0))
+
+    def _read_once(self, name: int | str, read: Callable[[], Batch]) -> Batch:
+        """Return a new copy of a batch, since the model may modify it."""
+        if name not in self._batches:
+            self._batches[name] = read()
+        with suppress(Exception), _DetachedCopies():
+            return copy.deepcopy(self._batches[name])
+        return self._batches.pop(name)  # It cannot be copied, so it has to be read again.
 
     @cached_property
     def reference(self) -> list[Sketch]:
@@ -107,8 +132,10 @@ class Trial:
     def outputs(self, module: nn.Module, meanwhile: Callable[[], object] = lambda: None) -> Sketch:
         """Return the loss and the outputs in eval mode. `meanwhile` runs before the loss."""
         module.eval()
+        batches = self.data.test.batches(self.problem.batch_size)
+        with seeded(0, self.initial.device):
+            inputs, targets = self._read_once("test", lambda: next(batches))
         with seeded(0, self.initial.device), torch.no_grad():
-            inputs, targets = next(self.data.test.batches(self.problem.batch_size))
             outputs = call_model(module, inputs)
             with seeded(1, self.initial.device):
                 meanwhile()
@@ -194,7 +221,9 @@ class Trial:
             try:
                 for tensor in outside:
                     tensor.grad = None
-                loss.backward()
+                # Keep the graph of a tensor that the user computed earlier, such as class weights.
+                # A compiled model may reject that.
+                loss.backward(retain_graph=bool(outside) and not is_compiled(module))
             finally:
                 for tensor, grad in outside.items():
                     tensor.grad = grad
