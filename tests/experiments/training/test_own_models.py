@@ -317,11 +317,13 @@ class Trailing(nn.Linear):
         super().__init__(8, 3)
         self.what = what
         self.register_buffer("mean", None)
-        self.target = nn.Parameter(torch.zeros(3, 8), requires_grad=False)
+        self.target = nn.Parameter(self.weight.detach().clone(), requires_grad=False)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        if self.training and self.what == "target":
-            self.target.data.lerp_(self.weight.data, 0.1)
+        if self.what == "nothing":  # This keeps no history.
+            self.target.data.copy_(self.weight.data)
+        elif self.training and self.what == "target":
+            self.target.data.lerp_(self.weight.data, 0.001)
         elif self.training and self.what == "mean":
             mean = inputs.mean(0)
             self.mean = mean if self.mean is None else 0.9 * self.mean + 0.1 * mean

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -98,8 +98,11 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
         with written_parameters(module) as written:
             _checked_forward(problem, module, inputs)
         # The first pass may create buffers, such as a mask. They must not change afterwards.
-        constants_after_first, numbers = _copy_constants(module), python_numbers(module)
+        constants_after_first = _copy_constants(module)
         _require_unchanged(name, constants_before, constants_after_first)
+        if constants_after_first:  # An average of the parameters changes only once they move.
+            _forward_at_other_parameters(module, inputs)
+        numbers = python_numbers(module)
         owners = {"the forward pass": module, "the loss": getattr(problem, "loss_function", None)}
         counts = {subject: integers(owner) for subject, owner in owners.items()}
         # The second pass shows which attributes keep changing, and whether values are read.
@@ -231,6 +234,17 @@ def _checked_forward(problem: Problem, module: nn.Module, inputs: Any) -> Any:
             f"{type(problem).__name__}: the model cannot take inputs"
             f"{_shape_text(inputs)}{mode}: {_error_text(error)}"
         ) from error
+
+
+def _forward_at_other_parameters(module: nn.Module, inputs: Any) -> None:
+    """Run the model for its side effects. It may well reject these parameters."""
+    originals = {parameter: parameter.data for _, parameter in trained_parameters(module)}
+    for parameter, value in originals.items():
+        parameter.data = value.mul(0.5).add_(0.1)
+    with suppress(Exception), seeded(1, _device(module)):
+        call_model(module, inputs)
+    for parameter, value in originals.items():
+        parameter.data = value
 
 
 def _checked_loss(problem: Problem, outputs: Any, targets: Any, reads: ValueReads) -> Tensor:
