@@ -73,6 +73,16 @@ def evaluation_batch_size(problem: Problem, model: nn.Module, samples: Samples) 
     return min(MAX_BATCH, max(problem.batch_size, samples_that_fit))
 
 
+def without_single_sample(size: int, problem: Problem, samples: Samples) -> int:
+    """Lower a batch size, at most to the problem's, until no last batch has only one sample.
+
+    A model that calls `squeeze()` would lose its batch dimension there.
+    """
+    while problem.batch_size < size < len(samples) and len(samples) % size == 1:
+        size -= 1
+    return size
+
+
 def mean_metrics(
     problem: Problem,
     model: nn.Module,
@@ -132,6 +142,8 @@ def _output_chunks(model: nn.Module, samples: Samples, size: int) -> Iterator[tu
     for inputs, targets in samples.batches(size):
         stop = min(stop + size, len(samples))
         outputs = call_model(model, inputs)
+        if pending:  # `squeeze()` turns the output of a last single sample into a scalar.
+            outputs = tree_map(torch.atleast_1d, outputs)
         nbytes = None if isinstance(samples, SeparateBatches) else _concatenable_bytes(outputs)
         if isinstance(samples, Split) and nbytes is not None:
             pending.append(outputs)

@@ -291,6 +291,26 @@ def test_an_evaluation_equals_a_loop_over_training_batches(habit, data):
     assert run.metrics[-1].loss == pytest.approx(np.mean(losses), rel=1e-6)
 
 
+@pytest.mark.parametrize(
+    ("data", "batch_size", "plain"),
+    [(TensorDataset, 7, False), (Split, 7, False), (Split, 8, True)],
+)
+def test_a_model_that_squeezes_its_output_is_evaluated_on_513_samples(data, batch_size, plain):
+    class Squeezing(nn.Linear):
+        def forward(self, x):
+            return super().forward(x).squeeze()
+
+    x = torch.randn(513, 2, generator=torch.Generator().manual_seed(0))
+    y, loss = (x[:, 0] > 0).float(), F.binary_cross_entropy_with_logits
+    own = problem(loss=loss, data=data(x, y))
+    own = replace(own, model_factory=partial(Squeezing, 2, 1), batch_size=batch_size)
+    track = [] if plain else ["gradient_norm"]
+    run, model = simulate(own, evaluator="serial", plain=plain, track=track), own.model()
+    model.load_state_dict(run.state_dict)
+    expected = pytest.approx(loss(model(x), y).item())
+    assert (run.metrics[-1].loss, run.metrics[-1].train_loss, run.notes) == (expected, expected, [])
+
+
 def test_a_random_accuracy_is_not_blamed_on_the_batch_size():
     own = problem(lambda net, x: x + 9 * torch.randn_like(x))
     assert not [note for note in simulate(own, plain=True).notes if "batch size" in note]

@@ -14,7 +14,7 @@ from torch.backends import cudnn
 
 from ...problems import Data, DatasetSplit, Samples, Split, call_model
 from ...problems.batch import Batch
-from ...problems.evaluation import evaluate_model, mean_metrics
+from ...problems.evaluation import evaluate_model, mean_metrics, without_single_sample
 from ...problems.means import CHECKED_BATCHES, batch_mean
 from ...problems.optimum import optimum_of
 from ...problems.supervised import penalty_of
@@ -127,8 +127,9 @@ class Evaluation:
 
     def held_out(self, vector: Tensor) -> dict[str, float]:
         """Return the problem's metrics on the evaluated split."""
+        size = self._adjusted(self._batch_size, self._split)
         with self._model_with(vector) as module, _eval_mode(module):
-            return evaluate_model(self._problem, module, self._split, self._batch_size)
+            return evaluate_model(self._problem, module, self._split, size)
 
     def columns(self, vector: Tensor, *, check: bool = True) -> dict[str, float]:
         """Return every column of a metrics row that depends only on the parameters (d,).
@@ -144,7 +145,7 @@ class Evaluation:
                     problem,
                     module,
                     self._split,
-                    self._batch_size,
+                    self._adjusted(self._batch_size, self._split),
                     notes=new_notes,
                     checked_size=self._checked_size,
                 )
@@ -185,6 +186,7 @@ class Evaluation:
         """Return the norm of the gradient of the loss on the whole training set, in eval mode."""
         train, fitting = self._train, int(SMALL_ACTIVATION_BYTES / self._cost.total_bytes)
         size = max(self._problem.batch_size, min(self._batch_size_for(train), fitting))
+        size = self._adjusted(size, train)
         dtype = torch.promote_types(vector.dtype, torch.float32)
         gradient, weight = torch.zeros_like(self._initial, dtype=dtype), 0.0
         with self._model_with(vector) as module, _eval_mode(module), _differentiable(module):
@@ -216,7 +218,7 @@ class Evaluation:
     def _train_means(
         self, module: nn.Module, sample: Samples, notes: list[str] | None = None
     ) -> dict[str, float]:
-        size = self._batch_size_for(sample)
+        size = self._adjusted(self._batch_size_for(sample), sample)
         means = mean_metrics(
             self._problem,
             module,
@@ -241,6 +243,10 @@ class Evaluation:
             and sample.is_uniform(problem.batch_size)
         )
         return self._batch_size if is_alike else problem.batch_size
+
+    def _adjusted(self, size: int, sample: Samples) -> int:
+        adapts = self.policy.adapts_evaluation
+        return without_single_sample(size, self._problem, sample) if adapts else size
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the state_dict entries other than the trainable parameters."""

@@ -95,7 +95,10 @@ def ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples, si
     # Initially, all samples have similar losses, and any way of averaging them gives the same.
     for weight in [p for p in module.parameters() if p.requires_grad and p.ndim > 1][-1:]:
         weight.mul_(SHARPENING)
-    few, parameter = samples.sample(max(size, problem.batch_size)), next(module.parameters())
+    count = min(max(size, problem.batch_size), len(samples))
+    if count > 1 and count % problem.batch_size == 1:  # See `without_single_sample`.
+        count -= 1
+    few, parameter = samples.sample(count), next(module.parameters())
     if isinstance(few, DatasetSplit):
         few = few.in_memory()
     with seeded(0, parameter.device):
