@@ -18,7 +18,7 @@ from ..experiments.training.models import Models
 from ..experiments.training.thread_checks import saved_sizes
 from ..problems.batch import Batch
 from ..problems.datasets import DatasetSplit
-from ..problems.evaluation import MAX_BATCH, evaluation_batch_size
+from ..problems.evaluation import MAX_BATCH, evaluation_batch_size, without_single_sample
 from ..problems.means import CHECKED_BATCHES, batch_dependence
 from ..problems.problem import Problem
 from ..problems.samples import Samples
@@ -257,7 +257,9 @@ def load_model_and_samples(run: Run, settings: Settings) -> tuple[nn.Module, Sam
             samples = samples.take(torch.randperm(len(samples)))
         samples = samples.to(settings.device)
         with seeded_generators(settings.seed, accelerators_of(model)):
-            size = settings.batch_size or _default_batch_size(problem, model, samples)
+            size = settings.batch_size or without_single_sample(
+                _default_batch_size(problem, model, samples), problem, samples
+            )
         return model, samples, size
 
 
