@@ -5,15 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from ..compression import Compressed, Compressor, TopK, compress, decompress
 from ..core.method import Method
 from ..core.node import Node
-from ..topology import Ring, Topology
-from ..topology.mixing import mixing_matrix, require_doubly_stochastic
+from ..topology import Ring, Topology, neighbors
+from ..topology.mixing import require_doubly_stochastic_round
 
 
 @dataclass
@@ -76,14 +75,14 @@ class ChocoSGD(Method):
                 f"CHOCO-SGD requires a static topology, but {name} is time-varying; neighbours "
                 "would miss updates to the public copies"
             )
-        W = mixing_matrix(self.topology, workers)
         try:
-            require_doubly_stochastic(W)
+            require_doubly_stochastic_round(self.topology, workers)
         except ValueError as error:
             raise ValueError(
                 f"CHOCO-SGD cannot use {name} with {workers} workers: {error}"
             ) from error
-        if not np.allclose(W, W.T, rtol=0, atol=1e-9):
+        out = [neighbors(self.topology, workers, rank, 0).out for rank in range(workers)]
+        if any(abs(out[i][j] - out[j].get(i, 0)) > 1e-9 for i in range(workers) for j in out[i]):
             raise ValueError(
                 f"CHOCO-SGD requires symmetric weights, but {name} with {workers} workers is "
                 "asymmetric; use MetropolisHastings(topology=...) with an undirected topology"

@@ -11,7 +11,7 @@ from ..core.messages import message
 from ..core.method import Method
 from ..core.node import Node
 from ..topology import Ring, Topology
-from ..topology.mixing import mixing_matrix, require_doubly_stochastic
+from ..topology.mixing import require_doubly_stochastic_round
 
 
 @message
@@ -48,7 +48,7 @@ class DPSGD(Method):
         super().validate(workers)
         for round in self.topology.typical_rounds(workers):
             try:
-                require_doubly_stochastic(mixing_matrix(self.topology, workers, round))
+                require_doubly_stochastic_round(self.topology, workers, round)
             except ValueError as error:
                 method, name = type(self).__name__, type(self.topology).__name__
                 raise ValueError(

@@ -11,10 +11,13 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from .base import Topology
 from .edge_file import read_edges
+
+Entries = tuple[ArrayLike, ArrayLike, ArrayLike]
+"""The rows, columns and weights of a matrix's nonzero entries."""
 
 
 class Listed(Topology):
@@ -247,12 +250,19 @@ def require_column_stochastic(W: NDArray[np.float64], tolerance: float = 1e-9) -
     """Raise ValueError unless W (n, n) is square, non-negative and its columns sum to 1."""
     if W.ndim != 2 or W.shape[0] != W.shape[1]:
         raise ValueError(f"mixing matrix has shape {W.shape}: expected a square (n, n) matrix")
-    sums = W.sum(axis=0)
-    invalid_weights = np.argwhere(~(W >= 0))  # Unlike `W < 0`, this also finds NaN.
+    rows, columns = W.nonzero()
+    require_stochastic_columns((rows, columns, W[rows, columns]), len(W), tolerance)
+
+
+def require_stochastic_columns(entries: Entries, size: int, tolerance: float) -> None:
+    """Like `require_column_stochastic`, for the nonzero entries of a matrix (size, size)."""
+    rows, columns, weights = map(np.asarray, entries)
+    sums = np.bincount(columns, weights, size)
+    invalid_weights = np.flatnonzero(~(weights >= 0))  # Unlike `weights < 0`, this also finds NaN.
     if len(invalid_weights):
-        i, j = invalid_weights[0]
+        i, j, weight = (values[invalid_weights[0]] for values in (rows, columns, weights))
         raise ValueError(
-            f"column {j} of the mixing matrix has weight {float(W[i, j])} in row {i} (the column "
+            f"column {j} of the mixing matrix has weight {float(weight)} in row {i} (the column "
             f"sums to {float(sums[j])}): weights must be >= 0"
         )
     invalid_columns = np.flatnonzero(~(np.abs(sums - 1) <= tolerance))

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from offbeat.topology import Topology, neighbors, node_order
 from offbeat.topology import require_column_stochastic as require_column_stochastic
+from offbeat.topology.listed import require_stochastic_columns
 
 Matrix = NDArray[np.float64]
 
@@ -70,7 +71,19 @@ def metropolis_hastings(graph: nx.Graph[Any]) -> Matrix:
 def require_doubly_stochastic(W: Matrix, tolerance: float = 1e-9) -> None:
     """Raise ValueError unless W (n, n) is non-negative and its columns and rows sum to 1."""
     require_column_stochastic(W, tolerance)
-    sums = W.sum(axis=1)
+    _require_unit_rows(W.sum(axis=1), tolerance)
+
+
+def require_doubly_stochastic_round(
+    topology: Topology, size: int, round: int = 0, tolerance: float = 1e-9
+) -> None:
+    """Like `require_doubly_stochastic` on `mixing_matrix`, with memory only for the edges."""
+    rows, _, weights = entries = mixing_entries(topology, size, round)
+    require_stochastic_columns(entries, size, tolerance)
+    _require_unit_rows(np.bincount(rows, weights, size), tolerance)
+
+
+def _require_unit_rows(sums: NDArray[Any], tolerance: float) -> None:
     invalid_rows = np.flatnonzero(np.abs(sums - 1) > tolerance)
     if len(invalid_rows):
         i = invalid_rows[0]
