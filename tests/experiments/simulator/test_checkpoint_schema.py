@@ -31,7 +31,7 @@ NOT_STORED = {
     "_staggered _candidates",
     "post": "clock scheduler trace hosts network size_of lost _clone _outages _queues _servers "
     "_ns_per_byte _costs build",
-    "queues": "_network _outages _clock _begin",
+    "queues": "_network _outages _clock _begin _waiting _at _peers _busy_until _checked_until",
     "network": "side_count _latency _ns_per_byte _hosts _up _down _site _sites _backbone "
     "_backbone_latency",
     "costs": "model _cluster _clock _trace _seconds",
@@ -114,7 +114,7 @@ def test_a_checkpoint_resumes_after_attributes_are_renamed(tmp_path, monkeypatch
 
 def test_a_newer_format_is_refused(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 5)
+        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 6)
         save(SIMULATIONS["shared"](), tmp_path)
-    with pytest.raises(checkpoint.CheckpointError, match="format version 5; expected 4"):
+    with pytest.raises(checkpoint.CheckpointError, match="format version 6; expected 5"):
         resumed("shared", tmp_path)

@@ -113,6 +113,7 @@ class ModelledCollectives:
             )
         mean = self.algorithm.mean(values)
         price, entered, begun = self._price(group, members, mean)
+        self.post._queues.forget_checks()
         self.post.bytes_sent += sum(price.sent)
         kind = self.trace.kind("all_reduce")
         for i, (task, _, _) in enumerate(members):

@@ -20,6 +20,8 @@ from ...runtime.engine.clock import SECOND, nanoseconds
 class Network(Protocol):
     """The interface of network models, which determine when messages arrive."""
 
+    side_count: int
+
     def latency(self, source: int, to: int) -> int:
         """Return the latency between two hosts, in nanoseconds."""
         ...

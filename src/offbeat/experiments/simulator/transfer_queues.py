@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+from array import array
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from ...runtime.engine.clock import VirtualClock
 from .network import Network, Outages
+
+UNFILTERED = 2
+"""The number of transfers at the head of a queue that are quicker to examine than to filter."""
+NO_PEER = -1
+"""The peer of a transfer between sites, which needs two other sides. It is never skipped."""
 
 
 @dataclass(slots=True, eq=False)
@@ -58,15 +67,30 @@ class Queues:
         self._outages = outages if outages else None
         self._clock = clock
         self._begin = begin
-        # These dictionaries serve as sets that keep the order of insertion.
-        self._waiting: dict[Transfer, None] = {}
-        self._at: dict[int, OrderedDict[Transfer, None]] = defaultdict(OrderedDict)
-        """The transfers by side. A plain dict would scan deleted entries to find the oldest."""
+        self._waiting: dict[Transfer, None] = {}  # An ordered set.
+        self._at = defaultdict[int, list[Transfer]](list)
+        """The transfers by side."""
+        self._peers: dict[int, array[int]] = defaultdict(lambda: array("q"))
+        """For each transfer in `_at`, the other side that it needs."""
+        self._busy_until = np.zeros(network.side_count + 1)
+        """A time before which each side is known to be busy. The last entry is for `NO_PEER`."""
+        self._checked_until = np.zeros(network.side_count + 1)
+        """The same, but only if a check is scheduled for when the side becomes free."""
         self._wakes: set[tuple[int, int]] = set()
         """The (side, time) pairs for which a check is already scheduled."""
 
     def __iter__(self) -> Iterator[Transfer]:
         return iter(self._waiting)
+
+    @property
+    def waiting(self) -> dict[Transfer, None]:
+        """All queued transfers, oldest first. A checkpoint sets this on new queues."""
+        return self._waiting
+
+    @waiting.setter
+    def waiting(self, transfers: dict[Transfer, None]) -> None:
+        for transfer in transfers:
+            self._add(transfer)
 
     def must_wait(self, transfer: Transfer) -> bool:
         """Return whether a new transfer cannot begin now, or others are queued at its sides."""
@@ -77,11 +101,9 @@ class Queues:
 
     def put(self, transfer: Transfer) -> None:
         """Queue a transfer. It begins immediately if it can and no older transfer can."""
-        sides = transfer.sides = self._network.sides(transfer.here, transfer.there)
-        self._waiting[transfer] = None
-        for side in sides:
-            self._at[side][transfer] = None
-        for side in sides:
+        transfer.sides = self._network.sides(transfer.here, transfer.there)
+        self._add(transfer)
+        for side in transfer.sides:
             self._start(side)
 
     def drop(self, source: int) -> list[Transfer]:
@@ -96,23 +118,42 @@ class Queues:
         begin = self._network.begin(here, there, self._clock.now)
         return self._outages.end(here, there, begin) if self._outages else begin
 
+    def forget_checks(self) -> None:
+        """Call this after reserving sides for a collective, which may prolong a busy period."""
+        self._checked_until.fill(0)
+
+    def _candidates(self, side: int, skipped_until: NDArray[np.float64]) -> Iterator[Transfer]:
+        """Yield the transfers at `side`, oldest first, except most whose peer is still skipped.
+
+        On a dense graph, nearly all peers are busy. One array operation passes over them.
+        """
+        queue = self._at[side]
+        yield from queue[:UNFILTERED]
+        if len(queue) > UNFILTERED:
+            until = skipped_until.take(self._peers[side][UNFILTERED:])
+            for index in (until <= float(self._clock.now)).nonzero()[0]:
+                yield queue[UNFILTERED + index]
+
     def _start(self, side: int) -> None:
         """Begin every transfer at `side` that can begin now."""
         while self._at[side] and (transfer := self._oldest_ready(side)) is not None:
             self._remove(transfer)
             self._begin(transfer)
+            for taken in transfer.sides:
+                self._busy_until[taken] = self._network.free_at(taken)
 
     def _oldest_ready(self, side: int) -> Transfer | None:
         """Return the next transfer to begin, or schedule checks for when one might be able to."""
         now, free_at = self._clock.now, self._network.free_at
         busy_sides: set[int] = set()  # Cache the busy sides: many transfers may wait for one.
-        for transfer in self._at[side]:
+        for transfer in self._candidates(side, self._checked_until):
             if busy_sides and not busy_sides.isdisjoint(transfer.sides):
                 continue
             is_free = True
             for other in transfer.sides:
                 if (free_time := free_at(other)) > now:
                     self._schedule_check(other, free_time)
+                    self._checked_until[other] = free_time
                     busy_sides.add(other)
                     is_free = False
             if side in busy_sides:
@@ -128,17 +169,26 @@ class Queues:
         """Return `transfer`, or an older one that is also ready and that it would delay."""
         now = self._clock.now
         for side in transfer.sides:
-            for older in self._at[side]:
+            for older in self._candidates(side, self._busy_until):
                 if older is transfer:
                     break
                 if self.ready_at(older.here, older.there) <= now:
                     return self._oldest_competitor(older)
         return transfer
 
+    def _add(self, transfer: Transfer) -> None:
+        self._waiting[transfer] = None
+        sides = transfer.sides
+        peers = sides[::-1] if len(sides) == 2 else [NO_PEER] * len(sides)
+        for side, peer in zip(sides, peers, strict=True):
+            self._at[side].append(transfer)
+            self._peers[side].append(peer)
+
     def _remove(self, transfer: Transfer) -> None:
         del self._waiting[transfer]
         for side in transfer.sides:
-            del self._at[side][transfer]
+            index = self._at[side].index(transfer)
+            del self._at[side][index], self._peers[side][index]
 
     def _schedule_check(self, side: int, when: int) -> None:
         if (side, when) not in self._wakes:

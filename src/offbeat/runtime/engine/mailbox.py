@@ -41,8 +41,9 @@ class Mailbox:
         if wanted.source is None and wanted.tag is None:
             self.taken += 1
             return queue.popleft()
+        sender = wanted.source  # Testing it first saves a call for each other neighbor's message.
         for index, (source, message, _) in enumerate(queue):
-            if wanted.accepts(source, message):
+            if (sender is None or source == sender) and wanted.accepts(source, message):
                 self.taken += 1
                 entry = queue[index]
                 del queue[index]

@@ -141,7 +141,7 @@ declare(
     callbacks="arrive=_arrive worked=_worked",
 )
 declare(TimedPost, "held=_held", callbacks="release=_release")
-declare(Queues, "waiting=_waiting at=_at wakes=_wakes", callbacks="wake=_wake")
+declare(Queues, "waiting wakes=_wakes", callbacks="wake=_wake")
 declare(UniformNetwork, "outgoing_free=_outgoing_free incoming_free=_incoming_free")
 declare(
     UnequalNetwork,
