@@ -1,6 +1,7 @@
 """The order in which transfers begin when several wait for the same links."""
 
 import itertools
+import sys
 
 import pytest
 import torch
@@ -8,8 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from offbeat.cluster import Access, Cluster, Outage
+from offbeat.cluster import Access, Backbone, Cluster, Outage, Site
 from offbeat.core.messages import codec_of, message
+from offbeat.experiments.simulator import transfer_queues
+from offbeat.problems import Objective
 
 
 @message
@@ -19,6 +22,7 @@ class Parcel:
 
 
 EMPTY = codec_of(Parcel).size(Parcel(0, torch.zeros(0)))
+PROBLEM = Objective(function=torch.sum, start=torch.ones(1))  # It suits any number of workers.
 
 
 def parcel(number, size):
@@ -40,7 +44,9 @@ def sent_by(script, plan, seed=0, **cluster):
         for _ in range(expected):
             await node.recv(Parcel)
 
-    simulation = script(worker, workers=workers, cluster=Cluster(**cluster), seed=seed)
+    simulation = script(
+        worker, workers=workers, cluster=Cluster(**cluster), seed=seed, problem=PROBLEM
+    )
     assert simulation.result.error is None
     assert simulation.in_flight == []
     return simulation.result.trace.messages
@@ -79,6 +85,45 @@ def test_exchange_with_both_ring_neighbours_takes_two_transfer_times(script):
     plan = [(0.0, i, (i + step) % n, size) for i in range(n) for step in (-1, 1)]
     rows = sent_by(script, plan, workers=n, latency=latency, bandwidth=bandwidth)
     assert rows["end_ns"].max() / 1e9 == pytest.approx(2 * size / bandwidth + latency, rel=0.01)
+
+
+def all_to_all(workers):
+    pairs = itertools.permutations(range(workers), 2)
+    return [(1e-3 * (source % 3), source, to, 1000) for source, to in pairs]
+
+
+SITES = {
+    "sites": (Site(name="a", nodes=(0, 1, 2, 3, 4)), Site(name="b", nodes=(5, 6, 7))),
+    "backbone": Backbone(latency=1e-3, bandwidth=2e6),
+}
+
+
+@pytest.mark.parametrize(
+    "links", [{}, SITES, {"outages": (Outage(isolated=(1,), at=0, until=0.004),)}]
+)
+def test_passing_over_busy_peers_changes_no_event(script, monkeypatch, links):
+    rows = sent_by(script, all_to_all(8), workers=8, bandwidth=1e6, **links)
+    monkeypatch.setattr(transfer_queues, "UNFILTERED", sys.maxsize)
+    assert (
+        rows.tolist() == sent_by(script, all_to_all(8), workers=8, bandwidth=1e6, **links).tolist()
+    )
+
+
+def test_a_message_examines_no_more_transfers_on_a_larger_complete_graph(script, monkeypatch):
+    candidates, examined = transfer_queues.Queues._candidates, []
+
+    def counting(*arguments):
+        for transfer in candidates(*arguments):
+            examined.append(transfer)
+            yield transfer
+
+    def per_message(workers):
+        examined.clear()
+        rows = sent_by(script, all_to_all(workers), workers=workers, bandwidth=1e6)
+        return len(examined) / len(rows)
+
+    monkeypatch.setattr(transfer_queues.Queues, "_candidates", counting)
+    assert per_message(48) < 1.25 * per_message(16)
 
 
 PLANS = st.lists(

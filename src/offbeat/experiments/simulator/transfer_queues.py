@@ -84,11 +84,14 @@ class Queues:
 
     @property
     def waiting(self) -> dict[Transfer, None]:
-        """All queued transfers, oldest first. A checkpoint sets this on new queues."""
+        """All queued transfers, oldest first. Loading a checkpoint replaces them."""
         return self._waiting
 
     @waiting.setter
     def waiting(self, transfers: dict[Transfer, None]) -> None:
+        for table in (self._waiting, self._at, self._peers):
+            table.clear()
+        self._busy_until[:] = self._checked_until[:] = 0
         for transfer in transfers:
             self._add(transfer)
 
