@@ -13,7 +13,7 @@ from torch.utils.data import Subset, TensorDataset
 
 import offbeat
 from offbeat.methods import AsyncSGD
-from offbeat.problems import Split, Supervised
+from offbeat.problems import Objective, Split, Supervised
 
 IMAGES = torch.randn(24, 2, 8, 8, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.arange(24) % 3
@@ -71,6 +71,19 @@ LOSSES = [
     lambda outputs, targets: F.cross_entropy(outputs, targets).sqrt(),
     lambda outputs, targets: F.cross_entropy(outputs + torch.rand(3), targets),
 ]
+PENALTIES = [
+    None,
+    lambda net: 0.1 * sum(p.square().sum() for p in net.parameters()),
+    # Neither of these has its whole gradient under `vmap`, and both would pass for rounding.
+    lambda net: 1e-3 * (net.out.bias.square().sum() + net.remembered[0].sum()),
+    lambda net: 1e-3 * sum((p.sum() for p in net.parameters() if p.requires_grad), net.out.bias[0]),
+]
+FUNCTIONS = [
+    lambda x: (x - 1).square().sum(),
+    lambda x: F.softplus(x @ x.T).mean(),
+    lambda x: x.square().sum() if x.sum() > 0 else x.sum(),
+    lambda x: (x * torch.rand(3)).square().sum(),
+]
 DATASETS = [
     Split(IMAGES, CLASSES),
     TensorDataset(IMAGES, CLASSES),
@@ -85,6 +98,7 @@ class Net(nn.Module):
         self.habit, self.calls, self.last = HABITS.get(habit, habit), 0, torch.zeros(())
         self.body, self.middle, self.out = body(), nn.Linear(3, 3), nn.Linear(3, 3)
         self.register_buffer("fixed", torch.tensor(np.random.randn(3, 3) + random.random()).float())
+        self.remembered = [self.middle.bias]
         nn.init.zeros_(self.out.weight)  # At first, this hides the other layers' gradients.
 
     def forward(self, x):
@@ -95,7 +109,7 @@ def with_features(loss, outputs, targets):
     return loss(outputs, targets) + STORED["features"].square().mean()
 
 
-def problem(habit="none", body=dense, loss=F.cross_entropy, data=DATASETS[1]):
+def problem(habit="none", body=dense, loss=F.cross_entropy, data=DATASETS[1], penalty=None):
     return Supervised(
         model_factory=partial(Net, habit, body),
         train=data,
@@ -103,11 +117,19 @@ def problem(habit="none", body=dense, loss=F.cross_entropy, data=DATASETS[1]):
         test=data,
         loss_function=partial(with_features, loss) if habit == "features for the loss" else loss,
         batch_size=BATCH,
+        penalty=penalty,
     )
 
 
+def objective(function=FUNCTIONS[0], noise=0.1):
+    return Objective(function=function, start=IMAGES[0, 0, :2, :3], noise=noise)
+
+
 def simulate(problem, **settings):
-    size = {"cluster": offbeat.Cluster(workers=4), "budget": offbeat.Budget(samples=48)}
+    size = {
+        "cluster": offbeat.Cluster(workers=4),
+        "budget": offbeat.Budget(samples=12 * problem.batch_size),
+    }
     run = offbeat.simulate(AsyncSGD(), problem, evaluate_every=48, **size | settings)
     assert run.error is None
     return run

@@ -211,19 +211,29 @@ def test_random_networks_train_alike_with_and_without_fusion(seeds, kernel_calls
 
 
 def random_problem(seed):
-    """Return a problem with the next habit, and a random network, loss and kind of dataset."""
+    """Return a problem with the next habit, and a random network, loss, dataset and penalty.
+
+    Every ninth one is a noisy `Objective` instead.
+    """
+    if seed % 9 == 3:
+        return habits.objective(habits.FUNCTIONS[seed // 9])
     rng = random.Random(seed)
     body = rng.choice([habits.dense, lambda: random_block(random.Random(seed), 2)])
     habit = [*habits.HABITS][seed % len(habits.HABITS)]
-    return habits.problem(habit, body, rng.choice(habits.LOSSES), rng.choice(habits.DATASETS))
+    parts = habits.LOSSES, habits.DATASETS, habits.PENALTIES
+    return habits.problem(habit, body, *map(rng.choice, parts))
 
 
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 36), marks=pytest.mark.slow)])
-def test_every_backend_repeats_bitwise_and_agrees_with_plain_pytorch(seeds):
+def test_every_backend_repeats_bitwise_and_agrees_with_plain_pytorch(seeds, monkeypatch):
     backends = set()
     for seed in seeds:
         problem = random_problem(seed)
-        run, again = habits.simulate(problem), habits.simulate(problem)
+        run = habits.simulate(problem)
+        with monkeypatch.context() as patch:  # Unlike the first run, this one traces `vmap`.
+            patch.setattr("offbeat.experiments.training.vmap.RECURRING", 1)
+            patch.setattr("offbeat.experiments.training.vmap.TRACE_COST", 1)
+            again = habits.simulate(problem)
         assert torch.equal(run.vector, again.vector), seed
         assert (run.metrics[-1].loss, run.notes) == (again.metrics[-1].loss, again.notes), seed
         plain, runs = habits.simulate(problem, plain=True), [run]

@@ -78,6 +78,9 @@ class Objective(Problem):
 class _Point(nn.Module):
     """A model that ignores its inputs, and returns the function's value at its parameter."""
 
+    takes_noise = False
+    """Whether the inputs are the noise; see `take_noise_as_input`."""
+
     def __init__(self, problem: Objective) -> None:
         super().__init__()
         self.problem = problem
@@ -90,6 +93,22 @@ class _Point(nn.Module):
         if needs_gradient and not getattr(value, "requires_grad", False):
             raise ValueError("function has no gradient; compute it with PyTorch operations")
         if self.training and noise:
+            drawn = inputs if self.takes_noise else self.draw_noise()
             # This term is zero, and its gradient is the noise.
-            value = value + ((x - x.detach()) * torch.empty_like(x).normal_(std=noise)).sum()
+            value = value + ((x - x.detach()) * drawn).sum()
         return value
+
+    def draw_noise(self) -> Tensor:
+        return torch.empty_like(self.x).normal_(std=self.problem.noise)
+
+
+def take_noise_as_input(module: nn.Module) -> Callable[[], Tensor] | None:
+    """Make the model of a noisy `Objective` read its noise from its inputs, as `vmap` needs.
+
+    Returns a function that draws the noise of one gradient, or None for any other model. The
+    problem's own inputs are zeros, so they add no noise.
+    """
+    if type(module) is not _Point or type(module.problem).data is not Objective.data:
+        return None
+    module.takes_noise = True
+    return module.draw_noise if module.problem.noise else None

@@ -354,6 +354,8 @@ class _Shuffler(threading.local):
         self, indices: NDArray[np.int64], key: tuple[int, int], epoch: int
     ) -> NDArray[np.int64]:
         """Return a permutation of `indices` that depends only on `key` and `epoch`."""
+        if len(indices) == 1:  # Every gradient of an `Objective` is an epoch.
+            return indices
         self._state["state"] = {"counter": (0, 0, 0, epoch), "key": key}
         self._bits.state = self._state
         order = indices.copy()

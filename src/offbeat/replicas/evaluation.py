@@ -38,7 +38,8 @@ class ReplicaEvaluation(Evaluation):
         self._layout = setup.layout
         self._fuse = model.fuse
         is_standard = model.is_cross_entropy and _has_standard_metrics(setup.problem)
-        self._layers = model.layers if is_standard and self._optimum is None else None
+        is_standard = is_standard and self._optimum is None and self._penalty is None
+        self._layers = model.layers if is_standard else None
         """The layers to run as a batch, or None to evaluate one replica at a time."""
         self._sample_bytes = -(-model.working_bytes // setup.batch_size)  # Rounds up.
 

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from ..core.suspensions import GradientRequest
 from ..experiments.simulator.gradients import Gradients
+from ..experiments.training.batched_terms import noise_of
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import Evaluator, PendingGradient
 from ..system.cores import available_cores
@@ -37,7 +38,7 @@ class ReplicaEvaluator(Evaluator):
     def __init__(
         self, setup: ExperimentSetup, model: StackedModel, stack: Stack, running: Sequence[int]
     ) -> None:
-        self._model = model
+        self._model, self.draw_noise = model, model.draw_noise
         self.losses: dict[PendingGradient, list[float]] = {}
         """The loss of every replica, for each computed job."""
         self._train = setup.data.train
@@ -47,8 +48,11 @@ class ReplicaEvaluator(Evaluator):
         self._waiting: dict[PendingGradient, None] = {}  # An ordered set.
         self._started: dict[PendingGradient, Future[None]] = {}
         self._pool = None
-        # `vmap` swaps a module's parameters, which is not thread-safe.
-        if self._max_batched_jobs == 1 and self._model.layers and setup.evaluator_name() == "pool":
+        if (
+            self._max_batched_jobs == 1
+            and model.is_thread_safe
+            and setup.evaluator_name() == "pool"
+        ):
             self._pool = ThreadPoolExecutor(
                 available_cores(),
                 "offbeat-gradient",
@@ -114,7 +118,10 @@ class ReplicaEvaluator(Evaluator):
         """Return inputs and targets (jobs, b, ...). Only augmented jobs carry their own batch."""
         augmented = [job.batch for job in jobs if job.batch is not None]
         if not augmented:
-            return self._train.batch(torch.stack([job.indices for job in jobs]))
+            inputs, targets = self._train.batch(torch.stack([job.indices for job in jobs]))
+            if self.draw_noise is not None:  # The replicas share it.
+                inputs = torch.stack(noise_of(jobs, self.draw_noise))
+            return inputs, targets
         inputs, targets = zip(*augmented, strict=True)
         return torch.stack(inputs), torch.stack(targets)
 

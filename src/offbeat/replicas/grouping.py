@@ -24,7 +24,6 @@ from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
-from ..problems.supervised import penalty_of
 from ..tensors.parameters import trained_parameters
 from ..util.labels import optimizer_class
 from .model import StackedModel
@@ -94,7 +93,7 @@ def _is_eligible(experiment: Experiment) -> bool:
     has_target = experiment.budget.accuracy or experiment.budget.train_loss
     return (
         experiment.evaluator == "auto"
-        and not (experiment.plain or experiment.track or penalty_of(experiment.problem))
+        and not (experiment.plain or experiment.track)
         and not (has_target or experiment.full_batch or experiment.clip_norm)
         and method_supports_replicas(experiment.method)
         and optimizer_supports_replicas(experiment.optimizer)

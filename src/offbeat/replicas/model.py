@@ -15,12 +15,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
+from ..experiments.training.batched_terms import FunctionalPenalty
+from ..experiments.training.determinism import seeded
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..experiments.training.trial import MINIBATCHES, Sketch, Trial, sketch
 from ..problems import Problem, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
+from ..problems.objective import take_noise_as_input
+from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.fast_paths import gradients
 from ..util.torch_private import Convolution, tree_leaves
@@ -60,6 +64,11 @@ class StackedModel:
         """Whether to run a convolution, ReLU and pooling as one operation."""
         self._module = module
         self._names = setup.layout.names
+        self.draw_noise = take_noise_as_input(module)
+        penalty = penalty_of(setup.problem)
+        self._penalty = None if penalty is None else FunctionalPenalty(module, penalty)
+        self.is_thread_safe = self.layers is not None and penalty is None
+        """False if `functional_call` swaps the module's parameters."""
         self._loss = setup.problem.loss
         self.is_cross_entropy = _uses_cross_entropy(setup.problem)
         with torch.no_grad():
@@ -74,14 +83,35 @@ class StackedModel:
     def _agrees(self, trial: Trial) -> bool:
         """Return whether a replica gets plain PyTorch's gradients beside a different one."""
         pair = [nn.Parameter(torch.stack([p / 2, p])[None]) for p in trial.parameters()]
+
+        def gradient(losses: Tensor) -> Sketch:
+            return sketch(part[0, 1] for part in gradients(losses.sum(), pair))
+
         found: list[Sketch] = []
-        for inputs, targets in map(trial.batch, MINIBATCHES):
-            losses = self.losses(pair, inputs[None], targets[None])
-            found.append(sketch(part[0, 1] for part in gradients(losses.sum(), pair)))
-        return trial.agrees(found)
+        for number in MINIBATCHES:
+            inputs, targets = trial.batch(number)
+            if self.draw_noise is not None:
+                with seeded(number, inputs.device):
+                    inputs = self.draw_noise()
+            found.append(gradient(self.losses(pair, inputs[None], targets[None])))
+        if self._penalty is None:
+            return trial.agrees(found)
+        penalties = [gradient(self._penalties(pair))] * len(MINIBATCHES)
+        return trial.agrees(found) and trial.of_penalty().agrees(penalties)
 
     def losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
-        """Return losses (k, R) for parameters (k, R, ...), and inputs and targets (k, b, ...)."""
+        """Return losses (k, R) for parameters (k, R, ...), and inputs and targets (k, b, ...).
+
+        They include the penalty. If `draw_noise` is set, the inputs are the noise (k, ...).
+        """
+        losses = self._data_losses(parameters, inputs, targets)
+        return losses if self._penalty is None else losses + self._penalties(parameters)
+
+    def _penalties(self, parameters: Sequence[Tensor]) -> Tensor:
+        assert self._penalty is not None
+        return vmap(vmap(self._penalty.at))(dict(zip(self._names, parameters, strict=True)))
+
+    def _data_losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         # Repeat the targets per replica: vmap's mse_loss fails unless both arguments are batched.
         repeated = targets[:, None].expand(-1, parameters[0].shape[1], *targets.shape[1:])
         if self.layers is None:

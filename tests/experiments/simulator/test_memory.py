@@ -2,6 +2,7 @@ import functools
 import gc
 import itertools
 import sys
+import tracemalloc
 import weakref
 from dataclasses import replace
 
@@ -13,7 +14,16 @@ from offbeat.cluster import Cluster, Fault
 from offbeat.encoding import decode, encode_spooled
 from offbeat.experiments.simulator import simulation
 from offbeat.experiments.training import experiment_setup
-from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, BackupSyncSGD, DiLoCo, Hogwild
+from offbeat.methods import (
+    ADPSGD,
+    DPSGD,
+    AllReduceSGD,
+    AsyncSGD,
+    BackupSyncSGD,
+    ChocoSGD,
+    DiLoCo,
+    Hogwild,
+)
 from offbeat.problems import Split, Supervised
 from offbeat.tensors import vectors
 from offbeat.testing import fingerprint, small_experiment
@@ -102,6 +112,23 @@ def test_mean_and_consensus_of_large_models_equal_the_stacked_computation(
         assert experiment_setup.consensus_distance(shifted) == pytest.approx(distance, rel=1e-5)
     finally:
         torch.set_num_threads(threads)
+
+
+def test_the_consensus_of_many_small_models_is_computed_in_blocks(monkeypatch):
+    rows = torch.randn(19, 10, generator=torch.Generator().manual_seed(0))
+    monkeypatch.setattr(experiment_setup, "COPIED", 4 * rows[0].nbytes)
+    distance = rows.var(dim=0, correction=0).sum().sqrt().item()
+    assert experiment_setup.consensus_distance(list(rows)) == pytest.approx(distance, rel=1e-5)
+
+
+@pytest.mark.parametrize("method", [DPSGD(), ChocoSGD()], ids=["DPSGD", "ChocoSGD"])
+def test_validating_a_ring_takes_memory_in_proportion_to_its_edges(method):
+    tracemalloc.start()
+    try:
+        method.validate(2000)
+        assert tracemalloc.get_traced_memory()[1] < 2000 * 3000
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_large_model_resumes_from_spooled_checkpoints(treat_as_large, monkeypatch):

@@ -15,6 +15,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 
 from offbeat.cli.output import summary_lines
+from offbeat.experiments.simulator.checkpoints import Checkpointing
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training import evaluation_size
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.gradient_backends import PendingGradient
@@ -23,12 +25,14 @@ from offbeat.experiments.training.trial import Trial, are_close, sketch
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Digits, Split
 from offbeat.replicas import group_experiments
+from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.tensors import conv_pool
 from offbeat.testing import small_experiment
 from offbeat.util.random_state import comparable_random_state
 from offbeat.util.torch_private import without_subclass_overrides
 from tests.support import habits
 from tests.support.habits import assert_agree, convolutional, dense, problem, simulate
+from tests.support.simulator_checkpoints import Saved, SavingOnce
 
 NEEDS_KERNELS = pytest.mark.skipif(not conv_pool.LANES, reason="offbeat.tensors._conv_pool")
 
@@ -144,6 +148,27 @@ def test_a_penalty_on_the_last_batch_is_refused():
         simulate(replace(own, penalty=lambda model: habits.STORED["features"].square().mean()))
 
 
+@pytest.mark.parametrize(
+    ("own", "backend", "are_replicas"),
+    [
+        (problem(penalty=habits.PENALTIES[1]), "vmap", True),
+        (problem(penalty=habits.PENALTIES[2]), "serial", False),
+        (problem(penalty=habits.PENALTIES[3]), "vmap", False),
+        (habits.objective(), "vmap", True),
+        (habits.objective(habits.FUNCTIONS[3]), "serial", False),
+    ],
+    ids=["penalty", "remembered parameter", "requires_grad", "noise", "function that draws"],
+)
+def test_a_penalty_or_noise_is_batched_only_where_it_agrees(own, backend, are_replicas):
+    run, plain = simulate(own), simulate(own, plain=True)
+    assert run.resolved["evaluator"] == backend
+    assert_agree(run, plain)
+    group = [run.experiment, replace(run.experiment, optimizer=partial(torch.optim.SGD, lr=0.01))]
+    assert (group_experiments(group) == [[0, 1]]) == are_replicas
+    if are_replicas:
+        assert_agree(ReplicaSimulation(group).run_all()[0], plain)
+
+
 def test_a_trainable_tensor_of_the_loss_gets_a_note_and_no_gradient():
     shift = torch.zeros(3, requires_grad=True)
     (note,) = simulate(problem(loss=lambda o, t: F.cross_entropy(o + shift, t)), plain=True).notes
@@ -230,10 +255,12 @@ def test_a_loss_that_counts_its_calls_is_not_traced():
 
 
 class Langevin(torch.optim.SGD):
+    scale = staticmethod(np.random.rand)
+
     @torch.no_grad()
     def step(self, closure=None):
         for parameter in self.param_groups[0]["params"]:
-            parameter.add_(torch.randn_like(parameter), alpha=0.01 * np.random.rand())
+            parameter.add_(torch.randn_like(parameter), alpha=0.01 * self.scale())
         return super().step(closure)
 
 
@@ -247,6 +274,20 @@ def test_the_seed_determines_the_factory_and_the_optimizers_noise_under_every_ba
         assert_agree(runs[-1], runs[0])
     other = simulate(problem("NumPy layer"), plain=True, seed=1)
     assert not torch.equal(other.state_dict["fixed"], runs[0].state_dict["fixed"])
+
+
+def test_an_optimizer_draws_after_the_noise_of_an_objective_also_when_resumed(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(Langevin, "scale", lambda _: 1)  # Checkpoints omit NumPy's generator.
+    noisy, optimizer = habits.objective(), partial(Langevin, lr=0.1)
+    run = simulate(noisy, optimizer=optimizer)
+    assert run.resolved["evaluator"] == "vmap"
+    assert_agree(run, simulate(noisy, optimizer=optimizer, plain=True))
+    with pytest.raises(Saved):
+        Simulation(run.experiment).run(SavingOnce(tmp_path, 0.01, is_optional=True).drive)
+    resuming = Checkpointing.resuming(tmp_path, 1e9, is_optional=True)
+    assert torch.equal(Simulation(run.experiment).run(resuming.drive).vector, run.vector)
 
 
 def test_a_gradient_that_draws_from_numpy_depends_only_on_its_seed():

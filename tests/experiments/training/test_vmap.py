@@ -2,8 +2,9 @@ import torch
 from torch import nn
 
 import offbeat
+from offbeat.experiments.training import vmap
 from offbeat.experiments.training.gradient_backends import PendingGradient, SerialEvaluator
-from offbeat.experiments.training.vmap import VmapEvaluator
+from offbeat.experiments.training.vmap import Programs, VmapEvaluator
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Digits
 
@@ -27,6 +28,44 @@ def test_snapshots_may_change_after_a_request_and_batch_sizes_may_differ():
         batched.answer(job)
         serial.answer(expected)
         torch.testing.assert_close(job.vector, expected.vector)
+
+
+def gradients(programs, count, penalty=None, **options):
+    """Return `count` gradients at zero, at one, and so on, each from a batch of its own."""
+    problem = Digits(hidden=4)
+    backend = VmapEvaluator(
+        problem.model(), problem.loss, problem.data().train, programs, penalty=penalty, **options
+    )
+    jobs = [
+        PendingGradient(torch.full([backend.layout.size], float(k)), torch.arange(2), k)
+        for k in range(count)
+    ]
+    for job in jobs:
+        backend.ask(job)
+        backend.answer(job)
+    return torch.stack([job.vector for job in jobs])
+
+
+def test_only_a_program_that_is_used_often_is_traced_and_its_results_stay_the_same():
+    short, long = Programs(), Programs()
+    assert torch.equal(gradients(short, 6), gradients(long, 6, expected_batches=1000))
+    assert (len(short.traced), len(long.traced)) == (0, 1)
+
+
+def test_a_shared_trace_is_reused_until_a_weak_penalty_changes(monkeypatch):
+    def penalty(model):
+        return weight * sum(p.square().sum() for p in model.parameters())
+
+    monkeypatch.setattr(vmap, "TRACE_COST", 1)
+    shared, weight = Programs(), 1e-6
+    before, first_trace = gradients(shared, 2, penalty), dict(shared.traced)
+    assert torch.equal(gradients(shared, 2, penalty), before)
+    assert shared.traced == first_trace != {}
+    weight = 2e-6
+    after = gradients(shared, 2, penalty)
+    monkeypatch.undo()
+    assert torch.equal(after, gradients(Programs(), 2, penalty))
+    assert not torch.equal(after, before)
 
 
 class Branching(nn.Linear):

@@ -15,12 +15,14 @@ import torch
 from torch import Tensor
 
 from ...core.suspensions import GradientRequest
+from ...problems.supervised import penalty_of
 from ...system.cores import available_cores
 from ...tensors.parameters import PiecewiseVector
 from ...tensors.vectors import LARGE
 from ...util.lazy_list import LazyList
 from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import (
+    BATCH_SIZES,
     Evaluator,
     EvaluatorError,
     EvaluatorName,
@@ -55,15 +57,27 @@ class Gradients:
 
     def _make_evaluator(self) -> Evaluator:
         setup = self._setup
-        loss, train = setup.problem.loss, setup.data.train
+        loss, train, penalty = setup.problem.loss, setup.data.train, penalty_of(setup.problem)
         if self.evaluator == "vmap":
             programs = programs_of(setup.problem, setup.experiment.seed)
             unused = setup.behavior.unused if setup.marks else None
-            return VmapEvaluator(setup.models.make(), loss, train, programs, unused=unused)
+            samples = setup.experiment.sample_budget or 0
+            batches = samples // setup.batch_size // min(len(setup.workers), BATCH_SIZES[-1])
+            return VmapEvaluator(
+                setup.models.make(),
+                loss,
+                train,
+                programs,
+                unused=unused,
+                penalty=penalty,
+                expected_batches=batches,
+            )
         threads = min(available_cores(), len(setup.workers))
         # On one thread, the serial backend gives the pool's results without its overhead.
         if self.evaluator == "pool" and (threads > 1 or setup.experiment.threads > 1):
-            return PoolEvaluator(setup.models.make, loss, train, threads, marks=setup.marks)
+            return PoolEvaluator(
+                setup.models.make, loss, train, threads, marks=setup.marks, penalty=penalty
+            )
         return setup.serial_evaluator(torch.empty_like if self._is_large else None)
 
     def renew(self) -> None:
@@ -104,8 +118,7 @@ class Gradients:
             self._evaluator = self._make_evaluator()
             self._evaluator.answer(job)
         if self.evaluator == "vmap":
-            # Leave the global generator as a serial run would, in case the optimizer samples.
-            seed_generators(job.seed, self._device)
+            self._advance_generator(job)
         if self._is_large and isinstance(self._evaluator, SerialEvaluator):
             # To lower peak memory, free the parameters before flattening the gradient.
             self._evaluator.buffer.release()
@@ -113,6 +126,15 @@ class Gradients:
             if isinstance(job.vector, PiecewiseVector):
                 job.vector = job.vector.dense()
         return job
+
+    def _advance_generator(self, job: PendingGradient) -> None:
+        """Leave the global generator as a serial run would, in case the optimizer samples."""
+        if job.generator_state is not None:
+            torch.set_rng_state(job.generator_state)
+            return
+        seed_generators(job.seed, self._device)
+        if self._evaluator.draw_noise is not None:  # Checkpoints do not store that state.
+            self._evaluator.draw_noise()
 
     def drop(self, request: GradientRequest) -> None:
         """Cancel a pending gradient."""

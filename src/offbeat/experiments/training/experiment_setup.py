@@ -32,6 +32,7 @@ from ...problems import (
     top_up,
 )
 from ...problems.evaluation import SeparateBatches
+from ...problems.objective import take_noise_as_input
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
@@ -158,7 +159,9 @@ class ExperimentSetup:
     @cached_property
     def module(self) -> nn.Module:
         """The initial model, for checks. Deleting the attribute frees it until it is used again."""
-        return self.models.make()
+        module = self.models.make()
+        take_noise_as_input(module)  # Only a function's own random draws rule out batching.
+        return module
 
     @property
     def fused_conv(self) -> bool:
@@ -508,11 +511,16 @@ def consensus_distance(parameters: Sequence[Tensor]) -> float:
 def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: int) -> float:
     """Return `consensus_distance` with `copies` copies of `start` added, without creating them."""
     start = start.to(torch.promote_types(start.dtype, torch.float32))
-    total, change, squares = torch.zeros_like(start), torch.empty_like(start), start.new_zeros(())
-    for vector in parameters:
+    total, squares = torch.zeros_like(start), start.new_zeros(())
+    rows = max(1, COPIED // start.nbytes)
+    block = start.new_empty(min(rows, len(parameters)), len(start))
+    for first in range(0, len(parameters), rows):
+        vectors = [vector.to(start.device) for vector in parameters[first : first + rows]]
+        stacked = torch.stack(vectors) if rows > 1 else vectors[0][None]
         # The change is zero for each copy, so the copies add only to the count.
-        total += torch.sub(vector.to(start.device), start, out=change)
-        squares += change.square_().sum()
+        changes = torch.sub(stacked, start, out=block[: len(vectors)])
+        total += changes.sum(dim=0) if rows > 1 else changes[0]
+        squares += changes.square_().sum()
     count = len(parameters) + copies
     return (squares / count - total.div_(count).square_().sum()).clamp(min=0).sqrt().item()
 

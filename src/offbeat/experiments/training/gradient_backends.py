@@ -57,7 +57,16 @@ class EvaluatorError(RunError):
 class PendingGradient:
     """A gradient to compute, or "job". Its snapshot, samples and seed determine the result."""
 
-    __slots__ = ("batch", "known_finite", "loss", "samples", "seed", "snapshot", "vector")
+    __slots__ = (
+        "batch",
+        "generator_state",
+        "known_finite",
+        "loss",
+        "samples",
+        "seed",
+        "snapshot",
+        "vector",
+    )
 
     def __init__(self, snapshot: Tensor, indices: Tensor | NDArray[np.int64], seed: int) -> None:
         self.snapshot = snapshot  # (d,)
@@ -71,6 +80,8 @@ class PendingGradient:
         self.loss = float("nan")
         self.known_finite = False
         """Whether the backend has already found the gradient to be finite."""
+        self.generator_state: Tensor | None = None
+        """The CPU generator's state after the noise of an `Objective`, if the backend kept it."""
 
     @property
     def indices(self) -> Tensor:
@@ -168,6 +179,8 @@ class Evaluator(ABC):
 
     copies_snapshots = False
     """Whether a job's snapshot may change once `ask` has returned."""
+    draw_noise: Callable[[], Tensor] | None = None
+    """Draws the noise of an `Objective`, if the backend passes that to the model."""
 
     def ask(self, job: PendingGradient) -> None:
         """Submit a job whose result will be needed."""
@@ -261,8 +274,11 @@ class PoolEvaluator(Evaluator):
         threads: int,
         *,
         marks: bool = False,
+        penalty: Penalty | None = None,
     ) -> None:
-        self._make_evaluator = lambda: SerialEvaluator(make_module(), loss, train, marks=marks)
+        self._make_evaluator = lambda: SerialEvaluator(
+            make_module(), loss, train, marks=marks, penalty=penalty
+        )
         self._threads = threads
         self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
         self._idle_evaluators.put(first := self._make_evaluator())

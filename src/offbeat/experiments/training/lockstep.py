@@ -9,6 +9,7 @@ from threading import Barrier, BrokenBarrierError
 from torch import Tensor, nn
 
 from ...problems import Samples
+from ...problems.supervised import Penalty
 from .gradient_backends import Loss, PendingGradient, PoolEvaluator, SerialEvaluator
 from .thread_checks import is_compiled
 
@@ -23,7 +24,13 @@ class LockstepPool(PoolEvaluator):
     store a tensor in one global variable, one of them therefore always reads the wrong tensor.
     """
 
-    def __init__(self, make_module: Callable[[], nn.Module], loss: Loss, train: Samples) -> None:
+    def __init__(
+        self,
+        make_module: Callable[[], nn.Module],
+        loss: Loss,
+        train: Samples,
+        penalty: Penalty | None,
+    ) -> None:
         self._barrier = Barrier(1)
 
         def make_waiting() -> nn.Module:
@@ -38,7 +45,7 @@ class LockstepPool(PoolEvaluator):
             self._wait()
             return loss(outputs, targets)
 
-        super().__init__(make_waiting, waiting_loss, train, threads=2)
+        super().__init__(make_waiting, waiting_loss, train, threads=2, penalty=penalty)
 
     def close(self) -> None:
         self._barrier.abort()

@@ -17,7 +17,6 @@ import torch
 from torch import nn
 
 from ...problems import Problem, Samples, call_model
-from ...problems.supervised import penalty_of
 from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
 from ...util.devices import is_out_of_memory
@@ -45,7 +44,7 @@ from .trial import (
     sketch,
 )
 from .validation import Behavior
-from .vmap import VmapEvaluator, programs_of
+from .vmap import VmapEvaluator
 
 T = TypeVar("T")
 FUSION, DEFERRAL = "convolution fusion", "convolution fusion outside nn.Sequential"
@@ -188,10 +187,9 @@ class Speedups:
         name, is_on_cpu = experiment.evaluator, self.trial.initial.is_cpu
         if experiment.plain or name == "serial":
             return "serial"
-        if experiment.full_batch or penalty_of(experiment.problem) is not None:
+        if experiment.full_batch:
             if name != "auto":
-                need = "minibatches" if experiment.full_batch else "a problem without a penalty"
-                raise ValueError(f"evaluator {name} needs {need}; use serial or auto")
+                raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
             return "serial"
         is_one_tensor = data.train.is_one_tensor and data.augment is None
         if not is_one_tensor and (name == "vmap" or (name == "pool" and not is_on_cpu)):
@@ -233,17 +231,18 @@ class Speedups:
         return name
 
     def _vmap_agrees(self) -> bool:
-        trial, experiment = self.trial, self._experiment
-        # Use one job per worker, so that the run can reuse the traced program.
-        programs = programs_of(trial.problem, experiment.seed)
-        count = min(max(experiment.cluster.workers, 2), VmapEvaluator.SIZES[-1])
-        backend = VmapEvaluator(trial.models.make(), trial.problem.loss, trial.data.train, programs)
-        return trial.agrees(self._gradients(backend, count))
+        def agrees(trial: Trial) -> bool:
+            module, train = trial.models.make(), trial.data.train
+            backend = VmapEvaluator(module, trial.loss, train, penalty=trial.penalty)
+            return trial.agrees(self._gradients(backend, len(MINIBATCHES)))
+
+        trial = self.trial
+        return agrees(trial) and (trial.penalty is None or agrees(trial.of_penalty()))
 
     def _pool_agrees(self) -> bool:
         trial = self.trial
         make = partial(trial.models.make, plain=True)
-        backend = LockstepPool(make, trial.problem.loss, trial.data.train)
+        backend = LockstepPool(make, trial.loss, trial.data.train, trial.penalty)
         return trial.agrees(self._gradients(backend, 3), REPEAT_TOLERANCE)
 
     def _gradients(self, backend: Evaluator, count: int) -> list[Sketch]:

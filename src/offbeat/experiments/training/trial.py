@@ -76,9 +76,20 @@ class Trial:
     ) -> None:
         self.problem, self.models, self.data = problem, models, data
         self.layout, self.initial = layout, initial
+        self.loss, self.penalty = problem.loss, penalty_of(problem)
         self._batches: dict[int | str, Batch] = {}
         self._outside: list[set[Tensor]] = []
         """For each backward pass, the tensors outside the model that it would train."""
+
+    def of_penalty(self) -> Trial:
+        """Return a trial whose gradients are those of the penalty alone.
+
+        Beside the loss, a weak penalty would pass for rounding even if it were left out.
+        """
+        trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
+        trial.loss = lambda outputs, targets: 0 * self.loss(outputs, targets)
+        trial._batches = self._batches
+        return trial
 
     def parameters(self) -> Generator[Tensor]:
         """Yield copies of the initial parameters, with noise in place of tensors of zeros.
@@ -179,7 +190,7 @@ class Trial:
 
     def _require_penalty_of_parameters(self) -> None:
         """Raise ValueError if the penalty depends on the batch. Evaluations add it only once."""
-        if (penalty := penalty_of(self.problem)) is None:
+        if (penalty := self.penalty) is None:
             return
         values: list[Sketch] = []
         with self.model() as module:
@@ -207,9 +218,8 @@ class Trial:
 
     def _loss(self, module: nn.Module, number: int) -> Tensor:
         inputs, targets = self.batch(number)
-        loss = self.problem.loss(call_model(module, inputs), targets)
-        penalty = penalty_of(self.problem)
-        return loss if penalty is None else loss + penalty(module)
+        loss = self.loss(call_model(module, inputs), targets)
+        return loss if self.penalty is None else loss + self.penalty(module)
 
     def _backward(self, module: nn.Module, number: int) -> Sketch:
         """Return a plain loop's gradient. Tensors outside the model keep their `grad`."""

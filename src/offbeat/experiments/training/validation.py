@@ -104,6 +104,7 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
             _forward_at_other_parameters(module, inputs)
         numbers = python_numbers(module)
         owners = {"the forward pass": module, "the loss": getattr(problem, "loss_function", None)}
+        owners["the penalty"] = getattr(problem, "_penalty_argument", None)
         counts = {subject: integers(owner) for subject, owner in owners.items()}
         # The second pass shows which attributes keep changing, and whether values are read.
         with written_parameters(module) as written_later, ValueReads() as reads:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import lru_cache
 from textwrap import shorten
@@ -16,12 +17,14 @@ from torch.func import functional_call, grad_and_value, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 
 from ...problems import Samples, Split
+from ...problems.objective import take_noise_as_input
+from ...problems.supervised import Penalty
 from ...tensors.batch_norm import drop_running_statistics
-from ...tensors.fast_paths import gradients
 from ...tensors.missing import MISSING
 from ...tensors.parameters import Layout, trained_parameters
 from ...tensors.vectors import copy_into
 from ...util.devices import is_out_of_memory
+from .batched_terms import FunctionalPenalty, noise_of
 from .gradient_backends import (
     BATCH_SIZES,
     Evaluator,
@@ -31,10 +34,21 @@ from .gradient_backends import (
     read_losses,
 )
 
-REUSE_TOLERANCE = 1e-4
-"""The relative error against autograd that a shared program may have. It allows for rounding."""
-Programs = dict[tuple[Any, ...], Callable[..., Any]]
-"""Traced programs, keyed by the shapes and dtypes of their arguments."""
+TRACE_COST = 128
+"""The number of batches after which tracing a program has saved as much time as it took."""
+RECURRING = 4
+"""A long run traces a program at this use, which the sizes of its last few batches never reach."""
+Program = Callable[..., Any]
+Arguments = tuple[dict[str, Tensor], Tensor, Tensor]
+"""A program's parameters by name, inputs and targets, each with one row per job."""
+
+
+class Programs:
+    """Traced programs and counts of untraced calls, by the shapes and dtypes of their arguments."""
+
+    def __init__(self) -> None:
+        self.traced: dict[Hashable, Program] = {}
+        self.uses = Counter[Hashable]()
 
 
 def programs_of(problem: Hashable, seed: int) -> Programs:
@@ -42,27 +56,28 @@ def programs_of(problem: Hashable, seed: int) -> Programs:
     try:
         return _programs_of(problem, seed)
     except (TypeError, RuntimeError):  # It cannot be hashed, or has tensors that `==` rejects.
-        return {}
+        return Programs()
 
 
 # The cache is small, because a problem may hold the user's tensors.
 @lru_cache(maxsize=4)
 def _programs_of(problem: Hashable, seed: int) -> Programs:
-    return {}
+    return Programs()
 
 
 class VmapEvaluator(Evaluator):
     """Computes pending gradients together, with `torch.func.vmap` over a (k, d) snapshot matrix.
 
-    The batched program is traced once for each k, which halves its Python overhead. Tracing costs
-    as much as a thousand gradients of a small model, so batches are padded with repeated rows to
-    one of a few sizes, and `programs` may be shared with other instances. A shared program is first
-    checked against autograd, since the model's code may have changed since it was traced.
+    Tracing the batched program halves its Python overhead, but is costly and holds for only one k.
+    Batches are therefore padded with repeated rows to one of a few sizes, a size is traced only if
+    it is used often, and `programs` may be shared with other instances. A trace is used only if it
+    gives bitwise the untraced results, so it does not matter when it takes over.
 
     Snapshots are copied straight into the rows of one reused matrix, which is evaluated when it is
     full or a result is due. After an `EvaluatorError`, unanswered jobs hold their own snapshots.
 
     If `unused` is given, the zero gradients of those parameters are marked as missing.
+    `expected_batches` is a lower estimate of the number of batches to come.
     """
 
     SIZES = BATCH_SIZES
@@ -76,6 +91,8 @@ class VmapEvaluator(Evaluator):
         programs: Programs | None = None,
         *,
         unused: Collection[str] | None = None,
+        penalty: Penalty | None = None,
+        expected_batches: int = 0,
     ) -> None:
         self.layout = layout = Layout.of(module)
         spans = dict(zip(layout.names, layout.spans, strict=True))
@@ -83,15 +100,19 @@ class VmapEvaluator(Evaluator):
         self._dtype = trained_parameters(module)[0][1].dtype
         self._train = train
         self._module = module
+        self.draw_noise = take_noise_as_input(module)
+        added = None if penalty is None else FunctionalPenalty(module, penalty)
 
         def loss_of(parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
-            return loss(functional_call(module, parameters, (inputs,)), targets)
+            value = loss(functional_call(module, parameters, (inputs,)), targets)
+            return value if added is None else value + added.at(parameters)
 
         self._loss_of = loss_of
         self._batched = vmap(grad_and_value(loss_of))
-        self._shared_programs: Programs = {} if programs is None else programs
-        self._programs: Programs = {}
-        """The programs that are in use for this model."""
+        self._shared = programs or Programs()
+        self._programs: dict[Hashable, Program | None] = {}
+        """The final program for each key that has occurred, or None while it may yet be traced."""
+        self._traced_from = RECURRING if expected_batches >= TRACE_COST else TRACE_COST
         self._asked: list[PendingGradient] = []
         self._matrix = torch.empty(0)
         self._rows: Sequence[Tensor] = ()
@@ -182,14 +203,13 @@ class VmapEvaluator(Evaluator):
         return train.batch(indices)
 
     def _evaluate_batch(self, jobs: list[PendingGradient], parameters: dict[str, Tensor]) -> None:
-        inputs, targets = self._batch(jobs + jobs[-1:] * (self._padded_size(len(jobs)) - len(jobs)))
-        key = (inputs.shape, inputs.dtype, targets.shape, targets.dtype, self._dtype)
-        key += (self._matrix.device,)  # The trace holds the module's buffers.
-        program = self._programs.get(key)
-        if program is None:
-            program = self._programs[key] = self._reuse_or_trace(key, parameters, inputs, targets)
-        flat, losses = self._flatten_output(program(parameters, inputs, targets))
-        flat = flat.to(self._matrix.dtype)
+        padding = self._padded_size(len(jobs)) - len(jobs)
+        inputs, targets = self._batch(jobs + jobs[-1:] * padding)
+        if self.draw_noise is not None:
+            noise = noise_of(jobs, self.draw_noise)
+            inputs = torch.stack(noise + noise[-1:] * padding)
+        flat, losses = self._run((parameters, inputs, targets))
+        flat = flat.detach().to(self._matrix.dtype)  # The data may have a graph.
         if self._unused is not None:
             flat.add_(0.0)  # Turn any -0.0 into 0.0, because -0.0 is the mark `MISSING`.
             for span in self._unused:
@@ -203,30 +223,13 @@ class VmapEvaluator(Evaluator):
         else:
             read_losses(jobs, losses, flat.sum(dim=1))
 
-    def _flatten_output(self, output: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the flat gradients (k, d) and the losses (k,) from a program's output."""
-        by_name, losses = output
-        rows = [by_name[name].reshape(len(losses), -1) for name in self.layout.names]
-        return torch.cat(rows, dim=1), losses
-
-    def _reuse_or_trace(
-        self, key: tuple[Any, ...], parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
-    ) -> Callable[..., Any]:
-        """Return a traced program for these shapes: a shared one if it is correct, or a new one."""
-        key += (self.layout.names, self.layout.shapes)
+    def _run(self, arguments: Arguments) -> tuple[Tensor, Tensor]:
+        """Return the gradients (k, d) and the losses (k,), or raise `EvaluatorError`."""
         try:
-            shared = self._shared_programs.get(key)
-            if shared is not None and self._is_current(shared, parameters, inputs, targets):
-                return shared
-            # Run the model first, since it may freeze batch norm layers or create a mask.
-            self._last_loss(parameters, inputs, targets)
-            drop_running_statistics(self._module)
             with warnings.catch_warnings():
                 # vmap loops over operators that have no batching rule, such as fused attention.
                 warnings.filterwarnings("ignore", "There is a performance drop")
-                program = make_fx(self._batched)(
-                    parameters, inputs.clone(), targets.clone()
-                ).forward
+                return self._flatten_output(self._program(arguments)(*arguments))
         except Exception as error:
             if is_out_of_memory(error):  # Free memory must not decide how a run rounds.
                 raise
@@ -234,26 +237,60 @@ class VmapEvaluator(Evaluator):
                 "this model's gradients cannot be batched with vmap "
                 f"({shorten(str(error), 200)}); use --evaluator serial"
             ) from error
-        self._shared_programs[key] = program
-        return program
 
-    def _last_loss(
+    def _flatten_output(self, output: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the flat gradients (k, d) and the losses (k,) from a program's output."""
+        by_name, losses = output
+        rows = [by_name[name].reshape(len(losses), -1) for name in self.layout.names]
+        return torch.cat(rows, dim=1), losses
+
+    def _program(self, arguments: Arguments) -> Program:
+        """Return the program for these shapes. It is traced once it has been used often enough."""
+        _, inputs, targets = arguments
+        key = (inputs.shape, inputs.dtype, targets.shape, targets.dtype, self._dtype)
+        # The device matters, because a trace holds the module's buffers.
+        key += (self._matrix.device, self.layout.names, self.layout.shapes)
+        if key not in self._programs:
+            self._prepare_module(*arguments)
+            self._programs[key] = None
+        if self._programs[key] is None:
+            self._shared.uses[key] += 1
+            if self._shared.uses[key] >= self._traced_from:
+                self._programs[key] = self._reuse_or_trace(key, arguments)
+        return self._programs[key] or self._batched
+
+    def _prepare_module(
         self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
-    ) -> tuple[Tensor, list[nn.Parameter]]:
-        """Return the last job's loss without `vmap`, and the parameters that it depends on."""
+    ) -> None:
+        """Run the model without `vmap`, since it may freeze batch norm layers or create a mask."""
         last = {name: nn.Parameter(rows[-1].clone()) for name, rows in parameters.items()}
-        return self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone()), [*last.values()]
+        self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone())
+        drop_running_statistics(self._module)
 
-    def _is_current(
-        self,
-        program: Callable[..., Any],
-        parameters: dict[str, Tensor],
-        inputs: Tensor,
-        targets: Tensor,
+    def _reuse_or_trace(self, key: Hashable, arguments: Arguments) -> Program:
+        """Return a shared or a new trace, or the untraced program if neither gives its results."""
+        traced = self._shared.traced.get(key)
+        try:
+            if traced is not None and self._is_exact(traced, *arguments):
+                return traced
+            parameters, inputs, targets = arguments
+            traced = make_fx(self._batched)(parameters, inputs.clone(), targets.clone()).forward
+            if self._is_exact(traced, *arguments):
+                self._shared.traced[key] = traced
+                return traced
+        except Exception as error:
+            if is_out_of_memory(error):
+                raise
+        return self._batched
+
+    def _is_exact(
+        self, traced: Program, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
     ) -> bool:
-        """Return whether a program's last gradient is that of the model's present code."""
-        expected = self.layout.flatten(gradients(*self._last_loss(parameters, inputs, targets)))
-        actual, _ = self._flatten_output(program(parameters, inputs.clone(), targets.clone()))
-        error = (actual[-1] - expected.float()).norm().nan_to_num(math.inf, math.inf)
-        # If the run has diverged, `expected` is not finite and the program is kept.
-        return not error > REUSE_TOLERANCE * expected.float().norm() + 1e-7
+        """Return whether a trace gives bitwise the results of the model's present code."""
+        # Move the parameters, since zeros would hide a changed weight of a penalty.
+        moved = {name: rows * 0.5 + 0.1 for name, rows in parameters.items()}
+        expected, found = (
+            torch.column_stack(self._flatten_output(run(moved, inputs.clone(), targets.clone())))
+            for run in (self._batched, traced)
+        )
+        return torch.equal(expected, found)
