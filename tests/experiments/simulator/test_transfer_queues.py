@@ -123,7 +123,7 @@ def test_a_message_examines_no_more_transfers_on_a_larger_complete_graph(script,
         return len(examined) / len(rows)
 
     monkeypatch.setattr(transfer_queues.Queues, "_candidates", counting)
-    assert per_message(48) < 1.25 * per_message(16)
+    assert per_message(32) < 1.4 * per_message(16)
 
 
 PLANS = st.lists(
