@@ -64,6 +64,8 @@ from .validation import probe_model, require_device, require_no_self_updates, re
 
 UNEQUAL_RATIO = 4
 """The ratio of shard sizes from which a run notes that shards are not weighted by size."""
+STACKED_BYTES = 1 << 14
+"""Up to this size, stacking vectors costs less than a few calls for each."""
 
 
 class ExperimentSetup:
@@ -512,7 +514,7 @@ def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: 
     """Return `consensus_distance` with `copies` copies of `start` added, without creating them."""
     start = start.to(torch.promote_types(start.dtype, torch.float32))
     total, squares = torch.zeros_like(start), start.new_zeros(())
-    rows = max(1, COPIED // start.nbytes)
+    rows = max(1, COPIED // start.nbytes) if start.nbytes <= STACKED_BYTES else 1
     block = start.new_empty(min(rows, len(parameters)), len(start))
     for first in range(0, len(parameters), rows):
         vectors = [vector.to(start.device) for vector in parameters[first : first + rows]]
