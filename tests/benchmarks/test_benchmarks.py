@@ -466,6 +466,13 @@ def test_optimizer_benchmark_compares_with_timm(tmp_path: Path, capsys: pytest.C
     assert all(f"{what}: " in printed for what in whats)
 
 
+def test_cheap_gradients_quick_mode_compares_both_backends_with_a_baseline(tmp_path: Path):
+    cases = ["quadratic", "short-run"]
+    figures = figures_of("speed.cheap_gradients", ["--quick", "--only", *cases], tmp_path)
+    assert list(figures) == cases
+    assert all(ratios["auto"][0] > 0 < ratios["serial"][0] for ratios in figures.values())
+
+
 def test_simulator_quick_mode_reports_every_row(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
