@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from offbeat.problems.optimum import as_finite_tensor
-from offbeat.problems.problem import Data, Problem
+from offbeat.problems.problem import Data, Problem, have_equal_fields
 from offbeat.problems.samples import Split
 
 
@@ -37,6 +37,8 @@ class Objective(Problem):
     noise: float = 0.1
     optimum: Tensor | NDArray[Any] | None = None
     batch_size: int = 1
+
+    __eq__ = have_equal_fields
 
     def __post_init__(self) -> None:
         if self.batch_size != 1:
@@ -76,6 +78,9 @@ class Objective(Problem):
 class _Point(nn.Module):
     """A model that ignores its inputs, and returns the function's value at its parameter."""
 
+    takes_noise = False
+    """Whether the inputs are the noise; see `take_noise_as_input`."""
+
     def __init__(self, problem: Objective) -> None:
         super().__init__()
         self.problem = problem
@@ -88,6 +93,22 @@ class _Point(nn.Module):
         if needs_gradient and not getattr(value, "requires_grad", False):
             raise ValueError("function has no gradient; compute it with PyTorch operations")
         if self.training and noise:
+            drawn = inputs if self.takes_noise else self.draw_noise()
             # This term is zero, and its gradient is the noise.
-            value = value + ((x - x.detach()) * torch.empty_like(x).normal_(std=noise)).sum()
+            value = value + ((x - x.detach()) * drawn).sum()
         return value
+
+    def draw_noise(self) -> Tensor:
+        return torch.empty_like(self.x).normal_(std=self.problem.noise)
+
+
+def take_noise_as_input(module: nn.Module) -> Callable[[], Tensor] | None:
+    """Make the model of a noisy `Objective` read its noise from its inputs, as `vmap` needs.
+
+    Returns a function that draws the noise of one gradient, or None for any other model. The
+    problem's own inputs are zeros, so they add no noise.
+    """
+    if type(module) is not _Point or type(module.problem).data is not Objective.data:
+        return None
+    module.takes_noise = True
+    return module.draw_noise if module.problem.noise else None

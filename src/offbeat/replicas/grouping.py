@@ -6,6 +6,7 @@ can therefore be simulated together, as *replicas* whose parameters are stacked 
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
@@ -23,7 +24,6 @@ from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
-from ..problems.supervised import penalty_of
 from ..tensors.parameters import trained_parameters
 from ..util.labels import optimizer_class
 from .model import StackedModel
@@ -93,7 +93,7 @@ def _is_eligible(experiment: Experiment) -> bool:
     has_target = experiment.budget.accuracy or experiment.budget.train_loss
     return (
         experiment.evaluator == "auto"
-        and not (experiment.plain or experiment.track or penalty_of(experiment.problem))
+        and not (experiment.plain or experiment.track)
         and not (has_target or experiment.full_batch or experiment.clip_norm)
         and method_supports_replicas(experiment.method)
         and optimizer_supports_replicas(experiment.optimizer)
@@ -117,7 +117,9 @@ def _hashable(value: Any) -> Hashable:
         return tuple(map(_hashable, value))
     try:
         hash(value)
-    except TypeError:
+        if isinstance(value, Problem):  # From Python 3.13 on, a tensor field makes this raise.
+            bool(value == copy.copy(value))
+    except (TypeError, RuntimeError):
         if is_dataclass(value):
             return type(value), _hashable([getattr(value, field.name) for field in fields(value)])
         return type(value), id(value)

@@ -2,8 +2,9 @@
 
 import random
 import threading
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,19 +12,27 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import TensorDataset
+from torch.utils.data import TensorDataset, default_collate
 
 from offbeat.cli.output import summary_lines
+from offbeat.experiments.simulator.checkpoints import Checkpointing
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training import evaluation_size
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.gradient_backends import PendingGradient
+from offbeat.experiments.training.policy import resolve_policy
 from offbeat.experiments.training.trial import Trial, are_close, sketch
+from offbeat.methods import AsyncSGD
+from offbeat.problems import Digits, Split
 from offbeat.replicas import group_experiments
+from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.tensors import conv_pool
+from offbeat.testing import small_experiment
 from offbeat.util.random_state import comparable_random_state
 from offbeat.util.torch_private import without_subclass_overrides
 from tests.support import habits
 from tests.support.habits import assert_agree, convolutional, dense, problem, simulate
+from tests.support.simulator_checkpoints import Saved, SavingOnce
 
 NEEDS_KERNELS = pytest.mark.skipif(not conv_pool.LANES, reason="offbeat.tensors._conv_pool")
 
@@ -141,11 +150,97 @@ def test_a_penalty_on_the_last_batch_is_refused():
         simulate(replace(own, penalty=lambda model: habits.STORED["features"].square().mean()))
 
 
+@pytest.mark.parametrize(
+    ("own", "backend", "are_replicas"),
+    [
+        (problem(penalty=habits.PENALTIES[1]), "vmap", True),
+        (problem(penalty=habits.PENALTIES[2]), "serial", False),
+        (problem(penalty=habits.PENALTIES[3]), "vmap", False),
+        (habits.objective(), "vmap", True),
+        (habits.objective(habits.FUNCTIONS[3]), "serial", False),
+    ],
+    ids=["penalty", "remembered parameter", "requires_grad", "noise", "function that draws"],
+)
+def test_a_penalty_or_noise_is_batched_only_where_it_agrees(own, backend, are_replicas):
+    run, plain = simulate(own), simulate(own, plain=True)
+    assert run.resolved["evaluator"] == backend
+    assert_agree(run, plain)
+    group = [run.experiment, replace(run.experiment, optimizer=partial(torch.optim.SGD, lr=0.01))]
+    assert (group_experiments(group) == [[0, 1]]) == are_replicas
+    if are_replicas:
+        assert_agree(ReplicaSimulation(group).run_all()[0], plain)
+
+
 def test_a_trainable_tensor_of_the_loss_gets_a_note_and_no_gradient():
     shift = torch.zeros(3, requires_grad=True)
     (note,) = simulate(problem(loss=lambda o, t: F.cross_entropy(o + shift, t)), plain=True).notes
     assert "trainable tensor of shape (3,)" in note
     assert shift.grad is None
+
+
+class Noisy(TensorDataset):
+    """Has a transform with its own generator."""
+
+    generator = torch.Generator().manual_seed(0)
+
+    def __getitem__(self, index):
+        image, label = super().__getitem__(index)
+        return image + torch.randn(image.shape, generator=self.generator), label
+
+
+def test_data_with_its_own_generator_keeps_every_speed_up():
+    def flip(inputs, targets):
+        return inputs.flip(-1) * torch.rand((), generator=Noisy.generator), targets
+
+    own = problem(body=convolutional, data=Noisy(habits.IMAGES, habits.CLASSES))
+    run = simulate(replace(own, augment=flip), evaluator="pool")
+    assert (run.notes, run.fused_conv) == ([], bool(conv_pool.LANES))
+
+
+@pytest.mark.parametrize("extra", [None, threading.Lock()], ids=["copyable", "not copyable"])
+def test_a_model_may_modify_its_batch(extra):
+    class Halving(nn.Linear):
+        def forward(self, batch):
+            batch.images = batch.images.flatten(1).div_(2)
+            return super().forward(batch.images)
+
+    def collate(samples):
+        images, labels = default_collate(samples)
+        return SimpleNamespace(images=images, extra=extra), labels
+
+    own = problem(data=habits.DATASETS[3])
+    own = replace(own, model_factory=partial(Halving, 128, 3), collate_fn=collate)
+    assert simulate(own).notes == []
+
+
+@pytest.mark.parametrize("evaluator", ["serial", "vmap"])
+def test_tensors_with_a_graph_train_like_their_detached_copies(evaluator):
+    def train(images, targets, weight):
+        def loss(outputs, targets):
+            return F.cross_entropy(outputs * weight, targets)
+
+        return simulate(problem(loss=loss, data=Split(images, targets)), evaluator=evaluator)
+
+    scale = torch.ones(3, requires_grad=True)
+    tensors = (habits.IMAGES * scale[0], (habits.IMAGES[:, 0, 0, :3] * scale).softmax(1), scale**2)
+    run = train(*tensors)
+    assert_agree(run, train(*(tensor.detach() for tensor in tensors)))
+    assert scale.grad is None
+    assert not run.vector.requires_grad
+
+
+def test_a_problem_whose_tensor_fields_cannot_be_compared_runs_twice_and_as_replicas():
+    @dataclass(frozen=True, kw_only=True)
+    class Scaled(Digits):
+        scale: torch.Tensor
+
+        def __eq__(self, other):  # As Python 3.13 generates it.
+            return self is other or (self.scale == other.scale and self.hidden == other.hidden)
+
+    first = Scaled(scale=torch.ones(3), hidden=4)
+    runs = [simulate(each) for each in (first, replace(first))]
+    assert torch.equal(runs[0].vector, runs[1].vector)
+    assert group_experiments([run.experiment for run in runs]) == [[0, 1]]
 
 
 def test_a_loss_that_counts_its_calls_is_not_traced():
@@ -162,10 +257,12 @@ def test_a_loss_that_counts_its_calls_is_not_traced():
 
 
 class Langevin(torch.optim.SGD):
+    scale = staticmethod(np.random.rand)
+
     @torch.no_grad()
     def step(self, closure=None):
         for parameter in self.param_groups[0]["params"]:
-            parameter.add_(torch.randn_like(parameter), alpha=0.01 * np.random.rand())
+            parameter.add_(torch.randn_like(parameter), alpha=0.01 * self.scale())
         return super().step(closure)
 
 
@@ -179,6 +276,20 @@ def test_the_seed_determines_the_factory_and_the_optimizers_noise_under_every_ba
         assert_agree(runs[-1], runs[0])
     other = simulate(problem("NumPy layer"), plain=True, seed=1)
     assert not torch.equal(other.state_dict["fixed"], runs[0].state_dict["fixed"])
+
+
+def test_an_optimizer_draws_after_the_noise_of_an_objective_also_when_resumed(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(Langevin, "scale", lambda _: 1)  # Checkpoints omit NumPy's generator.
+    noisy, optimizer = habits.objective(), partial(Langevin, lr=0.1)
+    run = simulate(noisy, optimizer=optimizer)
+    assert run.resolved["evaluator"] == "vmap"
+    assert_agree(run, simulate(noisy, optimizer=optimizer, plain=True))
+    with pytest.raises(Saved):
+        Simulation(run.experiment).run(SavingOnce(tmp_path, 0.01, is_optional=True).drive)
+    resuming = Checkpointing.resuming(tmp_path, 1e9, is_optional=True)
+    assert torch.equal(Simulation(run.experiment).run(resuming.drive).vector, run.vector)
 
 
 def test_a_gradient_that_draws_from_numpy_depends_only_on_its_seed():
@@ -223,6 +334,26 @@ def test_an_evaluation_equals_a_loop_over_training_batches(habit, data):
     assert run.metrics[-1].loss == pytest.approx(np.mean(losses), rel=1e-6)
 
 
+@pytest.mark.parametrize(
+    ("data", "batch_size", "plain"),
+    [(TensorDataset, 7, False), (Split, 7, False), (Split, 8, True)],
+)
+def test_a_model_that_squeezes_its_output_is_evaluated_on_513_samples(data, batch_size, plain):
+    class Squeezing(nn.Linear):
+        def forward(self, x):
+            return super().forward(x).squeeze()
+
+    x = torch.randn(513, 2, generator=torch.Generator().manual_seed(0))
+    y, loss = (x[:, 0] > 0).float(), F.binary_cross_entropy_with_logits
+    own = problem(loss=loss, data=data(x, y))
+    own = replace(own, model_factory=partial(Squeezing, 2, 1), batch_size=batch_size)
+    track = [] if plain else ["gradient_norm"]
+    run, model = simulate(own, evaluator="serial", plain=plain, track=track), own.model()
+    model.load_state_dict(run.state_dict)
+    expected = pytest.approx(loss(model(x), y).item())
+    assert (run.metrics[-1].loss, run.metrics[-1].train_loss, run.notes) == (expected, expected, [])
+
+
 def test_a_random_accuracy_is_not_blamed_on_the_batch_size():
     own = problem(lambda net, x: x + 9 * torch.randn_like(x))
     assert not [note for note in simulate(own, plain=True).notes if "batch size" in note]
@@ -235,7 +366,8 @@ def test_the_evaluation_size_sees_outputs_in_tuples():
 
     own = problem(data=TensorDataset(torch.zeros(512, 64, 1), torch.zeros(512).long()))
     model = Recurrent(1, 64, batch_first=True)
-    assert evaluation_size.proposed_batch_size(own, model, own.test, False) == 128
+    policy = resolve_policy(small_experiment(AsyncSGD(), problem=own))
+    assert evaluation_size.proposed_batch_size(own, model, own.test, policy) == 128
 
 
 def test_the_comparison_sees_one_element_a_small_tensor_and_nan():

@@ -32,6 +32,7 @@ from ...problems import (
     top_up,
 )
 from ...problems.evaluation import SeparateBatches
+from ...problems.objective import take_noise_as_input
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
@@ -56,12 +57,15 @@ from .gradient_backends import (
 from .loading import BatchLoader
 from .models import Models
 from .optimizers import make_optimizer, takes_names
+from .policy import resolve_policy
 from .speedups import Speedups
 from .trial import Trial
 from .validation import probe_model, require_device, require_no_self_updates, require_own_parameters
 
 UNEQUAL_RATIO = 4
 """The ratio of shard sizes from which a run notes that shards are not weighted by size."""
+STACKED_BYTES = 1 << 14
+"""Up to this size, stacking vectors costs less than a few calls for each."""
 
 
 class ExperimentSetup:
@@ -89,6 +93,7 @@ class ExperimentSetup:
         began = time.monotonic()
         self.experiment = experiment
         self.problem = experiment.problem
+        self.policy = resolve_policy(experiment)
         require_device(experiment.device)
         configure_cublas(experiment.device)
         self.data = self.problem.data().to(experiment.device)
@@ -142,7 +147,9 @@ class ExperimentSetup:
         self.notes = [*partition_notes, *self.models.notes, *self._weight_decay_notes()]
         """One-line messages for the user about this experiment."""
         trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
-        self.speedups = Speedups(experiment, trial, self.module, self.behavior, self.notes)
+        self.speedups = Speedups(
+            experiment, self.policy, trial, self.module, self.behavior, self.notes
+        )
         if recorded is None:
             self.speedups.examine()
             self.speedups.choose_fusion(self.module, defer=defer_conv)
@@ -155,7 +162,9 @@ class ExperimentSetup:
     @cached_property
     def module(self) -> nn.Module:
         """The initial model, for checks. Deleting the attribute frees it until it is used again."""
-        return self.models.make()
+        module = self.models.make()
+        take_noise_as_input(module)  # Only a function's own random draws rule out batching.
+        return module
 
     @property
     def fused_conv(self) -> bool:
@@ -417,7 +426,9 @@ class ExperimentSetup:
     @cached_property
     def evaluation(self) -> Evaluation:
         data, size = self.evaluation_batches()
-        return Evaluation(self.experiment, self.models, data, self.initial, self.notes, size)
+        return Evaluation(
+            self.experiment, self.policy, self.models, data, self.initial, self.notes, size
+        )
 
     def evaluation_batches(self) -> tuple[Data, int]:
         """Return the data as evaluations read it, and the samples in each forward pass."""
@@ -509,11 +520,16 @@ def consensus_distance(parameters: Sequence[Tensor]) -> float:
 def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: int) -> float:
     """Return `consensus_distance` with `copies` copies of `start` added, without creating them."""
     start = start.to(torch.promote_types(start.dtype, torch.float32))
-    total, change, squares = torch.zeros_like(start), torch.empty_like(start), start.new_zeros(())
-    for vector in parameters:
+    total, squares = torch.zeros_like(start), start.new_zeros(())
+    rows = max(1, COPIED // start.nbytes) if start.nbytes <= STACKED_BYTES else 1
+    block = start.new_empty(min(rows, len(parameters)), len(start))
+    for first in range(0, len(parameters), rows):
+        vectors = [vector.to(start.device) for vector in parameters[first : first + rows]]
+        stacked = torch.stack(vectors) if rows > 1 else vectors[0][None]
         # The change is zero for each copy, so the copies add only to the count.
-        total += torch.sub(vector.to(start.device), start, out=change)
-        squares += change.square_().sum()
+        changes = torch.sub(stacked, start, out=block[: len(vectors)])
+        total += changes.sum(dim=0) if rows > 1 else changes[0]
+        squares += changes.square_().sum()
     count = len(parameters) + copies
     return (squares / count - total.div_(count).square_().sum()).clamp(min=0).sqrt().item()
 

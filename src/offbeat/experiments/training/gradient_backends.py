@@ -7,6 +7,7 @@ of parameters. The simulator submits a job with `ask` when a worker requests a g
 
 from __future__ import annotations
 
+import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -56,7 +57,16 @@ class EvaluatorError(RunError):
 class PendingGradient:
     """A gradient to compute, or "job". Its snapshot, samples and seed determine the result."""
 
-    __slots__ = ("batch", "known_finite", "loss", "samples", "seed", "snapshot", "vector")
+    __slots__ = (
+        "batch",
+        "generator_state",
+        "known_finite",
+        "loss",
+        "samples",
+        "seed",
+        "snapshot",
+        "vector",
+    )
 
     def __init__(self, snapshot: Tensor, indices: Tensor | NDArray[np.int64], seed: int) -> None:
         self.snapshot = snapshot  # (d,)
@@ -70,6 +80,8 @@ class PendingGradient:
         self.loss = float("nan")
         self.known_finite = False
         """Whether the backend has already found the gradient to be finite."""
+        self.generator_state: Tensor | None = None
+        """The CPU generator's state after the noise of an `Objective`, if the backend kept it."""
 
     @property
     def indices(self) -> Tensor:
@@ -167,6 +179,8 @@ class Evaluator(ABC):
 
     copies_snapshots = False
     """Whether a job's snapshot may change once `ask` has returned."""
+    draw_noise: Callable[[], Tensor] | None = None
+    """Draws the noise of an `Objective`, if the backend passes that to the model."""
 
     def ask(self, job: PendingGradient) -> None:
         """Submit a job whose result will be needed."""
@@ -260,8 +274,11 @@ class PoolEvaluator(Evaluator):
         threads: int,
         *,
         marks: bool = False,
+        penalty: Penalty | None = None,
     ) -> None:
-        self._make_evaluator = lambda: SerialEvaluator(make_module(), loss, train, marks=marks)
+        self._make_evaluator = lambda: SerialEvaluator(
+            make_module(), loss, train, marks=marks, penalty=penalty
+        )
         self._threads = threads
         self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
         self._idle_evaluators.put(first := self._make_evaluator())
@@ -346,10 +363,6 @@ class PoolEvaluator(Evaluator):
 
 SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
 """Layers that `vmap` cannot batch, and loops over instead."""
-MAX_BATCHED_PARAMETERS = 64_000
-"""On CPU, batching larger models costs more in memory traffic than it saves in overhead."""
-MAX_BATCHED_BUILT_IN = 200_000
-"""The limit for the built-in problems, which keep the backend of their published results."""
 BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
 """The numbers of gradients that `vmap` computes at once."""
 MAX_BATCHED_BYTES = 2 << 30
@@ -383,7 +396,7 @@ def choose_evaluator(
     jobs_in_flight: int,
     *,
     draws: bool = False,
-    is_built_in: bool = False,
+    max_vmap_parameters: float = math.inf,
     saved_bytes: int = 0,
 ) -> EvaluatorName:
     """Select a gradient backend from the module and the number of concurrent gradients.
@@ -407,6 +420,5 @@ def choose_evaluator(
         jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
         return "vmap" if jobs * job_bytes <= MAX_BATCHED_BYTES else "serial"
     convolutional = any(isinstance(m, Convolution) for m in layers)
-    limit = MAX_BATCHED_BUILT_IN if is_built_in else MAX_BATCHED_PARAMETERS
-    large = sum(p.numel() for p in module.parameters()) > limit
+    large = sum(p.numel() for p in module.parameters()) > max_vmap_parameters
     return "pool" if convolutional or large else "vmap"

@@ -17,12 +17,10 @@ import torch
 from torch import nn
 
 from ...problems import Problem, Samples, call_model
-from ...problems.supervised import penalty_of
 from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
 from ...util.devices import is_out_of_memory
 from ..experiment import Experiment
-from ..inputs import is_own_problem
 from .determinism import deterministic_kernels, seeded
 from .evaluation_size import ignores_batch_size, proposed_batch_size
 from .gradient_backends import (
@@ -33,6 +31,7 @@ from .gradient_backends import (
     require_suitable,
 )
 from .lockstep import LockstepPool
+from .policy import Policy
 from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads, saved_sizes
 from .trial import (
     MINIBATCHES,
@@ -45,7 +44,7 @@ from .trial import (
     sketch,
 )
 from .validation import Behavior
-from .vmap import VmapEvaluator, programs_of
+from .vmap import VmapEvaluator
 
 T = TypeVar("T")
 FUSION, DEFERRAL = "convolution fusion", "convolution fusion outside nn.Sequential"
@@ -59,6 +58,7 @@ class Speedups:
     def __init__(
         self,
         experiment: Experiment,
+        policy: Policy,
         trial: Trial,
         module: nn.Module,
         behavior: Behavior,
@@ -69,18 +69,18 @@ class Speedups:
         """The reason for each speed-up that failed its trial."""
         self.findings = Findings()
         self._experiment, self._behavior, self._notes = experiment, behavior, notes
-        self._is_built_in = not is_own_problem(experiment.problem)
-        self._is_exempt = self._is_built_in and trial.initial.is_cpu
+        self._policy = policy
         # A problem stays equal when a notebook redefines its model, so also key by what it ran.
         code = tuple(getattr(type(layer), "forward", None) for layer in module.modules())
         self._key = experiment.device, trial.layout, code, behavior.operations
         self._answers: dict[Hashable, Any] = {}
-        with suppress(TypeError):  # The problem may be unhashable.
+        # A problem may be unhashable, or have tensor fields that Python 3.13 cannot compare.
+        with suppress(TypeError, RuntimeError):
             self._answers = _ANSWERS.setdefault(experiment.problem, {})
 
     def passes(self, name: str, agrees: Callable[[], bool], variant: Hashable = None) -> bool:
         """Return whether to use a speed-up. If `agrees` is false or raises, note the reason."""
-        if self._is_exempt:
+        if not self._policy.runs_trial:
             return True
         reason = self._once((name, variant), partial(_failure, agrees))
         if reason is not None and name not in self.dropped:
@@ -111,7 +111,7 @@ class Speedups:
 
     def examine(self) -> None:
         """Set `findings`. Raise ValueError if no backend can train the model."""
-        if not self._is_exempt:
+        if self._policy.runs_trial:
             self.findings = self._once("findings", self.trial.examine)
         if outside := self.findings.outside:
             self._notes.append(
@@ -187,10 +187,9 @@ class Speedups:
         name, is_on_cpu = experiment.evaluator, self.trial.initial.is_cpu
         if experiment.plain or name == "serial":
             return "serial"
-        if experiment.full_batch or penalty_of(experiment.problem) is not None:
+        if experiment.full_batch:
             if name != "auto":
-                need = "minibatches" if experiment.full_batch else "a problem without a penalty"
-                raise ValueError(f"evaluator {name} needs {need}; use serial or auto")
+                raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
             return "serial"
         is_one_tensor = data.train.is_one_tensor and data.augment is None
         if not is_one_tensor and (name == "vmap" or (name == "pool" and not is_on_cpu)):
@@ -217,7 +216,7 @@ class Speedups:
             module,
             workers,
             draws=behavior.draws,
-            is_built_in=self._is_built_in,
+            max_vmap_parameters=self._policy.max_vmap_parameters,
             saved_bytes=sum(count * itemsize for count, itemsize in saved),
         )
         # With more than one thread, the serial backend rounds differently from the pool.
@@ -232,17 +231,18 @@ class Speedups:
         return name
 
     def _vmap_agrees(self) -> bool:
-        trial, experiment = self.trial, self._experiment
-        # Use one job per worker, so that the run can reuse the traced program.
-        programs = programs_of(trial.problem, experiment.seed)
-        count = min(max(experiment.cluster.workers, 2), VmapEvaluator.SIZES[-1])
-        backend = VmapEvaluator(trial.models.make(), trial.problem.loss, trial.data.train, programs)
-        return trial.agrees(self._gradients(backend, count))
+        def agrees(trial: Trial) -> bool:
+            module, train = trial.models.make(), trial.data.train
+            backend = VmapEvaluator(module, trial.loss, train, penalty=trial.penalty)
+            return trial.agrees(self._gradients(backend, len(MINIBATCHES)))
+
+        trial = self.trial
+        return agrees(trial) and (trial.penalty is None or agrees(trial.of_penalty()))
 
     def _pool_agrees(self) -> bool:
         trial = self.trial
         make = partial(trial.models.make, plain=True)
-        backend = LockstepPool(make, trial.problem.loss, trial.data.train)
+        backend = LockstepPool(make, trial.loss, trial.data.train, trial.penalty)
         return trial.agrees(self._gradients(backend, 3), REPEAT_TOLERANCE)
 
     def _gradients(self, backend: Evaluator, count: int) -> list[Sketch]:
@@ -269,17 +269,16 @@ class Speedups:
         trial, problem, split = self.trial, self.trial.problem, self._experiment.evaluate_on
         if self._experiment.plain:
             return problem.batch_size
-        is_legacy = self._is_built_in or self._experiment._evaluations == "legacy"
 
         def propose() -> int:
             with trial.model(plain=False) as module:
-                return proposed_batch_size(problem, module, samples, is_legacy)
+                return proposed_batch_size(problem, module, samples, self._policy)
 
         def agrees() -> bool:
             with trial.model(plain=False) as module:
                 return ignores_batch_size(problem, module, samples, size)
 
-        size = self._once(("evaluation size", split, is_legacy, trial.models.fusion), propose)
+        size = self._once(("evaluation size", split, self._policy, trial.models.fusion), propose)
         name = f"an evaluation batch size of {size}"
         is_kept = size == problem.batch_size or self.passes(name, agrees, split)
         return size if is_kept else problem.batch_size
