@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, get_args
+from typing import TYPE_CHECKING, Literal, cast, get_args
 
 from matplotlib.figure import Figure
 
@@ -89,7 +89,7 @@ def export_results(
     if exhibits := exhibits_of(results, metrics, kind, for_runs):
         exhibits = _restyle(exhibits, labels, columns)
     else:
-        by_problem = rankings(results, target, baseline, labels)
+        by_problem = rankings(cast("Sources", results), target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x, columns)
         first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
         traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
