@@ -11,7 +11,7 @@ from typing import Any
 from ..cluster import Cluster
 from ..experiments.serialization import to_config
 from ..textio import yaml12
-from ..util.files import atomic_write
+from ..util.files import write_text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,8 +43,7 @@ class Calibration:
         if shapes:  # Block style would take a line per tensor.
             text += "  shapes:\n"
             text += textwrap.indent(yaml12.dump(shapes, default_flow_style=True), "    ")
-        with atomic_write(Path(path)) as draft:
-            draft.write_text(text, encoding="utf-8")
+        write_text(Path(path), text)
 
 
 def _rounded(value: Any) -> Any:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ..textio.text import read_text
-from ..util.files import atomic_write
+from ..util.files import write_text
 from ..util.formats import FormatError, format_entry, pop_format_version
 from .summary import Summary
 
@@ -286,10 +286,10 @@ class Exhibits:
 
     def save(self, directory: Path) -> None:
         """Write exhibits.json, so that an export does not need the code that made the results."""
-        with atomic_write(directory / EXHIBITS_FILE) as path:
-            path.write_text(
-                json.dumps(format_entry("exhibits") | asdict(self), default=float), encoding="utf-8"
-            )
+        write_text(
+            directory / EXHIBITS_FILE,
+            json.dumps(format_entry("exhibits") | asdict(self), default=float),
+        )
 
     @staticmethod
     def load(directory: Path) -> Exhibits:

@@ -30,7 +30,7 @@ from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
-from ..util.files import PARTIAL_PREFIX, atomic_write
+from ..util.files import PARTIAL_PREFIX, atomic_write, write_text
 from ..util.formats import format_entry, pop_format_version
 from ..util.version import __version__
 from .curves import (
@@ -270,9 +270,8 @@ class Run:
 
     def _write(self, directory: Path) -> None:
         is_script = self.description.is_script
-        with atomic_write(directory / "experiment.yaml") as path:
-            config = self.description.config | self.resolved
-            path.write_text(yaml12.dump(config), encoding="utf-8")
+        config = self.description.config | self.resolved
+        write_text(directory / "experiment.yaml", yaml12.dump(config))
         _write_metrics(directory / "metrics.csv", self.metrics)
         if not is_script:
             with atomic_write(directory / "model.safetensors") as path:
@@ -303,8 +302,7 @@ class Run:
             record |= {"dtype": str(self.vector.dtype), "summary": self.summary}
         else:
             record["bytes"] = {name: (directory / name).stat().st_size for name in RUN_FILES}
-        with atomic_write(directory / "run.json") as path:
-            path.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+        write_text(directory / "run.json", json.dumps(record, indent=2) + "\n")
 
 
 def _number_text(value: float) -> str:

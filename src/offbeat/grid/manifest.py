@@ -29,7 +29,7 @@ from ..experiments.runs import versions
 from ..problems.tasks.user_data import DataVersion
 from ..textio import yaml12
 from ..textio.text import read_text
-from ..util.files import atomic_write, hold
+from ..util.files import hold, write_text
 from ..util.formats import format_entry, pop_format_version
 from ..util.notices import say
 
@@ -91,8 +91,7 @@ def lock_manifest(
             if sys.platform == "win32":  # Windows cannot replace an open file.
                 locks.close()
             path.parent.mkdir(parents=True, exist_ok=True)
-            with atomic_write(path) as partial:
-                partial.write_text(yaml12.dump(format_entry("grid") | document), encoding="utf-8")
+            write_text(path, yaml12.dump(format_entry("grid") | document))
             lock()
         yield document
 

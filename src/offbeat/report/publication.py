@@ -20,7 +20,7 @@ from ..charts.markup import latex_document, latex_table
 from ..charts.model import Chart, Exhibits, Table
 from ..experiments.setting_text import problem_name
 from ..sweep import Rows
-from ..util.files import atomic_write
+from ..util.files import write_text
 from ..util.labels import file_name
 from .plots import timeline_figure
 from .ready_made import exhibits_of
@@ -109,8 +109,7 @@ def export_results(
     paths = [save_figure(f, out / f"{name}.{suffix}", PRINT_DPI) for name, f in figures.items()]
     for name, text in tex_files.items():
         paths.append(out / f"{name}.tex")
-        with atomic_write(paths[-1]) as temporary:
-            temporary.write_text(text, encoding="utf-8")
+        write_text(paths[-1], text)
     return paths
 
 

@@ -21,7 +21,7 @@ from ..experiments.runs import versions
 from ..grid.search import Score
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
-from ..util.files import atomic_write
+from ..util.files import write_text
 from ..util.formats import format_entry, pop_format_version
 from .adapting.own_problem import for_own_problem
 from .cells import Planner, digest, parse_if_number
@@ -92,10 +92,10 @@ def save_results(result: StudyResult) -> None:
         measures=measures,
         caveats=caveats,
     )
-    with atomic_write(result.directory / MANIFEST) as path:
-        path.write_text(
-            json.dumps(format_entry("study results") | dict(manifest), indent=1), "utf-8"
-        )
+    write_text(
+        result.directory / MANIFEST,
+        json.dumps(format_entry("study results") | dict(manifest), indent=1),
+    )
 
 
 def write_table(path: Path, rows: Sequence[Row]) -> None:

@@ -31,7 +31,7 @@ from ..problems.tasks.user_data import LATEST_VERSION
 from ..textio import yaml12
 from ..textio.text import read_text
 from ..util.errors import user_code_location
-from ..util.files import atomic_write, hold
+from ..util.files import hold, write_text
 from ..util.formats import format_entry, pop_format_version
 from ..util.labels import label
 from .cells import Cell
@@ -172,8 +172,7 @@ def directory_settings(directory: Path) -> Settings:
 
 def save_record(record: Record, folder: Path) -> None:
     """Write a cell's record atomically."""
-    with atomic_write(folder / RESULT_FILE) as path:
-        path.write_text(json.dumps(record.model_dump(), default=float), encoding="utf-8")
+    write_text(folder / RESULT_FILE, json.dumps(record.model_dump(), default=float))
 
 
 def _evaluations_to_target(config: object, record: Record) -> int | None:

@@ -37,6 +37,12 @@ def atomic_write(path: Path) -> Generator[Path]:
         part.unlink(missing_ok=True)
 
 
+def write_text(path: Path, text: str) -> None:
+    """Atomically replace `path` with a UTF-8 text file."""
+    with atomic_write(path) as part:
+        part.write_text(text, encoding="utf-8")
+
+
 def hold(file: int) -> bool:
     """Lock a file until it is closed or the process ends. Return False if it is already locked.
 

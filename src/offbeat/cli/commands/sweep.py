@@ -29,7 +29,7 @@ from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, tabulated_metric
 from ...sweep.results import SEED, swept_values
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
-from ...util.files import atomic_write
+from ...util.files import write_text
 from ...util.notices import say
 from ...util.progress import counting_progress
 from ..errors import UsageError, one_line, usage_errors
@@ -284,6 +284,5 @@ def _print_and_save(tables: Sequence[Table], notes: Sequence[str], directory: Pa
     for note in notes:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
         markdown_parts.append(f"{note}\n")
-    with atomic_write(directory / "sweep.md") as temporary:
-        temporary.write_text("\n".join(markdown_parts), encoding="utf-8")
+    write_text(directory / "sweep.md", "\n".join(markdown_parts))
     print(f"saved in {directory}")

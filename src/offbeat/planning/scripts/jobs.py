@@ -25,7 +25,7 @@ import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
-from ...util.files import atomic_write
+from ...util.files import write_text
 from ...util.formats import format_entry, pop_format_version
 from ...util.labels import file_name
 from ...util.notices import WARNINGS_VARIABLE
@@ -117,8 +117,7 @@ class Jobs:
         """Save the settings, or check that they match those of any jobs that have finished."""
         path = self.directory / MANIFEST
         if not any(self.directory.glob("jobs/*/finished")):
-            with atomic_write(path) as part:
-                part.write_text(json.dumps(format_entry("script comparison") | settings, indent=2))
+            write_text(path, json.dumps(format_entry("script comparison") | settings, indent=2))
             return
         try:
             saved = json.loads(path.read_bytes())

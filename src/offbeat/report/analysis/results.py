@@ -28,7 +28,7 @@ from ...charts.summary import Summary, format_alike
 from ...experiments.outcome import summarize_labels
 from ...textio.csv_output import write_rows
 from ...textio.text import read_text
-from ...util.files import atomic_write
+from ...util.files import write_text
 from ...util.formats import FormatError, format_entry, pop_format_version
 
 if TYPE_CHECKING:
@@ -181,8 +181,7 @@ class Results:
             "members": {name: member._asdict() for name, member in self.members.items()},
             "setup": self.setup,
         }
-        with atomic_write(directory / "analysis.json") as path:
-            path.write_text(json.dumps(_to_json(document), indent=1) + "\n", encoding="utf-8")
+        write_text(directory / "analysis.json", json.dumps(_to_json(document), indent=1) + "\n")
 
     @staticmethod
     def load(directory: Path) -> Results:

@@ -14,7 +14,7 @@ from plotly.offline import get_plotlyjs
 
 from ...charts.interactive import plotly_figure
 from ...charts.model import Chart
-from ...util.files import atomic_write
+from ...util.files import write_text
 from ...util.version import __version__
 
 _PACKAGE = "offbeat.report.html"
@@ -40,8 +40,7 @@ def render_template(
 def write_document(package: str, path: Path, **context: Any) -> Path:
     """Render a package's assets/page.html.jinja to `path`."""
     text = render_template(package, "page.html.jinja", **context)
-    with atomic_write(path) as part:
-        part.write_text(text, encoding="utf-8")
+    write_text(path, text)
     return path
 
 

@@ -20,7 +20,7 @@ from ...charts.palette import style_of
 from ...experiments.runs import versions
 from ...experiments.setting_text import problem_name
 from ...textio import yaml12
-from ...util.files import atomic_write
+from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import NamedRun, Sources
 from ..tables import rate_notes
@@ -72,8 +72,7 @@ def write_report(
         scripts=SCRIPTS,
         data=json_in_html(data),
     )
-    with atomic_write(Path(path)) as part:
-        part.write_text(page, encoding="utf-8")
+    write_text(Path(path), page)
     return Path(path)
 
 
