@@ -87,7 +87,7 @@ def test_other_runs_are_analyzed_despite_a_diverged_run_and_missing_curvlinops(
         ("missing", "directory not found: missing"),
         ("diverged", "a diverged model cannot be analyzed"),
         ("sgd --radii [0]", "radii must be positive"),
-        ("sgd --samples 0", "samples must be at least 2, not 0"),
+        ("sgd --samples 0", "samples is 0; it must be at least 2"),
         ("sgd --measures [flatness]", "flatness"),
         ("sgd --device abacus", "device 'abacus' is not available"),
     ],

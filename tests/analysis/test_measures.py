@@ -278,7 +278,7 @@ def test_peak_memory_is_a_bounded_number_of_parameter_vectors():
     ("function", "changes", "message"),
     [
         (ball_sharpness, {"radius": [1, math.nan]}, "radius must be positive and finite, not nan"),
-        (ball_sharpness, {"p": 0.5}, "p must be at least 1, not 0.5"),
+        (ball_sharpness, {"p": 0.5}, "p is 0.5; it must be at least 1"),
         (hessian_eigenvalues, {"k": 3}, "at most the number of parameters, 2, not 3"),
         (gradient_noise_scale, {}, "at least 2 batches"),
         (loss_path, {"other": Point([1.0])}, r"no w of shape \(2,\)"),

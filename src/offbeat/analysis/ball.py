@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from ..util.arguments import require_at_least
 from .hessian import top_eigenpairs
 from .objective import (
     Array,
@@ -18,7 +19,6 @@ from .objective import (
     LossFunction,
     RoundingWarning,
     objective,
-    require_at_least,
     require_positive,
 )
 

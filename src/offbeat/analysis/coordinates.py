@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from ..models.linear import SparseLinear
 from ..problems.least_squares import LinearModel
-from .objective import Batches, LossFunction, Objective, objective, require_at_least
+from ..util.arguments import require_at_least
+from .objective import Batches, LossFunction, Objective, objective
 
 MAX_COORDINATES = 256
 """Models with more parameters are measured by layer by default."""

@@ -12,13 +12,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from ..util.arguments import require_at_least
 from .objective import (
     Array,
     Batches,
     LossFunction,
     Objective,
     objective,
-    require_at_least,
     require_positive,
 )
 

@@ -29,6 +29,7 @@ from ..experiments.training.determinism import fork_generators
 from ..problems.batch import Batch, as_batch, call_model, to_device
 from ..problems.means import BatchMean, batch_dependence, batch_mean, combine, sample_count
 from ..problems.supervised import Penalty
+from ..util.arguments import require_at_least
 from ..util.devices import is_out_of_memory
 from ..util.patches import replace
 from .differences import (
@@ -352,12 +353,6 @@ def seeded_generators(seed: int, accelerators: Iterable[torch.device]) -> Genera
             else:
                 torch.get_device_module(device).manual_seed(seed)
         yield
-
-
-def require_at_least(minimum: int, **values: float) -> None:
-    for name, value in values.items():
-        if not value >= minimum:
-            raise ValueError(f"{name} must be at least {minimum}, not {value}")
 
 
 def require_positive(name: str, *values: float) -> None:

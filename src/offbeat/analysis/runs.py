@@ -26,6 +26,7 @@ from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
 from ..problems.supervised import penalty_of
 from ..tensors.mixed_precision import cast_nested
+from ..util.arguments import require_at_least
 from ..util.devices import is_out_of_memory, require_cpu_as_default
 from .ball import BallSharpness, ball_sharpness
 from .coordinates import sensitivity
@@ -38,7 +39,6 @@ from .objective import (
     Penalized,
     accelerators_of,
     collect_warnings,
-    require_at_least,
     require_positive,
     seeded_generators,
 )

@@ -9,13 +9,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from ..util.arguments import require_at_least
 from .objective import (
     Array,
     Batches,
     LossFunction,
     Objective,
     objective,
-    require_at_least,
     require_positive,
 )
 

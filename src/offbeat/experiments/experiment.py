@@ -22,7 +22,7 @@ from ..problems.tasks.common import note
 from ..problems.tasks.user_data import DataVersion, UserData
 from ..schedule import SCHEDULER_ADVICE, Constant, Schedule
 from ..tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
-from ..util.arguments import require_instance
+from ..util.arguments import require_at_least, require_instance
 from ..util.fields import OMIT_DEFAULT, Default
 from ..util.labels import optimizer_class
 from .metrics import Metrics
@@ -195,10 +195,7 @@ class Experiment:
                 f"plain computes one gradient at a time, but evaluator is {self.evaluator}; "
                 "remove one of them"
             )
-        if self.threads < 1:
-            raise ValueError(f"threads is {self.threads}; it must be at least 1")
-        if self.evaluate_every is not None and self.evaluate_every < 1:
-            raise ValueError(f"evaluate_every is {self.evaluate_every}; it must be at least 1")
+        require_at_least(1, threads=self.threads, evaluate_every=self.evaluate_every)
         name = getattr(optimizer_class(self.optimizer), "__name__", "")
         if optimizer_class(self.optimizer) is Delayed:
             raise ValueError("Delayed wraps another optimizer; select that one and set --delay")

@@ -13,9 +13,10 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from ..util.arguments import require_at_least
 from .hypergraph import Hypergraph
 from .kernels.kinds import FactorCosts
-from .problem import Instance, SparseProblem, require_at_least
+from .problem import Instance, SparseProblem
 from .ratings import Ratings, read_ratings
 
 

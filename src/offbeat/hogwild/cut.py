@@ -13,10 +13,11 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from ..util.arguments import require_at_least
 from .graphs import Graph, grid, read_dimacs, read_image
 from .hypergraph import Hypergraph
 from .kernels.kinds import CutCosts
-from .problem import Instance, SparseProblem, require_at_least
+from .problem import Instance, SparseProblem
 
 MAX_EXACT_SIZE = 50_000
 """The most vertices for which the exact minimum cut is computed. Larger graphs take seconds."""

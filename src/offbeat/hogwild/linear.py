@@ -14,9 +14,10 @@ from numpy.typing import DTypeLike, NDArray
 
 from ..problems.libsvm import DATASETS, Name, files_of
 from ..problems.svmlight import SparseRows, read_svmlight_files
+from ..util.arguments import require_at_least
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
-from .problem import Errors, Instance, SparseProblem, require_at_least
+from .problem import Errors, Instance, SparseProblem
 
 TEST_FRACTION = 0.2
 """The size of the synthetic test set, as a fraction of the training set."""

@@ -9,8 +9,9 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ..problems.digits import read_digits
+from ..util.arguments import require_at_least
 from .kernels.kinds import PerceptronCosts
-from .problem import Instance, SparseProblem, require_at_least
+from .problem import Instance, SparseProblem
 
 TESTED = 0.2
 """The fraction of the samples used as the test set."""

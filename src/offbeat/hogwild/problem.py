@@ -105,10 +105,3 @@ def _named_files(problem: SparseProblem, precision: object) -> list[str]:
 @file_cache(_named_files, maxsize=4)
 def _build_cached(problem: SparseProblem, precision: np.dtype[Any]) -> Instance:
     return problem.build(precision)
-
-
-def require_at_least(least: float, **values: float) -> None:
-    """Raise ValueError, naming the setting, if any of `values` is below `least`."""
-    for name, value in values.items():
-        if not value >= least:
-            raise ValueError(f"{name} is {value:g}; it must be at least {least:g}")

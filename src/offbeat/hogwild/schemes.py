@@ -13,6 +13,7 @@ from typing import Literal, get_args
 import numpy as np
 from numpy.typing import NDArray
 
+from ..util.arguments import require_at_least
 from .kernels.loops import LOCK_EDGE, LOCK_NOTHING, LOCK_ROUND_ROBIN, LOCK_VECTOR
 
 Scheme = Literal[
@@ -102,10 +103,8 @@ class Settings:
     def __post_init__(self) -> None:
         if self.scheme not in SCHEMES:
             raise ValueError(f"unknown scheme {self.scheme}; choose from {', '.join(SCHEMES)}")
-        for name in ("workers", "epochs", "block", "clusters", "hold"):
-            value = getattr(self, name)
-            if value is not None and value < 1:
-                raise ValueError(f"{name} is {value}; it must be at least 1")
+        require_at_least(1, workers=self.workers, epochs=self.epochs, block=self.block)
+        require_at_least(1, clusters=self.clusters, hold=self.hold)
         if self.workers > MAX_WORKERS:
             raise ValueError(f"workers is {self.workers}; it must be at most {MAX_WORKERS:,}")
         has_too_many_clusters = self.clusters is not None and self.clusters > self.workers
@@ -123,8 +122,7 @@ class Settings:
             raise ValueError(
                 f"delay is {self.delay:g} seconds; it must be from 0 to {MAX_DELAY_SECONDS:g}"
             )
-        if self.seed < 0:
-            raise ValueError(f"seed is {self.seed}; it must be at least 0")
+        require_at_least(0, seed=self.seed)
         if self.adds not in get_args(Adds):
             raise ValueError(f"adds is {self.adds!r}; it must be plain or atomic")
         if self.watch and self.scheme in UNWATCHED:

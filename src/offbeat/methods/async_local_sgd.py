@@ -12,6 +12,7 @@ from torch import Tensor
 from ..core.messages import message
 from ..core.method import ServerMethod
 from ..core.node import Node
+from ..util.arguments import require_at_least
 from .diloco import check_outer_settings
 
 
@@ -147,12 +148,9 @@ class AsyncLocalSGD(ServerMethod):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        if self.local_steps < 1:
-            raise ValueError(f"local_steps is {self.local_steps}; it must be at least 1")
+        require_at_least(1, local_steps=self.local_steps, momentum_period=self.momentum_period)
         check_outer_settings(self.outer_lr, self.outer_momentum)
         period = workers if self.momentum_period is None else self.momentum_period
-        if period < 1:
-            raise ValueError(f"momentum_period is {period}; it must be at least 1")
         if not 0 <= self.momentum_activation <= 1 / period:
             raise ValueError(
                 f"momentum_activation is {self.momentum_activation:g}; it must be from 0 to "

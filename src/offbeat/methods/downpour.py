@@ -13,6 +13,7 @@ from ..core.messages import message
 from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
+from ..util.arguments import require_at_least
 from .async_sgd import Pull
 
 
@@ -79,10 +80,8 @@ class Downpour(ServerMethod):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        for name, least in (("fetch_every", 1), ("push_every", 1), ("warm_start", 0)):
-            value = getattr(self, name)
-            if value < least:
-                raise ValueError(f"{name} is {value}; it must be at least {least}")
+        require_at_least(1, fetch_every=self.fetch_every, push_every=self.push_every)
+        require_at_least(0, warm_start=self.warm_start)
         if not self.local_lr >= 0:
             raise ValueError(f"local_lr is {self.local_lr:g}; it must not be negative")
 

@@ -16,6 +16,7 @@ from ..core.method import ServerMethod
 from ..core.node import LocalData, Node
 from ..core.suspensions import Gradient, PeerLost
 from ..schedule import Constant
+from ..util.arguments import require_at_least
 from ..util.fields import OMIT_DEFAULT
 from .async_sgd import Pull
 from .diloco import check_outer_settings
@@ -130,9 +131,7 @@ class FedAvg(ServerMethod):
         require_fraction(self.fraction)
         if self.local_steps is None and self.local_epochs is None:
             raise ValueError("local_steps is None; pass an integer, or set local_epochs")
-        for name, count in (("local_steps", self.local_steps), ("local_epochs", self.local_epochs)):
-            if count is not None and count < 1:
-                raise ValueError(f"{name} is {count}; it must be at least 1")
+        require_at_least(1, local_steps=self.local_steps, local_epochs=self.local_epochs)
         if self.outer_optimizer not in ("sgd", "adam"):
             raise ValueError(f"outer_optimizer is {self.outer_optimizer!r}; choose sgd or adam")
         check_outer_settings(

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from ..core.node import Node
+from ..util.arguments import require_at_least
 from .local_sgd import LocalSGD
 
 
@@ -43,10 +44,7 @@ class HierarchicalLocalSGD(LocalSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        if self.block_steps < 1:
-            raise ValueError(f"block_steps is {self.block_steps}; it must be at least 1")
-        if self.group_size < 1:
-            raise ValueError(f"group_size is {self.group_size}; it must be at least 1")
+        require_at_least(1, block_steps=self.block_steps, group_size=self.group_size)
 
     async def step(self, node: Node) -> None:
         await super().step(node)  # Also averages over all workers, if `agreed` returns True.

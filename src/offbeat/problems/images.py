@@ -18,6 +18,7 @@ from offbeat.models.images import ImageNetwork, check_width, image_network
 from offbeat.problems.classification import Classification
 from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, DataError, Split
+from offbeat.util.arguments import require_at_least
 from offbeat.util.fields import OMIT_DEFAULT
 
 
@@ -58,10 +59,8 @@ class Images(Classification):
         if self.validation != 0:
             check_fraction(self.validation)
         check_width(self.network, self.width)
-        if self.limit is not None and self.limit < 2:
-            raise ValueError(f"limit must be at least 2 or None, not {self.limit}")
-        if self.test_limit is not None and self.test_limit < 1:
-            raise ValueError(f"test_limit must be at least 1 or None, not {self.test_limit}")
+        require_at_least(2, limit=self.limit)
+        require_at_least(1, test_limit=self.test_limit)
 
     def model(self) -> nn.Module:
         return image_network(self.network, self.shape, self.classes, self.width)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from offbeat.problems.problem import Data, Problem, Split, Summary
+from offbeat.util.arguments import require_at_least
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,10 +52,7 @@ class LeastSquares(Problem):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.dimension < 1 or self.samples < 1:
-            raise ValueError(
-                f"dimension and samples must be at least 1, not {self.dimension} and {self.samples}"
-            )
+        require_at_least(1, dimension=self.dimension, samples=self.samples)
         if not (1 <= self.condition < math.inf):
             raise ValueError(f"condition must be at least 1 and finite, not {self.condition}")
         if min(self.dimension, self.samples) == 1 and self.condition != 1:

@@ -17,6 +17,7 @@ from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Split, Summary
 from offbeat.problems.state_of_the_union import read_addresses
 from offbeat.textio.text import read_text
+from offbeat.util.arguments import require_at_least
 from offbeat.util.fields import OMIT_DEFAULT
 from offbeat.util.file_cache import file_cache
 
@@ -93,10 +94,8 @@ class CharacterText(Classification):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_fraction(self.validation)
-        for name in ("length", "width", "layers", "evaluated"):
-            value = getattr(self, name)
-            if value is not None and value < 1:
-                raise ValueError(f"{name} must be at least 1, not {value}")
+        require_at_least(1, length=self.length, width=self.width, layers=self.layers)
+        require_at_least(1, evaluated=self.evaluated)
         if self.network == "transformer":
             check_heads(self.width)
         check_corpus(self.text, self.data_dir)

@@ -28,6 +28,13 @@ def require_instance(name: str, value: Any, kind: type, example: str) -> None:
     )
 
 
+def require_at_least(minimum: float, **values: float | None) -> None:
+    """Raise ValueError, naming the setting, if a value other than None is below `minimum`."""
+    for name, value in values.items():
+        if value is not None and not value >= minimum:
+            raise ValueError(f"{name} is {value}; it must be at least {minimum}")
+
+
 def require_keywords(caller: str, given: Iterable[str], known: Collection[str]) -> None:
     """Raise TypeError, as Python would, if the public function `caller` got an unknown keyword."""
     for name in given:

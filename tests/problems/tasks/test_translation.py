@@ -100,7 +100,7 @@ def test_sacrebleu_is_needed_only_for_bleu(problem, monkeypatch):
     [
         ({"target": "fr"}, "all.fr does not exist"),
         ({"train": None, "source": "en"}, "set both source and target"),
-        ({"vocabulary": 100}, "vocabulary must be at least 259, not 100"),
+        ({"vocabulary": 100}, "vocabulary is 100; it must be at least 259"),
         ({"heads": 5}, "width must be a multiple of heads"),
         ({"dropout": 1}, "dropout must be in"),
         ({"data_dir": "."}, "conflicts with train"),

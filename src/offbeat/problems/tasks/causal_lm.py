@@ -15,12 +15,12 @@ from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Problem, Split, Summary
 from offbeat.problems.tasks.common import (
     ANY_CLASSES,
-    check_at_least,
     import_extra,
     perplexity,
     store_paths_as_text,
 )
 from offbeat.problems.text import check_corpus, corpus_available, read_corpus, split_corpus
+from offbeat.util.arguments import require_at_least
 from offbeat.util.file_cache import file_cache
 
 _CHUNK_CHARACTERS = 1 << 21
@@ -68,7 +68,7 @@ class CausalLM(Problem):
         super().__post_init__()
         store_paths_as_text(self)
         check_fraction(self.validation)
-        check_at_least(1, length=self.length, evaluated=self.evaluated)
+        require_at_least(1, length=self.length, evaluated=self.evaluated)
         check_corpus(self.text, self.data_dir)
 
     def model(self) -> nn.Module:

@@ -17,13 +17,6 @@ ANY_CLASSES = "any"
 _say_once = functools.cache(say)
 
 
-def check_at_least(minimum: int, **settings: int | None) -> None:
-    """Raise ValueError if a setting other than None is below `minimum`."""
-    for name, value in settings.items():
-        if value is not None and value < minimum:
-            raise ValueError(f"{name} must be at least {minimum}, not {value}")
-
-
 def import_extra(package: str, extra: str) -> Any:
     """Import an optional dependency, or raise ValueError with the command that installs it."""
     # Disable the thread pool of Hugging Face's tokenizers, which does not survive forking workers.

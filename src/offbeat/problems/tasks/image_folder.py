@@ -18,7 +18,7 @@ from offbeat.problems.datasets import DatasetSplit
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.images import crop_and_flip
 from offbeat.problems.problem import Data, DataError, Summary
-from offbeat.problems.tasks.common import ANY_CLASSES, check_at_least, note, store_paths_as_text
+from offbeat.problems.tasks.common import ANY_CLASSES, note, store_paths_as_text
 from offbeat.problems.tasks.image_layout import (
     find_splits,
     folders,
@@ -28,6 +28,7 @@ from offbeat.problems.tasks.image_layout import (
 )
 from offbeat.problems.tasks.user_data import TEST_FRACTION, UserData
 from offbeat.system.cores import available_cores
+from offbeat.util.arguments import require_at_least
 from offbeat.util.fields import OMIT_DEFAULT, Default
 from offbeat.util.file_cache import file_cache
 from offbeat.util.notices import remind_while_waiting
@@ -82,8 +83,8 @@ class ImageFolder(UserData, Classification):
         store_paths_as_text(self)
         check_fraction(self.validation)
         check_width(self.network, self.width)
-        check_at_least(1, size=self.size, evaluated=self.evaluated)
-        check_at_least(0, num_workers=self.num_workers)
+        require_at_least(1, size=self.size, evaluated=self.evaluated)
+        require_at_least(0, num_workers=self.num_workers)
         if self.splits is not None:
             names = self.splits.split(",") if isinstance(self.splits, str) else self.splits
             object.__setattr__(self, "splits", tuple(filter(None, names)))

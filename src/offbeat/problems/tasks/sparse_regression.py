@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from offbeat.problems.least_squares import LinearModel
 from offbeat.problems.problem import Data, Problem, Summary
 from offbeat.problems.samples import Samples, Split
-from offbeat.problems.tasks.common import check_at_least
+from offbeat.util.arguments import require_at_least
 
 HELD_OUT_SAMPLES = 1000
 """The size of the validation split, and of the test split."""
@@ -56,8 +56,8 @@ class SparseRegression(Problem):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_at_least(1, dimension=self.dimension, samples=self.samples, nonzero=self.nonzero)
-        check_at_least(0, seed=self.seed)
+        require_at_least(1, dimension=self.dimension, samples=self.samples, nonzero=self.nonzero)
+        require_at_least(0, seed=self.seed)
         if self.network not in ("diagonal", "linear"):
             raise ValueError(f"network must be diagonal or linear, not {self.network!r}")
         if self.nonzero > self.dimension:

@@ -34,7 +34,7 @@ from offbeat.problems.tasks.columns import (
     is_unique,
     note_free_text,
 )
-from offbeat.problems.tasks.common import ANY_CLASSES, check_at_least, note, store_paths_as_text
+from offbeat.problems.tasks.common import ANY_CLASSES, note, store_paths_as_text
 from offbeat.problems.tasks.table_sources import (
     FrameName,
     Source,
@@ -44,6 +44,7 @@ from offbeat.problems.tasks.table_sources import (
 )
 from offbeat.problems.tasks.user_data import TEST_FRACTION, DataVersion, UserData
 from offbeat.textio.tables import Decimal, Table
+from offbeat.util.arguments import require_at_least
 from offbeat.util.fields import OMIT_DEFAULT, Default
 from offbeat.util.file_cache import file_cache
 
@@ -124,9 +125,9 @@ class CSV(UserData, Problem):
             if not isinstance(value := getattr(self, name), types):
                 raise ValueError(f"{name} must be {expected}, not {type(value).__name__}")
         check_fraction(self.validation)
-        check_at_least(0, layers=self.layers)
-        check_at_least(1, hidden=self.hidden)
-        check_at_least(2, max_categories=self.max_categories)
+        require_at_least(0, layers=self.layers)
+        require_at_least(1, hidden=self.hidden)
+        require_at_least(2, max_categories=self.max_categories)
         if self.task not in get_args(Task):
             raise ValueError(f"task must be one of {', '.join(get_args(Task))}, not {self.task!r}")
         for name in ("features", "ignore", "categorical", "missing"):

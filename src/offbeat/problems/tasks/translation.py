@@ -18,7 +18,6 @@ from offbeat.problems.problem import Data, DataError, Problem, Summary
 from offbeat.problems.samples import Samples, Split
 from offbeat.problems.tasks import multi30k
 from offbeat.problems.tasks.common import (
-    check_at_least,
     import_extra,
     perplexity,
     store_paths_as_text,
@@ -30,6 +29,7 @@ from offbeat.problems.tasks.parallel_text import (
     find_language_file,
     read_pairs,
 )
+from offbeat.util.arguments import require_at_least
 from offbeat.util.file_cache import file_cache
 
 HELD_OUT_FRACTION = 0.1
@@ -94,10 +94,10 @@ class Translation(Problem):
     def __post_init__(self) -> None:
         super().__post_init__()
         store_paths_as_text(self)
-        check_at_least(1, length=self.length, width=self.width, layers=self.layers)
-        check_at_least(1, heads=self.heads, limit=self.limit, evaluated=self.evaluated)
-        check_at_least(0, bleu_sentences=self.bleu_sentences)
-        check_at_least(MIN_VOCABULARY, vocabulary=self.vocabulary)
+        require_at_least(1, length=self.length, width=self.width, layers=self.layers)
+        require_at_least(1, heads=self.heads, limit=self.limit, evaluated=self.evaluated)
+        require_at_least(0, bleu_sentences=self.bleu_sentences)
+        require_at_least(MIN_VOCABULARY, vocabulary=self.vocabulary)
         if self.width % self.heads:
             raise ValueError(f"width must be a multiple of heads ({self.heads}), not {self.width}")
         for name in ("dropout", "label_smoothing"):
