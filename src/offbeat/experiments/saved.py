@@ -12,11 +12,11 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ..util.notices import say
+from ..util.notices import say, say_once
 from ..util.userfile import import_references, is_reference
 from .config import experiment_of
 from .description import BUILTIN_PREFIXES, SCRIPT_SPLIT, Description
@@ -94,11 +94,8 @@ def announce_imports(path: Path, settings: Config) -> None:
         raise ValueError(f"{path} is not a valid experiment: unknown setting {unknown[0]}")
     if names := dict.fromkeys(_code_in(settings)):
         is_cell = path.parent.parent.name == "cells"  # A sweep's runs would all repeat the notice.
-        source, announce = (path.parents[2], _say_once) if is_cell else (path, say)
+        source, announce = (path.parents[2], say_once) if is_cell else (path, say)
         announce(f"importing {', '.join(names)}, named by {source}")
-
-
-_say_once = cache(say)
 
 
 def _code_in(value: Any, key: object = None) -> Iterator[str]:

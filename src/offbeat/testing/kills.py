@@ -7,11 +7,8 @@ failed checks. A kill point is a `Saboteur`, which is another name for `FaultInj
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import os
 import random
-from collections.abc import Generator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +16,7 @@ from torch import Tensor
 
 from ..cluster import Fault
 from ..experiments.experiment import Experiment
+from ..runtime.rendezvous.launchers import temporary_variables
 from .chaos import VARIABLE, Saboteur, count_awaits
 from .observed import DEADLINE_SECONDS, ObservedRun, run_with_deadline, wrong_with_samples
 
@@ -113,24 +111,11 @@ def run_killed(
     Raises:
         TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
-    with _kill_point_in_environment(str(where)):
+    with temporary_variables({VARIABLE: where}):
         run, seconds = run_with_deadline(
             experiment, directory, deadline, str(where), checkpoint_every=checkpoint_every
         )
     return KilledRun(where=where, run=run, seconds=seconds, journals=directory / "journals")
-
-
-@contextlib.contextmanager
-def _kill_point_in_environment(value: str) -> Generator[None]:
-    before = os.environ.get(VARIABLE)
-    os.environ[VARIABLE] = value
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[VARIABLE]
-        else:
-            os.environ[VARIABLE] = before
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

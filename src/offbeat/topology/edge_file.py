@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 import re
 from pathlib import Path
 
 from ..textio.tables import Table, parse_table, without_comments
 from ..textio.text import DataError, read_text
-from ..util.notices import say
+from ..util.notices import say_once
 
 Edges = tuple[tuple[int, int], ...]
-
-_say_once = functools.cache(say)
 
 
 def read_edges(path: Path) -> tuple[Edges, list[str]]:
@@ -49,7 +46,7 @@ def read_edges(path: Path) -> tuple[Edges, list[str]]:
     else:
         edges, names = _named_edges(table, columns)
     if attributes or sum(map(bool, table.names)) > 2:
-        _say_once(
+        say_once(
             f"{path.name}: ignoring weights and other attributes, so each row is one unweighted "
             "edge; to set mixing weights, use WeightedGraph"
         )
@@ -107,6 +104,6 @@ def _named_edges(table: Table, columns: list[int]) -> tuple[Edges, list[str]]:
         key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name),
     )
     listed = ", ".join(names[:8]) + (", ..." if len(names) > 8 else "")
-    _say_once(f"{Path(table.source).name}: ranks 0 to {len(names) - 1} are {listed}")
+    say_once(f"{Path(table.source).name}: ranks 0 to {len(names) - 1} are {listed}")
     ranks = {name: rank for rank, name in enumerate(names)}
     return tuple((ranks[i], ranks[j]) for i, j in edges), names

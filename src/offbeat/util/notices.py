@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -32,6 +33,12 @@ def say(text: str) -> None:
         if not isinstance(text, Routine) and (path := os.environ.get(WARNINGS_VARIABLE)):
             with open(path, "a", encoding="utf-8") as file:
                 file.write(f"{json.dumps(text)}\n")
+
+
+@functools.cache
+def say_once(text: str) -> None:
+    """Like `say`, unless this process has already printed the text through this function."""
+    say(text)
 
 
 def format_numbered(unit: str, numbers: Collection[int]) -> str:

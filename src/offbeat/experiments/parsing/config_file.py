@@ -6,7 +6,6 @@ The result uses jsonargparse's format, in which a setting that selects a class l
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,12 +16,11 @@ from ...textio import yaml12
 from ...textio.text import read_text
 from ...util.call_syntax import setting_name
 from ...util.formats import pop_format_version
-from ...util.notices import say
+from ...util.notices import say_once
 from ..config_diff import settings as flattened
 
 Config = dict[str, Any]
 
-_say_once = functools.cache(say)
 _CLASS_KEYS = ("class_path", "init_args", "dict_kwargs")
 _ALWAYS_SAVED = {
     *("method", "problem", "cluster", "optimizer", "budget", "schedule", "partition", "seed"),
@@ -54,7 +52,7 @@ def read_user_settings(path: Path) -> Config:
     """Like `read_settings`, with a warning if the file sets nothing."""
     settings = read_settings(path)
     if all(key in ("cluster", "budget") and not value for key, value in settings.items()):
-        _say_once(f"warning: {path} has no settings, so it has no effect")
+        say_once(f"warning: {path} has no settings, so it has no effect")
     return settings
 
 

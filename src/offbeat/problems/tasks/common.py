@@ -1,6 +1,5 @@
 """Argument checks, optional imports, notices and metrics shared by the problems in this folder."""
 
-import functools
 import importlib
 import multiprocessing
 import os
@@ -9,12 +8,10 @@ from typing import Any
 
 import torch
 
-from offbeat.util.notices import say
+from offbeat.util.notices import say, say_once
 
 ANY_CLASSES = "any"
 """The value of `Summary.classes` for a problem whose classes depend on the user's files."""
-
-_say_once = functools.cache(say)
 
 
 def import_extra(package: str, extra: str) -> Any:
@@ -37,7 +34,7 @@ def store_paths_as_text(problem: object) -> None:
 def note(text: str, *, once: bool = False) -> None:
     """Tell the user how data was interpreted, without repeating it in every worker."""
     if multiprocessing.parent_process() is None:
-        (_say_once if once else say)(text)
+        (say_once if once else say)(text)
 
 
 def perplexity(means: Mapping[str, float]) -> dict[str, float]:

@@ -23,7 +23,7 @@ from ....runtime.engine.clock import SECOND
 from ....system.interrupts import Deferral, deferred_signals
 from ....util.errors import CaptureError
 from ....util.files import Content
-from ....util.notices import Printed, say
+from ....util.notices import Printed, say, say_once
 from ...input_record import InputRecord, check_inputs, record_inputs
 from ...runs import versions
 from ...serialization import to_config
@@ -71,7 +71,7 @@ class Checkpointing:
         self.resumed: Checkpoint | None = None
         self.notes: list[str] = []
         """The messages that were printed while resuming."""
-        self._say_once: Callable[[str], None] = _say_once_per_process if is_optional else cache(say)
+        self._say_once: Callable[[str], None] = say_once if is_optional else cache(say)
         self.inputs: InputRecord = {}
         """Checksums of the experiment's files, code and data, which must not change on resume."""
 
@@ -268,7 +268,6 @@ class Checkpointing:
         say(text)
 
 
-_say_once_per_process = cache(say)
 """Prints each message once per process, since every cell of a grid would repeat it."""
 
 
