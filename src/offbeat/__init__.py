@@ -28,34 +28,45 @@ if TYPE_CHECKING:
         topology,
     )
     from . import topology as topologies
-    from .api import replay, run, simulate
-    from .cluster import Cluster, Fault
-    from .compare import Comparison, compare_runs
-    from .compare.methods import compare_methods
-    from .core.costs import charge, timed_model
-    from .core.messages import message
-    from .core.method import Method, ServerMethod
-    from .core.node import Node
-    from .core.suspensions import PeerLost
-    from .distributed import DistributedOptimizer, distribute
-    from .distributed.step.gradient_log import replay_loop
-    from .experiments.experiment import Budget, Experiment
-    from .experiments.runs import Run, load_run
-    from .experiments.tracked import TrainingState
-    from .methods.elastic import ElasticMethod
-    from .planning import plan
-    from .plotting import plot
-    from .report.analysis import analyze
-    from .report.html import write_report
-    from .report.publication import export_results
-    from .runtime.engine.node_state import read_state
-    from .runtime.rendezvous.rendezvous import rank_and_size
-    from .studies import load_study, run_study
-    from .sweep.execute import run_sweep
-    from .tensors.batch_norm import reestimate_statistics
-    from .tensors.conv_pool import conv_relu_pool
-    from .tensors.fused_model import fuse_conv
-    from .util.errors import RunError, TrainingFinished
+    from .api import replay as replay
+    from .api import run as run
+    from .api import simulate as simulate
+    from .cluster import Cluster as Cluster
+    from .cluster import Fault as Fault
+    from .compare import Comparison as Comparison
+    from .compare import compare_runs as compare_runs
+    from .compare.methods import compare_methods as compare_methods
+    from .core.costs import charge as charge
+    from .core.costs import timed_model as timed_model
+    from .core.messages import message as message
+    from .core.method import Method as Method
+    from .core.method import ServerMethod as ServerMethod
+    from .core.node import Node as Node
+    from .core.suspensions import PeerLost as PeerLost
+    from .distributed import DistributedOptimizer as DistributedOptimizer
+    from .distributed import distribute as distribute
+    from .distributed.step.gradient_log import replay_loop as replay_loop
+    from .experiments.experiment import Budget as Budget
+    from .experiments.experiment import Experiment as Experiment
+    from .experiments.runs import Run as Run
+    from .experiments.runs import load_run as load_run
+    from .experiments.tracked import TrainingState as TrainingState
+    from .methods.elastic import ElasticMethod as ElasticMethod
+    from .planning import plan as plan
+    from .plotting import plot as plot
+    from .report.analysis import analyze as analyze
+    from .report.html import write_report as write_report
+    from .report.publication import export_results as export_results
+    from .runtime.engine.node_state import read_state as read_state
+    from .runtime.rendezvous.rendezvous import rank_and_size as rank_and_size
+    from .studies import load_study as load_study
+    from .studies import run_study as run_study
+    from .sweep.execute import run_sweep as run_sweep
+    from .tensors.batch_norm import reestimate_statistics as reestimate_statistics
+    from .tensors.conv_pool import conv_relu_pool as conv_relu_pool
+    from .tensors.fused_model import fuse_conv as fuse_conv
+    from .util.errors import RunError as RunError
+    from .util.errors import TrainingFinished as TrainingFinished
 
 _moved.install()
 
@@ -104,60 +115,22 @@ _LOCATIONS = {
 }
 
 __all__ = [
-    "Budget",
-    "Cluster",
-    "Comparison",
-    "DistributedOptimizer",
-    "ElasticMethod",
-    "Experiment",
-    "Fault",
-    "Method",
-    "Node",
-    "PeerLost",
-    "Run",
-    "RunError",
-    "ServerMethod",
-    "TrainingFinished",
-    "TrainingState",
+    *_LOCATIONS,  # pyright: ignore[reportUnsupportedDunderAll]
     "analysis",
-    "analyze",
-    "charge",
     "cluster",
     "compare",
-    "compare_methods",
-    "compare_runs",
     "compression",
-    "conv_relu_pool",
-    "distribute",
-    "export_results",
-    "fuse_conv",
     "grid",
-    "load_run",
-    "load_study",
     "loggers",
-    "message",
     "methods",
     "models",
     "optim",
-    "plan",
-    "plot",
     "problems",
-    "rank_and_size",
-    "read_state",
-    "reestimate_statistics",
-    "replay",
-    "replay_loop",
-    "run",
-    "run_study",
-    "run_sweep",
     "schedule",
-    "simulate",
     "studies",
     "sweep",
-    "timed_model",
     "topologies",
     "topology",
-    "write_report",
 ]
 
 

@@ -254,7 +254,7 @@ def require_column_stochastic(W: NDArray[np.float64], tolerance: float = 1e-9) -
     require_stochastic_columns((rows, columns, W[rows, columns]), len(W), tolerance)
 
 
-def require_stochastic_columns(entries: Entries, size: int, tolerance: float) -> None:
+def require_stochastic_columns(entries: Entries, size: int, tolerance: float = 1e-9) -> None:
     """Like `require_column_stochastic`, for the nonzero entries of a matrix (size, size)."""
     rows, columns, weights = map(np.asarray, entries)
     sums = np.bincount(columns, weights, size)

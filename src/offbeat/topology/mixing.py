@@ -74,16 +74,14 @@ def require_doubly_stochastic(W: Matrix, tolerance: float = 1e-9) -> None:
     _require_unit_rows(W.sum(axis=1), tolerance)
 
 
-def require_doubly_stochastic_round(
-    topology: Topology, size: int, round: int = 0, tolerance: float = 1e-9
-) -> None:
+def require_doubly_stochastic_round(topology: Topology, size: int, round: int = 0) -> None:
     """Like `require_doubly_stochastic` on `mixing_matrix`, with memory only for the edges."""
     rows, _, weights = entries = mixing_entries(topology, size, round)
-    require_stochastic_columns(entries, size, tolerance)
-    _require_unit_rows(np.bincount(rows, weights, size), tolerance)
+    require_stochastic_columns(entries, size)
+    _require_unit_rows(np.bincount(rows, weights, size))
 
 
-def _require_unit_rows(sums: NDArray[Any], tolerance: float) -> None:
+def _require_unit_rows(sums: NDArray[Any], tolerance: float = 1e-9) -> None:
     invalid_rows = np.flatnonzero(np.abs(sums - 1) > tolerance)
     if len(invalid_rows):
         i = invalid_rows[0]
