@@ -18,6 +18,7 @@ from ..problems import Problem
 from ..problems.batch import call_model, leaves
 from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
+from ..util.devices import using_threads
 from ..util.torch_private import unwrap_compiled
 from .digest import Digester
 
@@ -33,10 +34,8 @@ _log = logging.getLogger(__name__)
 
 def fingerprint(problem: Problem) -> list[float]:
     """Return numbers that identify a problem, or none if it fails or ignores the seed."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # Start no OpenMP threads, which would break a later fork.
     try:
-        with warnings.catch_warnings(action="ignore"), torch.no_grad():
+        with using_threads(1), warnings.catch_warnings(action="ignore"), torch.no_grad():
             with GlobalRandomState(0).active():
                 data = problem.data()
             train = _private_copy(data.train)
@@ -47,8 +46,6 @@ def fingerprint(problem: Problem) -> list[float]:
     except Exception as error:  # The user's code may raise anything; each run reports it.
         _log.info("cannot run %s: %s", type(problem).__name__, error)
         return []
-    finally:
-        torch.set_num_threads(threads)
 
 
 def are_close(one: Sequence[float], other: Sequence[float]) -> bool:

@@ -16,10 +16,9 @@ from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any
 
-import torch
-
 from ..problems import Objective, Problem, Supervised
 from ..problems.seeding import GlobalRandomState
+from ..util.devices import using_threads
 from ..util.file_cache import checksum
 from ..util.notices import say
 from ..util.userfile import import_path, is_reference
@@ -139,14 +138,10 @@ def factories_of(part: object) -> Iterator[object]:
 def _data_and_model_checksum(problem: Problem, digester: Digester) -> int:
     """Return a checksum of the data and the initial model, which may come from any file."""
     digester.is_plain = False
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # Start no OpenMP threads, which would break a later fork.
     try:
-        with GlobalRandomState(0).active():
+        with using_threads(1), GlobalRandomState(0).active():
             data = digester.digest(problem.data())
             return crc(data, digester.digest(dict(problem.model().state_dict())))
     except Exception as error:  # The user's code may raise anything; each run reports it.
         _log.info("cannot read the contents of %s: %s", type(problem).__name__, error)
         return 0
-    finally:
-        torch.set_num_threads(threads)

@@ -25,6 +25,7 @@ from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
 from ..tensors.parameters import trained_parameters
+from ..util.devices import using_threads
 from ..util.labels import optimizer_class
 from .model import StackedModel
 
@@ -128,10 +129,8 @@ def _hashable(value: Any) -> Hashable:
 
 def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
     """Return one model's bytes without and with its activations, or None to use no replicas."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # Start no OpenMP threads, which would break a later fork.
     try:
-        with GlobalRandomState(experiment.seed).active():
+        with using_threads(1), GlobalRandomState(experiment.seed).active():
             size = sum(p.nbytes for _, p in trained_parameters(experiment.problem.model()))
             if 2 * size > MAX_VECTOR_BYTES:  # Not even two replicas would fit.
                 raise ValueError(f"the model has {size:,} bytes, too many to gain from replicas")
@@ -142,8 +141,6 @@ def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
     except Exception as error:  # If the problem itself is invalid, each run reports that.
         _log.info("%s runs without replicas: %s", type(experiment.problem).__name__, error)
         return None
-    finally:
-        torch.set_num_threads(threads)
 
 
 def _replica_limit(model_bytes: int, working_bytes: int, workers: int) -> int:

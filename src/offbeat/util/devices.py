@@ -1,5 +1,8 @@
 """Checks that hide the differences between PyTorch's devices."""
 
+from collections.abc import Generator
+from contextlib import contextmanager
+
 import torch
 
 _OUT_OF_MEMORY_TEXTS = (
@@ -25,3 +28,14 @@ def require_cpu_as_default() -> None:
             f"the default device is {device}, which offbeat does not support; call "
             f"torch.set_default_device(None), and pass device='{device}' to offbeat instead"
         )
+
+
+@contextmanager
+def using_threads(count: int) -> Generator[None]:
+    """Set PyTorch's thread count in a block. With 1, no OpenMP thread can break a later fork."""
+    previous = torch.get_num_threads()
+    torch.set_num_threads(count)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(previous)

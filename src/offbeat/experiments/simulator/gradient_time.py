@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 import torch
 
@@ -12,6 +12,7 @@ from ...cluster.speeds import mean_seconds
 from ...cluster.units import format_seconds
 from ...problems import CSV, CausalLM, ImageFolder, Problem, call_model
 from ...tensors.fast_paths import gradients
+from ...util.devices import using_threads
 from ...util.notices import say
 from ..experiment import Experiment
 from ..inputs import is_own_problem
@@ -56,10 +57,8 @@ def _is_from_user(problem: Problem) -> bool:
 def _measure(experiment: Experiment) -> float:
     """Return the shortest of a few forward and backward passes in plain PyTorch, in seconds."""
     problem, device, times = experiment.problem, torch.device(experiment.device), list[float]()
-    with seeded(0, device), torch.enable_grad(), ExitStack() as stack:
-        # Use the run's threads. On busy cores, more of them can be a hundred times slower.
-        stack.callback(torch.set_num_threads, torch.get_num_threads())
-        torch.set_num_threads(experiment.threads)
+    # Use the run's threads. On busy cores, more of them can be a hundred times slower.
+    with seeded(0, device), torch.enable_grad(), using_threads(experiment.threads):
         module = Models(problem, experiment.seed, device).make(plain=True)
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         train = problem.data().train.to(experiment.device)

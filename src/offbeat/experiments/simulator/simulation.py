@@ -14,7 +14,6 @@ from contextlib import contextmanager, suppress
 from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakSet
 
-import torch
 from torch import Tensor
 
 from ...collectives import ALGORITHMS
@@ -31,6 +30,7 @@ from ...runtime.engine.tasks import Task
 from ...system.garbage import collecting_every
 from ...tensors.parameters import Dense, aligned_rows, as_flat_tensor
 from ...tensors.vectors import LARGE
+from ...util.devices import using_threads
 from ...util.errors import RunError, user_traceback
 from ..experiment import Experiment
 from ..outcome import TARGET_STOPS
@@ -279,17 +279,13 @@ class Simulation(Executor):
     @contextmanager
     def _apply_run_settings(self) -> Generator[None]:
         """Set the thread count, determinism and garbage collection interval for the run."""
-        threads = torch.get_num_threads()
-        torch.set_num_threads(self.experiment.threads)
-        try:
-            with (
-                deterministic_kernels(self.experiment.device),
-                seeded(self.experiment.seed, self.setup.initial.device),
-                collecting_every(self._collection_interval),
-            ):
-                yield
-        finally:
-            torch.set_num_threads(threads)
+        with (
+            using_threads(self.experiment.threads),
+            deterministic_kernels(self.experiment.device),
+            seeded(self.experiment.seed, self.setup.initial.device),
+            collecting_every(self._collection_interval),
+        ):
+            yield
 
     @property
     def _collection_interval(self) -> int:

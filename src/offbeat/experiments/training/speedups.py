@@ -19,7 +19,7 @@ from torch import nn
 from ...problems import Problem, Samples, call_model
 from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
-from ...util.devices import is_out_of_memory
+from ...util.devices import is_out_of_memory, using_threads
 from ..experiment import Experiment
 from .determinism import deterministic_kernels, seeded
 from .evaluation_size import ignores_batch_size, proposed_batch_size
@@ -96,15 +96,10 @@ class Speedups:
 
     def _once(self, question: Hashable, answer: Callable[[], T]) -> T:
         """Compute an answer on one thread, unless this process has it for the same problem."""
-        key, threads = (self._key, question), torch.get_num_threads()
+        key, device = (self._key, question), self._experiment.device
         if key not in self._answers:
-            torch.set_num_threads(1)
-            device = self._experiment.device
-            try:
-                with deterministic_kernels(device), seeded(0, torch.device(device)):
-                    self._answers[key] = answer()
-            finally:
-                torch.set_num_threads(threads)
+            with using_threads(1), deterministic_kernels(device), seeded(0, torch.device(device)):
+                self._answers[key] = answer()
         return self._answers[key]
 
     # What holds for every backend
