@@ -24,3 +24,14 @@ def usage_errors(*also: type[Exception]) -> Generator[None]:
         yield
     except Exception as error:
         raise UsageError(input_error_text(error, *also)) from error
+
+
+@contextmanager
+def writing(out: object) -> Generator[None]:
+    """Turn a ValueError, or a failure to write the path of `--out`, into UsageError."""
+    try:
+        yield
+    except ValueError as error:
+        raise UsageError(one_line(error)) from error
+    except OSError as error:
+        raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error

@@ -31,7 +31,7 @@ from ...runtime.rendezvous.launchers import current_launcher, local_rank
 from ...system.platforms import require_linux
 from ...util.errors import RunError
 from ...util.notices import say
-from ..errors import UsageError, one_line, usage_errors
+from ..errors import UsageError, one_line, usage_errors, writing
 from ..main import is_safe_to_fork
 from ..output import console
 from ..parsers import HelpFormatter
@@ -115,11 +115,9 @@ def _require_writable(parsed: Namespace) -> None:
         raise UsageError(f"--out {parsed.out!r} is not a regular file; name one, like cluster.yaml")
     if out.exists() and not parsed.overwrite:
         raise UsageError(f"{out} already exists; choose another --out, or add --overwrite")
-    try:
+    with writing(out):
         folder = next(parent for parent in out.absolute().parents if parent.exists())
         tempfile.TemporaryFile(dir=folder).close()
-    except OSError as error:
-        raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
 
 
 def _fit_saved(parsed: Namespace) -> Calibration:

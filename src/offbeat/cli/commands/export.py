@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from ...experiments.runs import load_run
 from ...report.export import write_csv_tables, write_perfetto
-from ..errors import UsageError, one_line
+from ..errors import UsageError, one_line, writing
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 
@@ -84,13 +84,11 @@ def export(options: Sequence[str]) -> int:
         if any((directory / name).is_file() for name in multi_run_files):
             raise UsageError(f"{directory} is not a single run; choose {_OTHER_FORMATS}") from error
         raise UsageError(one_line(error)) from error
-    try:
+    with writing(out):
         if is_csv:
             write_csv_tables(run, out)
         else:
             write_perfetto(run, out)
-    except OSError as error:
-        raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
     destination = f"CSV tables to {out}" if is_csv else f"{out}; open it in https://ui.perfetto.dev"
     console().print(f"wrote {destination}", markup=False, highlight=False, soft_wrap=True)
     return 0
@@ -109,12 +107,8 @@ def _export_results(directories: list[str], kind: Any, out: Path, values: dict[s
         if not (size := re.fullmatch(r"(\d*\.?\d+)[x,](\d*\.?\d+)", values["size"])):
             raise UsageError(f"--size {values['size']}: expected inches, such as 3.3x2.5")
         values["size"] = tuple(map(float, size.groups()))
-    try:
+    with writing(out):
         paths = export_results(directories, kind, out, **values)
-    except ValueError as error:
-        raise UsageError(one_line(error)) from error
-    except OSError as error:
-        raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
     print(f"wrote {', '.join(path.name for path in paths)} to {out}")
     if kind == "document":
         print(f"compile it with: cd {shlex.quote(str(out))} && pdflatex main.tex")

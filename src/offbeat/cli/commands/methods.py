@@ -16,7 +16,7 @@ from ...testing.traffic import models_sent
 from ...util.citation import citations
 from ...util.labels import label
 from ...util.progress import counting_progress
-from ..errors import UsageError, one_line
+from ..errors import usage_errors
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 from ..spec import build_from_spec
@@ -113,10 +113,8 @@ def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
 def describe_method(method: Method) -> str:
     """Describe a method: its docstring, properties, settings and source file."""
     cls = type(method)
-    try:
+    with usage_errors():
         sent = models_sent(method, EXAMPLE_WORKERS)
-    except ValueError as error:
-        raise UsageError(one_line(error)) from error
     bound = method.staleness_bound(EXAMPLE_WORKERS)
     settings = {f.name: label(getattr(method, f.name)) for f in dataclasses.fields(method)}
     if getattr(method, "min_workers", 0) is None:  # Hide `min_workers` unless it is set.

@@ -11,7 +11,7 @@ from ...experiments.runs import require_finished
 from ...experiments.saved import NO_MODEL_MESSAGE
 from ...experiments.training.replay import replay_difference
 from ..directories import require_unclaimed
-from ..errors import UsageError, one_line
+from ..errors import UsageError, one_line, usage_errors
 from ..output import print_summary
 from ..parsers import command_parser, parse_command
 
@@ -22,10 +22,8 @@ def replay(options: Sequence[str]) -> int:
     parser.add_argument("directory", type=str, help="Directory written by `offbeat run`.")
     directory = Path(parse_command(parser, options).directory)
     require_unclaimed(directory)  # The journals of a run in progress are incomplete.
-    try:
+    with usage_errors():
         require_finished(directory)
-    except ValueError as error:
-        raise UsageError(one_line(error)) from None
     try:
         mode = json.loads((directory / "run.json").read_text(encoding="utf-8"))["mode"]
     except (OSError, ValueError, KeyError, TypeError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..errors import UsageError, one_line
+from ..errors import UsageError, writing
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 
@@ -37,17 +37,8 @@ def report(options: Sequence[str]) -> int:
             f"--out {out}: a report is an HTML file; use `offbeat export "
             f"{parsed.directories[0]} --format {suffix.replace('tex', 'latex')}`"
         )
-    try:
-        _write(
-            [Path(directory) for directory in parsed.directories],
-            out,
-            parsed.target,
-            parsed.baseline,
-        )
-    except ValueError as error:
-        raise UsageError(one_line(error)) from error
-    except OSError as error:
-        raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
+    with writing(out):
+        _write(list(map(Path, parsed.directories)), out, parsed.target, parsed.baseline)
     console().print(f"wrote {out}", markup=False, highlight=False, soft_wrap=True)
     return 0
 
