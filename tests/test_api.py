@@ -32,6 +32,7 @@ from offbeat.problems import Digits, Objective, Split, Supervised
             {"optimizer": torch.optim.Adam([nn.Parameter(torch.zeros(1))])},
             "pass the class Adam and its settings, as in functools.partial(torch.optim.Adam, lr=",
         ),
+        ({"optimizer": offbeat.optim.LARS([torch.zeros(1)])}, "as in functools.partial(LARS, lr="),
     ],
 )
 def test_argument_of_the_wrong_type_raises_a_helpful_error(given, told: str):

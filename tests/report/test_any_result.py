@@ -192,3 +192,22 @@ def test_collisions_display_as_a_table():
 def test_anything_else_gets_one_error():
     with pytest.raises(ValueError, match="object of type Supervised; pass a run, comparison"):
         offbeat.plot([PROBLEM])
+
+
+def test_repeats_of_one_seed_get_a_warning(results, capsys):
+    offbeat.plot({"seeds": results["sweep"].runs[:2], "twice": [results["run"]] * 2})
+    printed = capsys.readouterr().err
+    assert "twice repeats a seed" in printed
+    assert "seeds repeats" not in printed
+
+
+def test_a_sweep_prints_as_its_table(results):
+    assert "Ring" in str(results["sweep"])
+    assert "Row(" not in str(results["sweep"])
+
+
+def test_a_table_without_a_target_says_how_to_get_one():
+    bowl = offbeat.problems.Objective(function=lambda w: w @ w, start=torch.ones(2))
+    result = offbeat.compare_methods([AsyncSGD()], bowl, tune="none", seeds=[0], **SETTINGS)
+    with pytest.raises(ValueError, match='or compare with target="loss"'):
+        result.table(["seconds_to_target"])

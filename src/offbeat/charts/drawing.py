@@ -23,7 +23,7 @@ from .model import Chart, Mark, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
 from .raster import draw_raster
 
-MISSING_LEGEND = "a seed diverged or missed the target"
+MISSING_LEGEND = "a seed failed or missed the target"
 PARTIAL_LEGEND = "hollow: mean of the other seeds"
 SEED_LEGEND = "thin line: one seed"
 _NO_VALUE_COLOR = "#dddddd"

@@ -115,8 +115,9 @@ class ResultsTable:
             ValueError: if a column does not exist.
         """
         if unknown := set(columns or ()) - self.columns.keys():
-            name = next(iter(unknown))
-            raise ValueError(f"unknown column {name!r}; choose from {', '.join(self.columns)}")
+            name, known = next(iter(unknown)), ", ".join(self.columns)
+            hint = f', or compare with target="{self.measure}"' if "_to_target" in name else ""
+            raise ValueError(f"unknown column {name!r}; choose from {known}{hint}")
         main_columns = ["lr", self.measure, "loss", *self.stopped_at, *self.own]
         if any(entry.reached for entry in self.entries):
             main_columns.append(self.to_target)

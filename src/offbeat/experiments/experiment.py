@@ -167,11 +167,12 @@ class Experiment:
         self._apply_data_version()
         object.__setattr__(self, "track", resolve_tracked(self.track))
         if isinstance(self.optimizer, Optimizer):
-            class_name = type(self.optimizer).__name__
+            kind = type(self.optimizer)
+            package = "torch.optim." if kind.__module__.startswith("torch.") else ""
             raise ValueError(
                 f"optimizer is an instance, but each worker needs its own: pass the class "
-                f"{class_name} and its settings, as in "
-                f"functools.partial(torch.optim.{class_name}, lr=0.1)"
+                f"{kind.__name__} and its settings, as in "
+                f"functools.partial({package}{kind.__name__}, lr=0.1)"
             )
         # Convert integer types such as NumPy's to `int`.
         object.__setattr__(self, "seed", operator.index(self.seed))

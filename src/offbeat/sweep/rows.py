@@ -160,6 +160,9 @@ class Rows(list[Row]):
             if name != SEED and len(values) > 1 and _parse_numbers(values)
         ]
 
+    def __str__(self) -> str:
+        return "\n\n".join(map(str, self.exhibits().tables.values())) if self else "[]"
+
     def _repr_html_(self) -> str | None:
         if not self:
             return None

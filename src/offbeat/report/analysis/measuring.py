@@ -27,7 +27,8 @@ def analyze(results: Sources, *, progress: bool = False, **settings: Any) -> Res
     """Measure the shape of the loss around each run's final model, and average over seeds.
 
     A run that cannot be analyzed gets a note instead. Notes are printed on standard error. For a
-    directory, this imports the code that its runs name.
+    directory, this imports the code that its runs name. A problem that you built from tensors in
+    Python is not saved there, so pass the result of the call that trained it instead.
 
     Args:
         results: a run, comparison or sweep, or its directory; or several, in a list or by name.

@@ -16,6 +16,7 @@ from ...experiments.runs import Run, load_run, require_finished
 from ...grid.cell_names import current_runs
 from ...sweep import Rows
 from ...sweep.runs import SweepRuns
+from ...util.notices import say_once
 
 Source = Run | Comparison | Rows | Path | str
 Sources = Source | Mapping[str, Source | Iterable[Source]] | Iterable[Source]
@@ -71,6 +72,8 @@ def named_runs(runs: Sources, *, by_problem: bool = True) -> list[NamedRun]:
     group_names = _number_duplicates([group.name for group in groups], problems)
     for group, name in zip(groups, group_names, strict=True):
         seeds = [all_runs[k].description.seed for k in group.members]
+        if len({*seeds}) < len(seeds) and all_runs[group.members[0]].mode == "simulated":
+            say_once(f"{name} repeats a seed, which hides the spread; give each run its own `seed`")
         names = [f"{name}, seed {seed}" if len({*seeds}) > 1 else name for seed in seeds]
         for k, unique in zip(group.members, _number_duplicates(names, names), strict=True):
             named[k] = NamedRun(
