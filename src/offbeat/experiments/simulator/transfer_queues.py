@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from ...runtime.engine.clock import VirtualClock
 from .network import Network, Outages
 
-UNFILTERED = 2
+UNFILTERED = 8
 """The number of transfers at the head of a queue that are quicker to examine than to filter."""
 NO_PEER = -1
 """The peer of a transfer between sites, which needs two other sides. It is never skipped."""
