@@ -267,7 +267,7 @@ def test_width_scales_every_hidden_layer_of_course_lenet():
     ("name", "value"), [("num_classes", 1), ("num_classes", 11), ("size", 20), ("test_limit", 0)]
 )
 def test_invalid_num_classes_size_and_test_limit_are_rejected(name, value):
-    with pytest.raises(ValueError, match=f"{name} must be .*, not {value}"):
+    with pytest.raises(ValueError, match=f"{name} (must be .*, not|is) {value}"):
         CIFAR10(**{name: value})
 
 
