@@ -116,7 +116,8 @@ def two_nodes():
     command(f"{SWEEP} --out here")
     command(f"{SWEEP} --out there --backend ray")
     assert marker.exists()
-    assert contents("there") == contents("here")
+    there, here = contents("there"), contents("here")
+    assert there == here, next((p, there.get(p), here[p]) for p in here if there.get(p) != here[p])
 
     for backend in ("local", "ray"):
         command(f"study study.yaml --jobs 1 --early-stopping --backend {backend} --out {backend}")

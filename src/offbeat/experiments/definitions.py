@@ -15,7 +15,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ..util.user_code import is_user_file
+from ..util.errors import is_user_path
 from .digest import MAIN_NAMES, Digester, crc, operations_of, written_members
 from .experiment import Experiment
 from .inputs import Inputs, combine_checksums
@@ -98,4 +98,5 @@ def _summarize(code: CodeType) -> tuple[int, set[str], set[str]]:
 def _is_users(module: Any) -> bool:
     if module in MAIN_NAMES or module not in sys.modules:
         return True
-    return is_user_file(getattr(sys.modules[module], "__file__", None))
+    # A Ray worker has the module's source, but not its file.
+    return is_user_path(getattr(sys.modules[module], "__file__", None) or "<built-in>")

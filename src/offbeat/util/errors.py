@@ -81,10 +81,11 @@ def user_traceback(error: BaseException) -> str:
 
 def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
     frames = traceback.extract_tb(error.__traceback__)
-    return [frame for frame in frames if _is_user_path(frame.filename)]
+    return [frame for frame in frames if is_user_path(frame.filename)]
 
 
-def _is_user_path(file: str) -> bool:
+def is_user_path(file: str) -> bool:
+    """Return whether a source file, which need not exist, is outside offbeat and libraries."""
     if file.startswith("<"):  # This is generated code, unless it is a cell of IPython.
         return file.startswith("<ipython")
     # Packages may also be installed for the user, or in the environment that this one extends.
