@@ -9,7 +9,7 @@ import torch
 
 from ..cluster import Cluster
 from ..problems import Digits
-from ..util.arguments import require_keywords
+from ..util.call_syntax import require_keywords
 from .config import load_cluster
 from .experiment import DEFAULT_SAMPLES, Budget, Experiment
 from .overrides import replaced

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
 from typing import Any
-
-from .call_syntax import did_you_mean
 
 _MAX_REPR_LENGTH = 60
 """The maximum length of a value's repr in an error message."""
@@ -33,11 +30,3 @@ def require_at_least(minimum: float, **values: float | None) -> None:
     for name, value in values.items():
         if value is not None and not value >= minimum:
             raise ValueError(f"{name} is {value}; it must be at least {minimum}")
-
-
-def require_keywords(caller: str, given: Iterable[str], known: Collection[str]) -> None:
-    """Raise TypeError, as Python would, if the public function `caller` got an unknown keyword."""
-    for name in given:
-        if name not in known:
-            hint = did_you_mean(name, known, f"; see help(offbeat.{caller})")
-            raise TypeError(f"{caller}() got an unexpected keyword argument {name!r}{hint}")

@@ -6,7 +6,7 @@ import ast
 import difflib
 import re
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from .userfile import import_path, is_reference
@@ -104,3 +104,11 @@ def did_you_mean(name: str, known: Iterable[str], otherwise: str = "") -> str:
     close = difflib.get_close_matches(name.lower(), by_lower, n=count, cutoff=0.6)
     names = dict.fromkeys(by_lower[k] for k in close)
     return f"; did you mean {' or '.join(names)}?" if names else otherwise
+
+
+def require_keywords(caller: str, given: Iterable[str], known: Collection[str]) -> None:
+    """Raise TypeError, as Python would, if the public function `caller` got an unknown keyword."""
+    for name in given:
+        if name not in known:
+            hint = did_you_mean(name, known, f"; see help(offbeat.{caller})")
+            raise TypeError(f"{caller}() got an unexpected keyword argument {name!r}{hint}")

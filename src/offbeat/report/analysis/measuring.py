@@ -16,7 +16,7 @@ from ...experiments.naming import problem_key
 from ...experiments.notes import print_summary
 from ...experiments.runs import Run
 from ...experiments.setting_text import setup_text
-from ...util.arguments import require_keywords
+from ...util.call_syntax import require_keywords
 from ...util.errors import input_error_text
 from ...util.progress import progress_bar
 from ..runs.sources import NamedRun, Sources, named_runs
