@@ -111,7 +111,8 @@ def test_every_method_advances_the_schedule_by_the_samples_of_all_workers(name):
     method = METHODS[name]()
     simulated(small_experiment(method, workers=4, steps=10, schedule=schedule))
     batch = Quadratic().batch_size
-    low = high = 9 * 4 * batch if method.synchronous else 39 * batch
+    is_in_step = method.synchronous or isinstance(method, METHODS["FedAvg"])
+    low = high = 9 * 4 * batch if is_in_step else 39 * batch
     if name in (
         "AccumulatedAsyncSGD",
         "SoftsyncSGD",

@@ -25,6 +25,7 @@ def shortened(source):
         "samples=1000", "samples=40"
     )
     source = source.replace("seeds=seeds", "tune='none', seeds=seeds")
+    source = source.replace("warmup_epochs=2", "warmup_epochs=0.1")
     return re.sub(r"\bepochs=\d+", "epochs=0.5", source)
 
 

@@ -587,7 +587,7 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
         page = (tmp_path / name).read_text()
         assert page.count("<td>0.1*</td>") == 2
         assert any(
-            f"edge of the grid for {both}." in page for both in ("SGD, ADPSGD", "ADPSGD, SGD")
+            f"edge of the grid for {both}." in page for both in ("SGD; ADPSGD", "ADPSGD; SGD")
         )
         text = page.replace("</strong>", "")
         assert [note for note in notes if escape(note) not in text] == []
