@@ -88,8 +88,13 @@ def test_example_config_builds_an_experiment(example: Path):
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if runnable(text)])
 @pytest.mark.timeout(600)  # A page can have a dozen commands that train.
 def test_every_command_runs(page: str, workplace: Path):
-    save_files(PAGES[page])
-    for command in runnable(PAGES[page]):
+    text = PAGES[page]
+    if (
+        page == "how-to/five-experiments.md"
+    ):  # Further seeds would take minutes, and run no new code.
+        text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", "--num_seeds 1")
+    save_files(text)
+    for command in runnable(text):
         assert main(command[1:]) in (0, None), shlex.join(command)
     for figure in re.findall(r"^\*`(\S+\.png)`", PAGES[page], re.MULTILINE):
         assert Path(figure).is_file()
