@@ -87,7 +87,7 @@ def test_after_any_history_a_sweep_names_the_edit_or_equals_a_fresh_one(seed):
                 sweep(base, over, "out", progress=interrupt)
         rows, names = sweep(base, over, "out"), [cell.name for cell in grid(base, over)]
         assert [row.loss for row in rows] == pytest.approx([fresh[n] for n in names], rel=1e-5)
-        assert all(load_run(f"out/cells/{name}").inputs["code"] for name in names)
+        assert all(any(load_run(f"out/cells/{name}").inputs["code"].values()) for name in names)
         assert all(path.exists() for path in saved)
 
 
