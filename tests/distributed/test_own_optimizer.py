@@ -265,7 +265,7 @@ def a_clamped_temperature_stays_bounded_or_is_refused(rank):
                 dist.barrier()
         return model.scale.item()
 
-    assert run(methods.ADPSGD(), None) > 0.5
+    assert run(methods.ADPSGD(), None) > 0.3  # About 0.45 to 0.8, by the order of the exchanges.
     for method in (DILOCO, methods.ADPSGD(), methods.ElasticAveragingSGD(local_steps=2)):
         assert run(method, "in place") < 0.2, method
     assert run(methods.ADPSGD(), "assignment", torch.bfloat16) < 0.2
