@@ -21,6 +21,7 @@ from ..grid.manifest import (
     Settings,
     changed_settings,
     lock_manifest,
+    read_flat,
     with_saved_data_version,
 )
 from ..grid.storage import atomic_folder, write_result
@@ -29,11 +30,13 @@ from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
 from .kept import entries_from_tables
 from .results import Comparison, Entry, Trial
-from .search import tuning_seeds
+from .search import HALF_DECADES, tuning_seeds
 from .settings import settings_as_text
 from .tasks import TRIALS_FOLDER, Plan
 
 MANIFEST = "comparison.yaml"
+_DEFAULT_KEY = "default_rates"
+"""It is set in the manifest if the grids follow the optimizers."""
 
 
 def has_comparison(directory: Path) -> bool:
@@ -53,6 +56,16 @@ def _has_only_failures(directory: Path) -> bool:
     return False
 
 
+def has_fixed_grid(directory: Path | str | None) -> bool:
+    """Return whether a saved comparison searches `HALF_DECADES`, the default up to offbeat 0.8."""
+    if directory is None or not has_comparison(path := Path(directory)):
+        return False
+    if not (path / MANIFEST).is_file():
+        return not _has_only_failures(path)
+    saved = read_flat(path / MANIFEST)
+    return _DEFAULT_KEY not in saved and saved.get("rates") == list(HALF_DECADES)
+
+
 def with_data_version_of(experiment: Experiment, directory: Path | str | None) -> Experiment:
     """Return the experiment with the data version of the comparison in `directory`, if any."""
     if directory is None:
@@ -67,11 +80,13 @@ def open_comparison_directory(
     rates: Sequence[float],
     trials: int,
     over: Mapping[str, Sequence[Any]] | None = None,
+    is_default: bool = False,
 ) -> Generator[Settings]:
     """Create or resume the plan's directory, if it has one, lock it, and yield its manifest.
 
     If no run finishes, the manifest is removed again. `tune`, `rates`, `trials` and `over` are the
-    arguments of `compare`, which must match those in an existing manifest.
+    arguments of `compare`, which must match those in an existing manifest. `is_default` says that
+    `rates` was not given, and is the union of the default grids.
 
     Raises:
         ValueError: if the directory contains something else or is in use.
@@ -91,6 +106,8 @@ def open_comparison_directory(
     lacks_manifest = has_files and not manifest_path.exists()
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
+    if is_default:
+        manifest[_DEFAULT_KEY] = True
     if lacks_manifest:
         manifest[EVALUATION_KEY] = 1
     has_only_manifest = False

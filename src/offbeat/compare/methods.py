@@ -29,9 +29,17 @@ from ..grid.tasks import Result, Task
 from ..problems import Problem
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
-from .directory import open_comparison_directory, with_data_version_of, write_csv
+from .directory import has_fixed_grid, open_comparison_directory, with_data_version_of, write_csv
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
-from .search import HALF_DECADES, RateSearch, best_trial, rate_search, score_rate, tuning_seeds
+from .search import (
+    HALF_DECADES,
+    RateSearch,
+    best_trial,
+    default_rates,
+    rate_search,
+    score_rate,
+    tuning_seeds,
+)
 from .settings import (
     Candidate,
     Settings,
@@ -45,8 +53,10 @@ from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
 
 NO_RATE_PREFIX = "failed at every learning rate: "
+DEFAULT_EXTENSIONS = 8
+"""How many learning rates may be added to the default grid."""
 DEFAULT_EXTRA_RATES = 6
-"""The default number of learning rates that may be added to the grid if the optimizer varies."""
+"""How many learning rates may be added to a given grid if the optimizer varies."""
 
 
 def compare_methods(
@@ -54,7 +64,7 @@ def compare_methods(
     problem: Problem | Experiment | None = None,
     *,
     one_machine: bool = False,
-    rates: Sequence[float] = HALF_DECADES,
+    rates: Sequence[float] | None = None,
     tune: Tune = "grid",
     trials: int = 20,
     extend: int | None = None,
@@ -84,13 +94,14 @@ def compare_methods(
         problem: the model, loss and data, or else the `experiment`. Default: `Digits()`.
         one_machine: whether to add a row for `SGD` on one worker of the cluster's normal speed,
             with all of the data, the same budget and no faults. It is tuned like the others.
-        rates: the learning rate grid; "optuna" searches between its minimum and maximum.
+        rates: the learning rate grid; "optuna" searches between its minimum and maximum. Defaults
+            to six values of ..., 0.01, 0.03, 0.1, ... around the optimizer's learning rate.
         tune: "grid" tries every learning rate, "optuna" samples `trials` of them with TPE, and
             "none" uses the experiment's learning rate.
         trials: number of Optuna trials per method.
-        extend: how many times a method's grid may be continued geometrically when its best
-            learning rate is at an end. The lists in `over` are not extended. Defaults to 0, or
-            to 6 if the optimizer varies, since optimizers need very different learning rates.
+        extend: how many learning rates may be added to a method's grid while its best one is at an
+            end. Defaults to 8, or with `rates` to 0. If you give `rates` and the optimizer varies,
+            it defaults to 6. The lists in `over` are not extended.
         target: an accuracy such as `0.9`, or a threshold on any recorded metric, such as
             `"loss=0.3"` or `"f1>=0.8"`. A name alone, such as `"perplexity"`, selects the best
             value that every run reaches.
@@ -100,7 +111,8 @@ def compare_methods(
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
         jobs: number of parallel processes; 1 runs everything in this process.
-        progress: True for a progress bar, or a callback given the label of each finished run.
+        progress: True for a progress bar, False for none, or a callback given the label of each
+            finished run. By default, a terminal or notebook shows a bar during long work.
         directory: where to save the trials, final runs and tables. A comparison that is already
             there is resumed. By default nothing is saved.
         backend: "local" for a process pool, "ray", or `offbeat.grid.Ray(...)` with settings.
@@ -138,10 +150,20 @@ def compare_methods(
         methods, with_data_version_of(experiment, directory), varying or {}, one_machine=one_machine
     )
     base_rate = learning_rate(experiment)  # It is NaN if the optimizer has no argument `lr`.
-    rate_grid = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
+    if rates is None and has_fixed_grid(directory):
+        rates = HALF_DECADES
+    is_default = rates is None and tune != "none"
+    rates_of = {
+        name: default_rates(each.experiment, tune) if rates is None else sorted(set(rates))
+        for name, each in contenders.items()
+    }
+    all_rates = {rate for grid in rates_of.values() for rate in grid}
+    rate_grid = (base_rate,) if tune == "none" else tuple(sorted(all_rates))
     _check_arguments(seeds, trials)
     if tune != "none":
         _require_tunable(contenders.values(), rate_grid)
+    if extend is None and is_default and tune == "grid":
+        extend = DEFAULT_EXTENSIONS
     extend = _resolve_extend(extend, tune, rate_grid, contenders)
     goal = check_goals(target, seconds)
     _check_objective(goal, tune, tune_for)
@@ -160,17 +182,16 @@ def compare_methods(
     for name, space in other_spaces.items():  # Build every run now, so that invalid ones raise.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
-    grids = equal_grids(rate_grid, other_spaces) if tune == "grid" else {}
-    search = functools.partial(rate_search, trials=trials, extend=extend, seed=seeds[0])
-    searches = {
-        name: search(name, tune, grids.get(name, rate_grid), others=other_spaces[name])
-        for name in contenders
-    }
+    grids = equal_grids(rates_of, other_spaces) if tune == "grid" else rates_of
+    search = functools.partial(
+        rate_search, trials=trials, extend=extend, seed=seeds[0], is_default=is_default
+    )
+    searches = {name: search(name, tune, grids[name], others=other_spaces[name]) for name in grids}
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
     runner, interrupted = _ComparisonRunner(plan, searches), False
     try:
         with (
-            open_comparison_directory(plan, tune, rate_grid, trials, over) as manifest,
+            open_comparison_directory(plan, tune, rate_grid, trials, over, is_default) as manifest,
             count_runs(progress, "compare", total) as advance,
             Executor(execution, plan.directory, advance) as executor,
         ):
@@ -245,7 +266,7 @@ class _ComparisonRunner:
 
     def __init__(self, plan: Plan, searches: Mapping[str, RateSearch]) -> None:
         self.plan, self._searches = plan, searches
-        self._trials: dict[str, list[Trial]] = {name: [] for name in plan.entries}
+        self._trials = {name: search.trials for name, search in searches.items()}
         self._best_rates: dict[str, float | None] = dict.fromkeys(plan.entries)
         self._best_settings: dict[str, Settings] = dict.fromkeys(plan.entries, ())
         # Each outcome is a final run, or the message of the error that prevented it.

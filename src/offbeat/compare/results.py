@@ -41,7 +41,7 @@ class Comparison:
     """The results of several methods, in the order in which they were given.
 
     Args:
-        rates: the learning rate grid or search range; empty without tuning.
+        rates: the union of the methods' starting grids or search ranges; empty without tuning.
         target: the value of `metric` to reach.
         seconds: the time at which all runs are also compared; None if no run finished.
         judged_on: the data split that the final runs were evaluated on.
@@ -163,7 +163,7 @@ class Comparison:
         named = list(zip(entry_names(self.entries), self.entries, strict=True))
         remarks = [*failure_notes(self.entries), *self.summary.shortfall_notes, *self.notes]
         if edges := "; ".join(name for name, entry in named if entry.at_edge):
-            remarks.append(f"the learning rate is at the edge of `rates` for {edges}")
+            remarks.append(f"the learning rate is at the edge of the grid for {edges}")
         by_run = {
             f"{name} seed {run.description.seed}": notes_beyond_caveats(run)
             for name, entry in named

@@ -8,26 +8,79 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+import torch
+
+from ..experiments.description import learning_rate
+from ..experiments.experiment import Experiment
 from ..grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Search
+from ..util.labels import optimizer_class
 from .results import Trial, Tune
 from .settings import Space, settings_as_text
 
 HALF_DECADES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
-"""The default grid of learning rates."""
+"""The default grid of learning rates for SGD at 0.1, and for an optimizer without a rate."""
+
+
+def _half_decade(index: int) -> float:
+    """Return an element of the sequence ..., 0.3, 1, 3, 10, ..., in which 1 has index 0."""
+    return float(f"{3 if index % 2 else 1}e{index // 2}")
+
+
+def _nearest_half_decade(rate: float) -> int:
+    """Return the index of the half decade that is nearest to `rate` on a log scale."""
+    below = math.floor(2 * math.log10(rate))
+    return min(below, below + 1, key=lambda index: abs(math.log(_half_decade(index) / rate)))
+
+
+def default_rates(experiment: Experiment, tune: Tune) -> tuple[float, ...]:
+    """Return six half decades around the optimizer's learning rate.
+
+    Optuna cannot extend its range, so it also gets `HALF_DECADES`.
+    """
+    rate, optimizer = learning_rate(experiment), experiment.optimizer
+    is_given = "lr" in getattr(optimizer, "keywords", {})
+    # SGD's own default of 0.001 is far below the rates that suit it.
+    if not 0 < rate < math.inf or (optimizer_class(optimizer) is torch.optim.SGD and not is_given):
+        return HALF_DECADES
+    nearest = _nearest_half_decade(rate)
+    grid = tuple(map(_half_decade, range(nearest - 2, nearest + 4)))
+    return tuple(sorted({*grid, *HALF_DECADES})) if tune == "optuna" else grid
 
 
 @dataclass(kw_only=True)
 class RateSearch(Search):
-    """The search for the learning rate of the method `label`."""
+    """The search for the learning rate of the method `label`.
+
+    Args:
+        trials: the finished trials, which the caller appends.
+    """
 
     label: str
+    trials: list[Trial] = field(default_factory=list[Trial])
 
     @property
     def edges(self) -> list[str]:
         """The grids to extend: only the learning rate's, since other values may be invalid."""
         return [name for name in super().edges if name == "rate"]
+
+
+class HalfDecadeSearch(RateSearch):
+    """A grid that starts and ends at half decades, and is extended by more of them."""
+
+    def extend_lists(self) -> None:
+        """Add a rate beyond the best one if that is at an end, or a lower one if all diverged."""
+        rates, best = self._lists["rate"], best_trial(self.trials)
+        at_lowest = [trial for trial in self.trials if trial.rate == rates[0]]
+        if best.rate == rates[0] if best else any(map(_diverged, at_lowest)):
+            rates.insert(0, _half_decade(_nearest_half_decade(rates[0]) - 1))
+        elif best and best.rate == rates[-1]:
+            rates.append(_half_decade(_nearest_half_decade(rates[-1]) + 1))
+
+
+def _diverged(trial: Trial) -> bool:
+    return trial.error.startswith("diverged") if trial.error else trial.score[0] == -math.inf
 
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:
@@ -45,17 +98,20 @@ def rate_search(
     extend: int,
     seed: int,
     others: Space | None = None,
+    is_default: bool = False,
 ) -> RateSearch:
     """Return the search for one method's learning rate.
 
     A grid tries `rates`, and may grow past its edge `extend` times. Optuna tries `trials` points in
     the range of `rates`, the first third at random from `seed`. `others` are tuned along with it.
+    `is_default` says that the grid comes from `default_rates`.
     """
     others = others or {}
     if tune == "none":
         return RateSearch(label=label, space={})
     if tune == "grid":
-        return RateSearch(label=label, space={**others, "rate": list(rates)}, extend=extend)
+        kind = HalfDecadeSearch if is_default else RateSearch
+        return kind(label=label, space={**others, "rate": list(rates)}, extend=extend)
     return RateSearch(
         label=label,
         space={"rate": Range(float(min(rates)), float(max(rates)), log=True), **others},

@@ -203,7 +203,9 @@ def search_spaces(
     return by_entry
 
 
-def equal_grids(rates: Sequence[float], space_of: Mapping[str, Space]) -> dict[str, list[float]]:
+def equal_grids(
+    rates_of: Mapping[str, Sequence[float]], space_of: Mapping[str, Space]
+) -> dict[str, list[float]]:
     """Return each method's learning rate grid, such that all methods have equally many trials.
 
     A method with fewer combinations of other settings gets a finer grid. If one method tunes three
@@ -211,14 +213,14 @@ def equal_grids(rates: Sequence[float], space_of: Mapping[str, Space]) -> dict[s
     """
     sizes = {name: math.prod(map(len, space.values())) for name, space in space_of.items()}
     common_multiple = math.lcm(*sizes.values())
-    if len(rates) < 2 and len({*sizes.values()}) > 1:
+    if min(map(len, rates_of.values())) < 2 and len({*sizes.values()}) > 1:
         raise ValueError(
             "the methods would get different numbers of trials; give at least two learning rates, "
             "or tune only settings that all methods have"
         )
 
-    def finer_grid(factor: int) -> list[float]:
+    def finer_grid(rates: Sequence[float], factor: int) -> list[float]:
         spaced = np.geomspace(rates[0], rates[-1], len(rates) * factor)
         return [float(f"{rate:.4g}") for rate in spaced] if factor > 1 else list(rates)
 
-    return {name: finer_grid(common_multiple // size) for name, size in sizes.items()}
+    return {name: finer_grid(rates_of[name], common_multiple // sizes[name]) for name in sizes}

@@ -134,11 +134,15 @@ class Search:
             return
         yield self._untried_grid()
         for _ in range(self.extend):
-            for name in self.edges:
-                self.space[name] = _extend_list(self._lists[name], self.selected[name])
+            self.extend_lists()
             if not (untried := self._untried_grid()):
                 return
             yield untried
+
+    def extend_lists(self) -> None:
+        """Add a value to each list whose best value is at an end."""
+        for name in self.edges:
+            self.space[name] = _extend_list(self._lists[name], self.selected[name])
 
     @property
     def _lists(self) -> dict[str, list[Any]]:

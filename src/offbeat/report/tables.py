@@ -94,5 +94,5 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     """Return notes on learning rate tuning and failed methods."""
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
-        notes.append(f"{GRID_EDGE_NOTE}; widen --rates, or continue a grid with --extend 3")
+        notes.append(f"{GRID_EDGE_NOTE}; widen --rates or raise --extend")
     return notes + failure_notes(entries)

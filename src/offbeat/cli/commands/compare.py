@@ -18,9 +18,9 @@ from typing import Any, Literal
 from jsonargparse import ArgumentParser, Namespace
 
 from ...cluster import Cluster
-from ...compare import HALF_DECADES, Comparison, compare_runs
+from ...compare import Comparison, compare_runs
 from ...compare.directory import has_comparison, with_data_version_of
-from ...compare.methods import DEFAULT_EXTRA_RATES, compare_methods
+from ...compare.methods import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES, compare_methods
 from ...compare.settings import (
     Variant,
     build_candidates,
@@ -33,6 +33,7 @@ from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment
+from ...experiments.naming import LR_SETTING
 from ...experiments.notes import CALLER_SUMMARIZES, merged_notes, notes_beyond_caveats
 from ...experiments.parsing.classes import optimizer_as_method_error
 from ...experiments.parsing.command_options import Arguments, read_arguments
@@ -154,10 +155,9 @@ def _parser() -> ArgumentParser:
     )
     parser.add_argument(
         "--rates",
-        type=str,
-        default=",".join(f"{rate:g}" for rate in HALF_DECADES),
+        type=str | None,
         help="Comma-separated learning rates to search. Optuna searches between the smallest and "
-        "the largest.",
+        "the largest. Defaults to six values of ..., 0.01, 0.03, 0.1, ... around --optimizer.lr.",
     )
     parser.add_argument(
         "--over",
@@ -180,7 +180,8 @@ def _parser() -> ArgumentParser:
         "--extend",
         type=int | None,
         help="Add up to this many learning rates beyond the grid when the best is at its edge. "
-        f"Defaults to 0, or to {DEFAULT_EXTRA_RATES} if the optimizer varies.",
+        f"Defaults to {DEFAULT_EXTENSIONS}. With --rates, defaults to 0, or to "
+        f"{DEFAULT_EXTRA_RATES} if the optimizer varies.",
     )
     parser.add_argument(
         "--target",
@@ -242,10 +243,8 @@ def _compare_methods(
     if hint := optimizer_as_method_error([text for text in chosen if isinstance(text, str)]):
         raise UsageError(hint)
     methods = dict(map(labeled_method, chosen or METHODS))
-    rates, seeds = (
-        parse_numbers("--rates", parsed.rates, float),
-        parse_numbers("--seeds", parsed.seeds, int),
-    )
+    rates = None if parsed.rates is None else parse_numbers("--rates", parsed.rates, float)
+    seeds = parse_numbers("--seeds", parsed.seeds, int)
     execution = execution_arguments(parsed, parsed.device)
     experiment, variants = _build_experiments(parser, parsed, arguments, [*methods.values()])
     if parsed.backend == "local":
@@ -259,7 +258,7 @@ def _compare_methods(
         setup_notes += check_experiment(candidate.experiment, parsed.backend)
     if arguments.sets("cluster.compute.seconds"):
         dismiss_gradient_time()
-    _warn_of_unused_options(arguments, parsed.tune)
+    _warn_of_unused_options(arguments if rates else arguments.without(LR_SETTING), parsed.tune)
     listed = (split_name_and_values("--over", text) for text in parsed.over)
     over = {name: _parse_values(name, texts, methods.values()) for name, texts in listed}
     with grid_directory(parsed.out, "compare", has_comparison) as directory:

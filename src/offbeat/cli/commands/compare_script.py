@@ -102,10 +102,8 @@ def compare_script(
         if len(asynchronous) == len(methods):
             raise UsageError("--balance-batches needs a synchronous method; add AllReduceSGD")
         methods = comparison.with_balanced_variants(methods)
-    seeds, rates = (
-        parse_numbers("--seeds", parsed.seeds, int),
-        parse_numbers("--rates", parsed.rates, float),
-    )
+    seeds = parse_numbers("--seeds", parsed.seeds, int)
+    rates = () if parsed.rates is None else parse_numbers("--rates", parsed.rates, float)
     tune = parsed.tune if "{lr}" in parsed.script else "none"
     extend: Any = parsed.extend or 0
     settings = {"trials": parsed.trials, "extend": extend, "seed": seeds[0]}
@@ -175,7 +173,7 @@ def _check_options(methods: Mapping[str, Method], parsed: Namespace, given: set[
     for placeholder, options in (("{lr}", _TUNING), ("{seed}", _SEEDS)):
         if (unused := given.intersection(options)) and placeholder not in parsed.script:
             raise UsageError(f"--{min(unused)} has no effect; put {placeholder} into --script")
-    if "{lr}" in parsed.script and (parsed.tune == "none" or "rates" not in given):
+    if "{lr}" in parsed.script and (parsed.tune == "none" or parsed.rates is None):
         raise UsageError("{lr} needs learning rates to search; pass them, as in --rates 1e-3,3e-3")
 
 
