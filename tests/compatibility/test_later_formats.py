@@ -29,8 +29,8 @@ def written_by(*releases):
     return pytest.mark.parametrize("stored", releases, indirect=True)
 
 
-# In the formats that these tests share, 0.5.0 and 0.6.0 wrote the same as their neighbors.
-@pytest.fixture(autouse=True, params=sorted({*RELEASES[1:]} - {"0.5.0", "0.6.0"}))
+# In the formats that these tests share, 0.5.0 to 0.7.0 wrote the same as their neighbors.
+@pytest.fixture(autouse=True, params=sorted({*RELEASES[1:]} - {"0.5.0", "0.6.0", "0.7.0"}))
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
     yield
@@ -53,7 +53,7 @@ def assert_same_table(path, old, rtol=0.01):
 )
 def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table):
     # A grid resumes only with the same libraries, so pretend that these wrote it.
-    manifest = Path(name, f"{name}.yaml")
+    (manifest,) = Path(name).glob("*.yaml")
     text = manifest.read_text()
     for library, version in yaml.safe_load(text)["versions"].items():
         if library != "offbeat":
@@ -66,6 +66,11 @@ def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table)
     assert kept
     assert kept == {file: file.stat().st_mtime_ns for file in kept}
     assert_same_table(Path(name, table), old)
+
+
+@written_by("0.8.0")
+def test_a_comparison_with_the_earlier_default_grid_finishes_with_it():
+    test_grid_saved_by_a_release_reruns_only_its_missing_cell("default-grid", "Async*", "grid.csv")
 
 
 def test_study_saved_by_a_release_gives_the_same_results_when_rerun_in_place():
@@ -147,7 +152,8 @@ def test_a_record_of_inputs_of_version_2_still_matches_and_detects_an_edit():
 @pytest.mark.parametrize(
     ("stored", "folder"),
     [("0.4.0", f"paused-{kind}") for kind in ("async", "elastic", "gossip")]
-    + [("0.6.0", "paused-async"), ("0.7.0", "paused-objective")],
+    + [("0.6.0", "paused-async"), ("0.7.0", "paused-objective")]
+    + [("0.8.0", "paused-objective")],
     indirect=["stored"],
 )
 def test_an_interrupted_simulation_resumes(folder):
