@@ -136,7 +136,7 @@ IMAGES = problem(convolutional, (2, 8, 8))
 STACKED = {
     "convolutions": IMAGES,
     "flattened inputs": problem(lambda: nn.Sequential(nn.Flatten(), mlp()), (2, 3)),
-    "ignored targets": problem(ignored=True),
+    "ignored targets": problem(loss=nn.CrossEntropyLoss(), ignored=True),
     "custom loss": problem(loss=partial(F.cross_entropy, label_smoothing=0.2)),
     "augmentation": problem(augment=lambda x, y: (x + torch.randn_like(x), y)),
     "custom metric": problem(metrics={"peak": lambda outputs, targets: outputs.view(-1).max()}),

@@ -16,7 +16,7 @@ from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.optim import LARS
 from offbeat.replicas import execute, group_experiments, grouping, simulate_group
-from offbeat.replicas.model import StackedModel
+from offbeat.replicas.model import StackedModel, _uses_cross_entropy
 from offbeat.testing import check_method, check_replicas, fingerprint
 from offbeat.testing.replicas import assert_same_run
 
@@ -52,6 +52,21 @@ def test_problems_from_a_function_are_compared_by_its_arguments(pytestconfig):
     changes = ["--optimizer.lr=0.1", "--problem.noise=0.5", "--optimizer.lr=0.2"]
     experiments = [build(parser, parse(parser, [*common, change])) for change in changes]
     assert group_experiments(experiments) == [[0, 2], [1]]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"weight": torch.arange(3.0).double()},
+        {"ignore_index": 0},
+        {"reduction": "sum"},
+        {"label_smoothing": 0.1},
+    ],
+)
+def test_only_the_default_cross_entropy_module_takes_the_fast_path(options):
+    task = problem(loss=nn.CrossEntropyLoss(**options))
+    assert _uses_cross_entropy(task) == (not options)
 
 
 def test_large_groups_are_split_evenly(monkeypatch):

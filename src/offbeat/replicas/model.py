@@ -135,7 +135,11 @@ class StackedModel:
 
 def _uses_cross_entropy(problem: Problem) -> bool:
     if isinstance(problem, Supervised) and type(problem).loss is Supervised.loss:
-        return problem.loss_function is F.cross_entropy
+        loss: Any = problem.loss_function
+        if type(loss) is not nn.CrossEntropyLoss:
+            return loss is F.cross_entropy
+        options = loss.ignore_index, loss.reduction, loss.label_smoothing
+        return loss.weight is None and options == (IGNORE_INDEX, "mean", 0)
     return type(problem).loss is Classification.loss
 
 
