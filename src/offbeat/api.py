@@ -97,8 +97,8 @@ def simulate(
             evaluate at the training batch size.
         track: What to add to every evaluation: "workers" for the metrics of the workers' own
             models, "gradient_norm", or a function from a `TrainingState` to a dict of numbers.
-        progress: True for a progress bar with the time remaining, or a callback that receives
-            the metrics of each evaluation.
+        progress: True for a progress bar, False for none, or a callback that receives the metrics
+            of each evaluation. By default, a terminal or notebook shows a bar during long work.
         directory: If given, the run is saved here. It replaces an earlier run, with a warning if
             that has other settings or code.
         checkpoint: Save a checkpoint in `directory` at this interval in wall-clock seconds, and on

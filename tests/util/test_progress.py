@@ -1,9 +1,18 @@
 """Progress bars."""
 
+import io
 import os
+import re
+import sys
+from contextlib import redirect_stderr
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+import offbeat
+from offbeat.methods import AsyncSGD
+from offbeat.util import progress
 from offbeat.util.progress import progress_bar
 
 
@@ -17,3 +26,65 @@ def test_a_terminal_without_a_size_shows_the_bar(monkeypatch):
             pass
         print(file=terminal, flush=True)
         assert b"training:   0%" in screen.read(4096)
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+SETTINGS = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
+simulate = partial(offbeat.simulate, AsyncSGD(), **SETTINGS)
+CALLS = {
+    "AsyncSGD": simulate,
+    "sweep": partial(offbeat.run_sweep, AsyncSGD(), {"seed": [0]}, **SETTINGS),
+    "compare": partial(offbeat.compare_methods, [AsyncSGD()], tune="none", **SETTINGS),
+    "analyze": lambda **options: offbeat.analyze(
+        simulate(progress=False), measures=["eigenvalues"], **options
+    ),
+}
+
+
+def bars(work, stream=Terminal):
+    """Return the labels of the bars that `work` draws, and what follows the last of them."""
+    with redirect_stderr(stream()) as screen:
+        work()
+    text = screen.getvalue()
+    return set(re.findall(r"(\w+): +\d+%\|", text)), text.rpartition("remaining")[2]
+
+
+@pytest.fixture
+def no_delay(monkeypatch):
+    monkeypatch.setattr(progress, "DELAY_SECONDS", 0)
+
+
+@pytest.mark.parametrize("label", CALLS)
+def test_long_work_shows_a_bar_in_a_terminal_and_erases_it(label, no_delay):
+    labels, rest = bars(CALLS[label])
+    assert labels == {label}
+    assert re.search(r"\r +\r", rest)
+    assert not bars(partial(CALLS[label], progress=False))[0]
+
+
+def test_short_work_a_callback_and_a_file_show_no_bar(monkeypatch):
+    monkeypatch.setattr(progress, "DELAY_SECONDS", 1e6)
+    assert bars(simulate) == (set(), "")
+    monkeypatch.setattr(progress, "DELAY_SECONDS", 0)
+    assert not bars(partial(simulate, progress=lambda row: None))[0]
+    assert not bars(simulate, io.StringIO)[0]
+
+
+def test_a_notebook_shows_a_bar_but_a_worker_process_does_not(no_delay, monkeypatch):
+    stream = type("OutStream", (io.StringIO,), {})
+    monkeypatch.setitem(sys.modules, "ipykernel.iostream", SimpleNamespace(OutStream=stream))
+    assert bars(simulate, stream)[0] == {"AsyncSGD"}
+    monkeypatch.setattr("multiprocessing.parent_process", object)
+    assert not bars(simulate, stream)[0]
+
+
+def test_no_bar_is_added_to_one_that_is_open(no_delay):
+    def nested():
+        with progress_bar("outer"):
+            simulate()
+
+    assert bars(nested)[0] == {"outer"}

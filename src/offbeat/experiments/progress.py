@@ -20,11 +20,12 @@ def with_progress(
     *,
     transient: bool = False,
 ) -> Run:
-    """Call `train` with the callback that `progress` selects. True shows a progress bar."""
-    if progress is not True:
+    """Call `train` with the callback that `progress` selects. None selects an automatic bar."""
+    if progress is not True and progress is not None:
         return train(None if progress is False else progress)
     samples, seconds = experiment.sample_budget or math.inf, experiment.budget.seconds or math.inf
-    with progress_bar(type(experiment.method).__name__, transient=transient) as show:
+    label = type(experiment.method).__name__
+    with progress_bar(label, transient=transient, automatic=progress is None) as show:
         if show is None:
             return train(None)
         run = train(lambda row: show(max(row.samples / samples, row.seconds / seconds), _text(row)))

@@ -56,6 +56,7 @@ def train_proxy(
                 tune_for="time" if rates and not math.isnan(goal.value) else "final",
                 seeds=(method_experiment.seed,),
                 jobs=jobs,
+                progress=False,
             )
         if result.interrupted:
             raise KeyboardInterrupt

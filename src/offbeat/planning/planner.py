@@ -202,7 +202,7 @@ def plan(
     if methods is None and utilization is not None:
         tasks.insert(0, (TUNED_NAME, None))  # None asks for a search for the settings.
 
-    with count_runs(progress, "plan", len(tasks) * (1 if problem is None else 2)) as done:
+    with count_runs(progress or False, "plan", len(tasks) * (1 if problem is None else 2)) as done:
         rows, failures, map_predictions = _plan_methods(plan_method, tasks, jobs, done)
         if not rows:
             # If all default methods fail, report only why DDP does.

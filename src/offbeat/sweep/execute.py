@@ -69,7 +69,8 @@ def run_sweep(
         jobs: number of parallel processes. More than one requires an `if __name__ == "__main__"`
             guard in scripts.
         light: if True, traces are not saved, and the runs cannot be loaded.
-        progress: True for a progress bar, or a callback given the name of each finished cell.
+        progress: True for a progress bar, False for none, or a callback given the name of each
+            finished cell. By default, a terminal or notebook shows a bar during long work.
         backend: "local" for a process pool, "ray", or `offbeat.grid.Ray(...)` with settings.
         replicas: whether cells that differ only in optimizer settings may share a simulation.
             This is faster and affects only rounding.

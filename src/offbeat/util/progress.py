@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import multiprocessing
 import os
 import sys
 import threading
@@ -12,6 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 LOG_SECONDS = 5.0
+DELAY_SECONDS = 2.0
+"""How long work takes before it gets a bar that was not asked for."""
 _FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {elapsed} elapsed, {remaining} remaining{postfix}"
 
 Show = Callable[[float, str], None]
@@ -28,22 +31,34 @@ def _bar_class() -> Any:
     return bar_class
 
 
-@contextmanager
-def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | None]:
-    """Draw a progress bar, and yield a `Show` callback that updates it.
+def _may_draw(*, automatic: bool) -> bool:
+    """Return whether to draw a bar that is erased at the end."""
+    is_terminal = bool(sys.stderr and sys.stderr.isatty())
+    if not automatic:
+        return is_terminal
+    notebook_stream = getattr(sys.modules.get("ipykernel.iostream"), "OutStream", ())
+    is_watched = is_terminal or isinstance(sys.stderr, notebook_stream)
+    # `_instances` has all open tqdm bars, including those of the user's program.
+    return is_watched and not (multiprocessing.parent_process() or _bar_class()._instances)
 
-    A `transient` bar is erased at the end. Without a terminal it is not drawn, and None is yielded.
+
+@contextmanager
+def progress_bar(
+    label: str, *, transient: bool = False, automatic: bool = False
+) -> Generator[Show | None]:
+    """Draw a progress bar, and yield a `Show` callback that updates it, or None without a bar.
+
+    A `transient` bar is erased at the end, and needs a terminal. An `automatic` one is erased too,
+    and appears after `DELAY_SECONDS` in a terminal or notebook, unless another bar is open.
     """
-    if transient and not (sys.stderr and sys.stderr.isatty()):
+    if (transient := transient or automatic) and not _may_draw(automatic=automatic):
         yield None
         return
-    size: dict[str, int] = {}
+    options = {"leave": not transient, "delay": DELAY_SECONDS if automatic else 0}
     with suppress(AttributeError, OSError, ValueError):
         if not all(os.get_terminal_size(sys.stderr.fileno())):  # At size 0, tqdm draws nothing.
-            size = {"ncols": 79, "nrows": 24}
-    with _bar_class()(
-        desc=label, total=1000, bar_format=_FORMAT, miniters=0, leave=not transient, **size
-    ) as bar:
+            options |= {"ncols": 79, "nrows": 24}
+    with _bar_class()(desc=label, total=1000, bar_format=_FORMAT, miniters=0, **options) as bar:
 
         def show(fraction: float, status: str) -> None:
             bar.set_postfix_str(status, refresh=False)
@@ -95,11 +110,14 @@ def counting_progress(
 def count_runs(
     progress: Callable[[str], None] | bool | None, label: str, total: int
 ) -> Generator[Callable[[str], None]]:
-    """Turn a `progress` argument into a callback that takes the name of each finished run."""
+    """Turn a `progress` argument into a callback that takes the name of each finished run.
+
+    None selects an automatic bar.
+    """
     if isinstance(progress, Counter):  # A command has opened its own bar.
         progress.total = total
-    if progress is True:
-        with counting_progress(label, total, transient=False) as advance:
-            yield advance
+    if progress is True or progress is None:
+        with progress_bar(label, automatic=progress is None) as show:
+            yield Counter(show, total, "run", log=False)
     else:
         yield progress if callable(progress) else lambda _: None

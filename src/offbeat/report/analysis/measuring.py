@@ -23,7 +23,7 @@ from ..runs.sources import NamedRun, Sources, named_runs
 from .results import Member, Results
 
 
-def analyze(results: Sources, *, progress: bool = False, **settings: Any) -> Results:
+def analyze(results: Sources, *, progress: bool | None = None, **settings: Any) -> Results:
     """Measure the shape of the loss around each run's final model, and average over seeds.
 
     A run that cannot be analyzed gets a note instead. Notes are printed on standard error. For a
@@ -32,7 +32,8 @@ def analyze(results: Sources, *, progress: bool = False, **settings: Any) -> Res
 
     Args:
         results: a run, comparison or sweep, or its directory; or several, in a list or by name.
-        progress: whether to show a progress bar.
+        progress: whether to show a progress bar. By default, a terminal or notebook shows one
+            during long work.
         settings: the fields of `offbeat.analysis.Settings`, such as `measures=["eigenvalues"]`.
 
     Returns:
@@ -76,7 +77,7 @@ def _final_metrics(run: Run) -> dict[str, float]:
     return {f"final {title}": value for title, value in values.items() if math.isfinite(value)}
 
 
-def _measure(named: Sequence[NamedRun], results: Results, progress: bool) -> None:
+def _measure(named: Sequence[NamedRun], results: Results, progress: bool | None) -> None:
     """Analyze each run into `results`. A run that cannot be analyzed gets a note instead.
 
     The "path" measure is the loss on the line between two final models. Each run gets a path from
@@ -85,7 +86,8 @@ def _measure(named: Sequence[NamedRun], results: Results, progress: bool) -> Non
     settings, runs = results.settings, {each.name: each.run for each in named}
     problems = map(problem_key, runs.values(), comparable_settings([*runs.values()]))
     first_by_problem, first_by_seed = dict[str, str](), dict[object, str]()
-    with progress_bar("analyze", transient=True) if progress else nullcontext() as bar:
+    opened = progress_bar("analyze", transient=True, automatic=progress is None)
+    with nullcontext() if progress is False else opened as bar:
 
         def show_progress(measure: str) -> None:
             if bar:

@@ -188,7 +188,7 @@ class SimulationRunner(Runner):
 
     def train(self, experiment: Experiment, folder: Path) -> Run:
         """Run an experiment and save it in `folder`."""
-        return simulate_experiment(experiment, directory=folder)
+        return simulate_experiment(experiment, progress=False, directory=folder)
 
     def run(self, config: Any, seed: int, folder: Path) -> Record:
         try:
@@ -215,4 +215,4 @@ class ProcessRunner(SimulationRunner):
         return STARTUP_SECONDS + max(seconds, injected), trace
 
     def train(self, experiment: Experiment, folder: Path) -> Run:
-        return run_experiment(experiment, directory=folder)
+        return run_experiment(experiment, progress=False, directory=folder)
