@@ -180,7 +180,7 @@ def test_a_result_that_can_mislead_is_never_the_headline():
     isolated, averaged = (entry.mean()["seconds_to_target"] for entry in result.entries)
     assert isolated < averaged
     assert rankings(result)[0].answer.startswith("AllReduceSGD reaches")
-    assert "fastest='AllReduceSGD'" in repr(result)
+    assert "fastest" not in repr(result)
     assert "first average" in html.unescape(result._repr_html_())
 
 

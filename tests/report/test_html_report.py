@@ -578,9 +578,9 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
     printed = capsys.readouterr().out.splitlines()
     notes = printed[
         printed.index(
-            "* at the edge of the grid: a better learning rate may lie outside it; widen --rates, "
-            "or continue a grid with --extend 3"
-        ) : -2
+            "* at the edge of the grid: a better learning rate may lie outside it; widen --rates "
+            "or raise --extend"
+        ) : -3
     ]
     assert main(["report", "out", "--out", "again.html"]) == 0
     for name in ("out/report.html", "again.html"):

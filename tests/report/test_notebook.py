@@ -39,9 +39,7 @@ def test_a_comparison_shows_its_results_as_a_dataframe_a_plot_html_and_a_report(
     assert "remaining, run 10 of 10: async" in capsys.readouterr().err
     times = result.to_dataframe().groupby("method")["seconds_to_target"].mean()
     assert times["sync"] == result.entries[0].mean()["seconds_to_target"]
-    assert repr(result) == (
-        f"Comparison(methods=2, seeds=(0, 1), target='loss<={result.target}', fastest='async')"
-    )
+    assert repr(result) == f"Comparison(methods=2, seeds=(0, 1), target='loss<={result.target}')"
     *curves, target = result.plot(ax=Figure().subplots()).lines
     assert (len(curves), len({line.get_color() for line in curves})) == (2, 2)
     assert target.get_ydata()[0] == result.target

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from offbeat.compare.effects import estimate
 from offbeat.studies import Study, StudyError, Verdict
 from offbeat.studies.cells import Cell
 from offbeat.studies.claims import decide, judge
-from offbeat.studies.effects import estimate
 from offbeat.studies.measures import Measurements, Observation
 from offbeat.studies.runners.base import Record
 from offbeat.studies.schema import Claim

@@ -257,8 +257,8 @@ class Table:
         lines = ["  ".join(map(format, row, forms)) for row in (self.head, *self.rows)]
         return "\n".join([*lines, *textwrap.wrap(self.note, max(80, len(lines[0])))])
 
-    def html(self, notes: Iterable[str | None] = ()) -> str:
-        """Return the table as an HTML fragment, followed by a list of the distinct `notes`."""
+    def html(self, notes: Iterable[str | None] = (), answer: str = "") -> str:
+        """Return the table as an HTML fragment, then the distinct `notes` and the `answer`."""
         items = "".join(f"<li>{escape(note)}</li>" for note in dict.fromkeys(notes) if note)
 
         def line(tag: str, cells: list[str]) -> str:
@@ -269,7 +269,7 @@ class Table:
             f'<div class="tex2jax_ignore mathjax_ignore"><p><b>{escape(self.title)}</b></p><table>'
             f"<thead>{line('th', self.head)}</thead>{''.join(line('td', r) for r in self.rows)}"
             f"</table><p><small>{escape(self.note)}</small></p>"
-            f"{items and f'<ul>{items}</ul>'}</div>"
+            f"{items and f'<ul>{items}</ul>'}{answer and f'<p>{escape(answer)}</p>'}</div>"
         )
 
     _repr_html_ = html

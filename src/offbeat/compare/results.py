@@ -14,12 +14,13 @@ from ..experiments.curves import main_metric, plot_curves, progress_axis, record
 from ..experiments.notes import merged_notes, notes_beyond_caveats
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
+from .answer import Standings
 from .entries import Entry as Entry
 from .entries import Trial as Trial
 from .entries import entry_names, evaluation_at
 from .failures import failure_notes
 from .table import ResultsTable
-from .target import Mode, Target
+from .target import CHOSEN_TARGET_NOTE, Mode, Target, usable_target
 from .target import incomplete as incomplete
 
 if TYPE_CHECKING:
@@ -66,13 +67,9 @@ class Comparison:
         parts = [f"methods={len(self.entries)}", f"seeds={self.seeds}"]
         if self.has_target:
             parts.append(f"target={str(self.goal)!r}")
-        always_reached = [
-            e for e in self.entries if e.runs and e.reached == len(e.runs) and not e.can_mislead
-        ]
-        if always_reached:
-            column = self.summary.to_target
-            fastest = min(always_reached, key=lambda entry: entry.mean()[column])
-            parts.append(f"fastest={fastest.key or fastest.label!r}")
+        if self.has_target and any(entry.reached for entry in self.entries):
+            fastest = self._standings().fastest
+            parts += [f"fastest={fastest.label!r}"] if fastest else []
         if self.interrupted:
             parts.append("interrupted=True")
         return f"Comparison({', '.join(parts)})"
@@ -124,7 +121,33 @@ class Comparison:
     @property
     def summary(self) -> ResultsTable:
         """The means over seeds, from which all tables take their columns."""
-        goal = self.goal if self.has_target else None
+        return self._summary(self.goal if self.has_target else None)
+
+    @property
+    def ranked(self) -> ResultsTable:
+        """Like `summary`, but if the runs cannot be ranked by the target, it has another one.
+
+        That is the case if they lack its metric, or if none reached the default target. As in a
+        report, the target is then the best value that every run reaches.
+        """
+        runs = [run for entry in self.entries for run in entry.runs]
+        asked, _ = usable_target(self.goal, runs, is_from_user=False)
+        goal = asked.resolve(runs)
+        is_undefined = math.isnan(goal.value) or (math.isnan(asked.value) and len(runs) == 1)
+        return self._summary(None if is_undefined else goal)
+
+    @property
+    def answer(self) -> str:
+        """The first method to reach the target and how certain that is, as a report states it."""
+        return self._standings().answer if self.runs else "No method has a result."
+
+    def _standings(self) -> Standings:
+        table = self.ranked
+        named = zip(table.entries, entry_names(self.entries), strict=True)
+        entries = [replace(entry, label=name) for entry, name in named]
+        return Standings(table=self._table_of(entries, table.goal))
+
+    def _summary(self, goal: Target | None) -> ResultsTable:
         counts = Counter(entry.label for entry in self.entries)
         entries: list[Entry] = []
         for entry, name in zip(self.entries, entry_names(self.entries), strict=True):
@@ -134,10 +157,17 @@ class Comparison:
                 call = re.match(rf"{re.escape(entry.label)}\(.*?\)(?=, |$)", name)
                 name = call[0] if call and entry.runs else entry.label
             entries.append(replace(entry, label=name))
+        return self._table_of(entries, goal)
+
+    def _table_of(self, entries: list[Entry], goal: Target | None) -> ResultsTable:
+        if goal is not None:
+            entries = [
+                replace(e, target=goal.value, metric=goal.metric, mode=goal.mode) for e in entries
+            ]
         unfinished = ["The comparison is unfinished"] if self.interrupted else []
         return ResultsTable(
             entries,
-            self.measure,
+            goal.metric if goal else self.measure,
             self.judged_on,
             goal,
             self.seconds,
@@ -151,11 +181,12 @@ class Comparison:
         Args:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
         """
-        return self.summary.table(columns)
+        table = self.summary if columns else self.ranked
+        return table.table(columns, [] if table.goal == self.goal else [CHOSEN_TARGET_NOTE])
 
     def _repr_html_(self) -> str:
         table = self.table()
-        return table.html(note for note in self.remarks if note not in table.note)
+        return table.html((note for note in self.remarks if note not in table.note), self.answer)
 
     @property
     def remarks(self) -> list[str]:

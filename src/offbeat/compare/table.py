@@ -24,6 +24,7 @@ from ..experiments.naming import setting_label, value_words
 from ..experiments.outcome import barely_trained, shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
+from .effects import MIN_SEEDS
 from .entries import Entry, entry_names, evaluation_at, final_metrics
 from .target import DEFAULT_TARGET, Target
 
@@ -32,6 +33,8 @@ BASELINES = ("AllReduceSGD", "SGD")
 """Default baselines, in order of preference. Without either, the first method is used."""
 FORMATS = {"loss_gap": "z.4f"}
 """Fixed formats of metrics. A script's gap to another method is often only rounding error."""
+
+_TARGET_COLUMNS = ("seconds_to_target", "epochs_to_target", "samples_to_target", "speedup")
 
 Cell = tuple[str, float]
 """A table cell's text and sort value. If the value is NaN, a numeric text is used to sort."""
@@ -114,11 +117,13 @@ class ResultsTable:
         Raises:
             ValueError: if a column does not exist.
         """
-        if unknown := set(columns or ()) - self.columns.keys():
+        # Without any run, the columns are not known, and the table shows only the failures.
+        if self.runs and (unknown := set(columns or ()) - self.columns.keys()):
             name, known = next(iter(unknown)), ", ".join(self.columns)
             hint = f', or compare with target="{self.measure}"' if "_to_target" in name else ""
             raise ValueError(f"unknown column {name!r}; choose from {known}{hint}")
-        main_columns = ["lr", self.measure, "loss", *self.stopped_at, *self.own]
+        tuned_on = self._requested.metric if self._requested else self.measure
+        main_columns = ["lr", self.measure, tuned_on, "loss", *self.stopped_at, *self.own]
         if any(entry.reached for entry in self.entries):
             main_columns.append(self.to_target)
             if len(self.entries) > 1 and self.axis == "seconds":
@@ -137,7 +142,9 @@ class ResultsTable:
 
     def _caption(self, names: Sequence[str], cell_text: str, target_notes: Sequence[str]) -> str:
         """Explain the setup, the columns in `names`, and the marks in `cell_text`."""
-        sentences = [self.setup, self.seeds_note, *(f"{note}." for note in self.shortfall_notes)]
+        failures = [f"{e.label}: {e.error}" for e in self.entries if e.error and not e.runs]
+        notes = filter(None, [self.few_seeds_note, *failures, *self.shortfall_notes])
+        sentences = [self.setup, self.seeds_note, *(f"{note}." for note in notes)]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
             sentences += [f"Target: {self.goal.describe(self.split)}.", *target_notes]
         if self.axis != "seconds" and self.to_target in names:
@@ -164,6 +171,15 @@ class ResultsTable:
     def seeds_note(self) -> str:
         """The note that explains ±, or "" for a single seed."""
         return self.seeds and f"Mean ± standard deviation over {self.seeds}."
+
+    @property
+    def few_seeds_note(self) -> str:
+        """The note that several entries share too few seeds for an interval, or else ""."""
+        seeds = [{run.description.seed for run in e.runs} for e in self.entries if e.runs]
+        if len(seeds) < 2 or len(set.intersection(*seeds)) >= MIN_SEEDS:
+            return ""
+        subject = {1: "One seed is", 2: "Two seeds are"}.get(max(map(len, seeds)))
+        return f"{subject or 'Fewer than three shared seeds are'} too few to rank the methods"
 
     @property
     def seeds(self) -> str:
@@ -300,19 +316,22 @@ class ResultsTable:
 
     def _target_columns(self) -> dict[str, Column]:
         if self.goal is None:
-            return {}
+            # If no run improved, a target that only names a metric has no value.
+            is_requested = self._requested and self._requested.metric == self.measure
+            blank = Column("", [_BLANK] * len(self.entries))
+            return dict.fromkeys(_TARGET_COLUMNS, blank) if is_requested else {}
         threshold = self.goal.threshold
 
         def duration(unit: str) -> Column:
             summaries = [self.summary(entry, f"{unit}_to_target") for entry in self.entries]
-            shortest = min((each.mean for each in summaries if each.mean > 0), default=1)
+            shortest = min((s.finite.mean for s in summaries if s.finite.mean > 0), default=1)
 
             def cell(entry: Entry) -> Cell:
                 summary = self.summary(entry, f"{unit}_to_target")
                 reached, seeds = len(summary.finite.values), len(entry.runs)
-                if reached < seeds:
-                    return f"{reached} of {seeds} seeds" if reached else "not reached", math.nan
-                return format_duration(summary, shortest), summary.mean
+                count = f", {reached} of {seeds} seeds" if reached < seeds else ""
+                text = format_duration(summary.finite, shortest) + count
+                return text if reached else "not reached", summary.mean
 
             return self._column(f"{unit} to {threshold}", cell)
 

@@ -11,7 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from ..experiments.curves import PERCENT_METRICS, PROGRESS_COLUMNS, metric_label, recorded_columns
+from ..experiments.curves import (
+    PERCENT_METRICS,
+    PROGRESS_COLUMNS,
+    main_metric,
+    metric_label,
+    recorded_columns,
+)
 from ..experiments.metrics import higher_is_better
 from ..experiments.reaching import sustained_scores, time_to_target
 from ..experiments.runs import Metrics, Run
@@ -23,6 +29,13 @@ DEFAULT_TARGET = 0.93
 
 LEAST_IMPROVEMENT = 0.1
 """The share of the median run's improvement that a run needs to count for an automatic target."""
+
+CHOSEN_TARGET_NOTE = (
+    "The target is the best value that every run reaches, excluding runs that failed or barely "
+    "improved."
+)
+MISSED_TARGET_NOTE = "No run reached the default target"
+"""The start of a note that reports show but exported captions omit."""
 
 METRIC_MODES: dict[str, Mode] = {
     "accuracy": "max",
@@ -172,6 +185,23 @@ class Target:
         scores = [self.sign * row.get(self.metric) for row in rows]
         # The extra -inf keeps a failed run from meeting the target with its last evaluations.
         return rows, [*scores, -math.inf] if run.error else scores
+
+
+def usable_target(
+    target: Target | None, runs: Sequence[Run], *, is_from_user: bool
+) -> tuple[Target, list[str]]:
+    """Return `target` if it suits the runs, or else their main metric, and any notes about that.
+
+    A target with only a metric lets `Target.resolve` choose a value that every run reaches.
+    """
+    rows = [row for run in runs for row in run.metrics]
+    if target is None or target.metric not in recorded_columns(rows):
+        return Target.parse(main_metric(rows)), []
+    is_default = not is_from_user and target == Target.parse(DEFAULT_TARGET)
+    if is_default and not any(map(target.first, runs)):
+        note = f"{MISSED_TARGET_NOTE}, {target.describe(runs[0].description.evaluate_on)}."
+        return Target.parse(main_metric(rows)), [note]
+    return target, []
 
 
 def incomplete(run: Run) -> str | None:

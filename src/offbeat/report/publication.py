@@ -18,6 +18,7 @@ from ..charts.images import PRINT_DPI, save_figure
 from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
 from ..charts.model import Chart, Exhibits, Table
+from ..compare.target import CHOSEN_TARGET_NOTE, MISSED_TARGET_NOTE
 from ..experiments.setting_text import problem_name
 from ..sweep import Rows
 from ..util.files import write_text
@@ -25,7 +26,7 @@ from ..util.labels import file_name
 from .plots import timeline_figure
 from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
-from .runs.ranking import CHOSEN_TARGET_NOTE, MISSED_TARGET_NOTE, Ranking, rankings
+from .runs.ranking import Ranking, rankings
 from .runs.sources import Sources
 
 if TYPE_CHECKING:

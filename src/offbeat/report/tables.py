@@ -38,6 +38,8 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     names = ("lr", table.measure, *table.stopped_at, *_at_column(comparison, table))
     names += (table.to_target, "samples_to_target", *table.own, *_COST_COLUMNS)
     present = [table.columns[name] for name in table.nonempty_columns(*names)]
+    if (ranked := comparison.ranked).goal not in (None, table.goal):  # The answer refers to this.
+        present.append(ranked.columns[ranked.to_target])
     columns = [
         Column(
             title=escape(column.title).replace(" ", "\n", 1),
@@ -85,6 +87,8 @@ def footnotes(comparison: Comparison) -> list[str]:
             notes.append(advice)
         if sometimes := "; ".join(name for name, e in named if 0 < e.reached < len(e.runs)):
             notes.append(f"{sometimes} reached {goal}, but not on every seed")
+    if (chosen := comparison.ranked.goal) and chosen != table.goal:
+        notes.append(f"{chosen.describe(table.split)} is the best value that every run reaches")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
     return notes + list(comparison.notes)

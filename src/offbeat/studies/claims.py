@@ -15,8 +15,8 @@ from enum import StrEnum
 import numpy as np
 from scipy import stats
 
+from ..compare.effects import MIN_SEEDS, Effect, Values, estimate
 from ..experiments.outcome import MISSED_TARGET
-from .effects import MIN_SEEDS, Effect, Values, estimate
 from .formatting import finite_mean, number, summarize
 from .grid import axis_of, describe_point, select, short_name, varying
 from .measures import Measurements, Observation

@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 
 from ..charts.model import Exhibits, Table
+from ..compare.effects import MIN_SEEDS, Values, estimate
 from ..grid.executor import Execution
 from ..util.progress import count_runs
 from .adapting.parts import with_parts
 from .cells import Planner, mapping_in
-from .effects import MIN_SEEDS, Values, estimate
 from .execute import run_part
 from .formatting import number, setup_caption, summarize
 from .grid import describe_point, select
@@ -122,7 +122,7 @@ def run_entry(
     searches = list(saved.searches)
     total_runs = sum(sum(run_counts[name]) for name in entry_only.selected)
     with (
-        count_runs(progress, study.name, total_runs) as advance,
+        count_runs(progress or False, study.name, total_runs) as advance,
         open_store(Path(directory), Execution(**execution), advance) as store,
     ):
         for name in entry_only.selected:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from ..compare.effects import MIN_SEEDS
 from ..grid.backends import Backend
 from ..grid.executor import Execution
 from ..grid.search import Score, run_searches
@@ -14,7 +15,6 @@ from .adapting.own_problem import for_own_problem
 from .cells import Cell, Planner
 from .claims import Finding, decide
 from .curves import tail
-from .effects import MIN_SEEDS
 from .grid import describe_point, points
 from .loading import load_study, reload_study, with_fallback
 from .measures import Measurements, Observation
@@ -74,7 +74,7 @@ def run_study(
     planner, data = Planner(study), Measurements(study)
     all_searches: list[Search] = []
     with (
-        count_runs(progress, study.name, total_runs) as advance,
+        count_runs(progress or False, study.name, total_runs) as advance,
         open_store(Path(directory), execution, advance) as store,
     ):
         for name in study.parts:

@@ -75,7 +75,7 @@ def test_tables_captions_and_legends_mark_runs_that_fell_short():
     assert [row[2].endswith(", never updated") for row in table.rows] == [True, False]
     assert "FedAvg, 2 of 2 seeds: the model was never updated in 1,600 samples" in table.note
     assert [row["shortfall"] for row in result.rows()] == ["never updated"] * 2 + [""] * 2
-    assert ranking.answer.endswith("FedAvg: never updated.")
+    assert "FedAvg: never updated." in ranking.answer
     (panel,) = chart_of(ranking, ["loss"]).panels
     assert [series.label for series in panel.series] == ["FedAvg (never updated)", "AsyncSGD"]
 

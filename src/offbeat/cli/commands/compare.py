@@ -434,5 +434,5 @@ def _print(result: Comparison) -> None:
     runs = result.summary.runs
     if times := [gradient_text(run.description) for run in runs if run.mode == "simulated"]:
         out.print(f"simulated times assume {' or '.join(dict.fromkeys(times))}", highlight=False)
-    for note in footnotes(result):
+    for note in [*footnotes(result), result.answer]:
         out.print(note, markup=False, highlight=False, soft_wrap=True)

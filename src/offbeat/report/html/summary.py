@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import Any
 
 from ...compare.table import ResultsTable
-from ...compare.target import incomplete
+from ...compare.target import CHOSEN_TARGET_NOTE, incomplete
 from ...experiments.curves import EPOCHS_NOTE
 from ...experiments.naming import LR_SETTING
 from ...experiments.outcome import stop_text
-from ..runs.ranking import CHOSEN_TARGET_NOTE, Ranking
+from ..runs.ranking import Ranking
 
 SHOWN_METHODS = 4
 """The number of top methods whose curves are shown initially, in addition to the baseline.

@@ -1,4 +1,4 @@
-"""Group runs by problem and over seeds, rank them, and state the result in a sentence.
+"""Group runs by problem and over seeds, and rank them.
 
 HTML reports, plots and exports all start from `rankings`. Methods are ranked by how soon they reach
 a target value of a metric.
@@ -12,34 +12,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...charts.look import Labels, resolve_labels
+from ...compare.answer import Standings
 from ...compare.kept import saved_entries_of, target_from_tables
 from ...compare.results import Comparison, Entry, common_seconds
 from ...compare.saved import unexpected_differences
-from ...compare.table import ResultsTable, format_duration
-from ...compare.target import DEFAULT_TARGET, Target, incomplete
-from ...experiments.curves import (
-    UNMEASURED_MODES,
-    budget_miss,
-    failure_label,
-    main_metric,
-    metric_label,
-    recorded_columns,
-)
+from ...compare.table import ResultsTable
+from ...compare.target import Target, incomplete, usable_target
 from ...experiments.edits import edit_notes
 from ...experiments.runs import Run
 from .sources import NamedRun, Sources, named_runs
 from .unfinished import unfinished_notes
 
-CHOSEN_TARGET_NOTE = (
-    "The target is the best value that every run reaches, excluding runs that failed or barely "
-    "improved."
-)
-MISSED_TARGET_NOTE = "No run reached the default target"
-"""The start of a note that reports show but exported captions omit."""
-
 
 @dataclass(frozen=True, kw_only=True)
-class Ranking:
+class Ranking(Standings):
     """The runs of one problem. Runs that differ only in their seed form one entry of `table`.
 
     Args:
@@ -49,7 +35,6 @@ class Ranking:
     """
 
     named: Sequence[NamedRun]
-    table: ResultsTable
     target: Target
     tuned: Sequence[Entry]
     is_chosen: bool
@@ -59,76 +44,6 @@ class Ranking:
     def groups(self) -> dict[str, list[Run]]:
         """The runs of each series, in the order in which they were given."""
         return {entry.label: entry.runs for entry in self.table.entries if entry.runs}
-
-    @property
-    def order(self) -> list[int]:
-        """The indices of `groups`, best first: by success rate, time to target, final value.
-
-        Results that can mislead come last.
-        """
-
-        def key(k: int) -> tuple[float, ...]:
-            entry = self.table.entries[k]
-            times = self.table.summary(entry, self.table.to_target)
-            final_cost = -self.target.sign * self.table.summary(entry, self.target.metric).mean
-            costs = (math.inf if math.isnan(cost) else cost for cost in (times.mean, final_cost))
-            success_rate = len(times.finite.values) / len(entry.runs)
-            return entry.can_mislead, -success_rate, *costs
-
-        return sorted(range(len(self.groups)), key=key)
-
-    @property
-    def answer(self) -> str:
-        """A sentence that names the fastest method, followed by any caveats."""
-        table = self.table
-        best, *others = (table.entries[k] for k in self.order)
-        times = table.summary(best, table.to_target)
-        text = self._headline(best) + "".join(f" {note}." for note in table.unfinished)
-        rivals = [entry for entry in others if not entry.can_mislead]
-        behind = {e.label: table.summary(e, table.to_target).mean - times.mean for e in rivals}
-        if close := [name for name, gap in behind.items() if gap < times.deviation]:
-            text += f" Within one standard deviation of it: {'; '.join(close)}."
-        if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
-            text += f" The learning rate is at the edge of the grid for {'; '.join(edges)}."
-        fell_short = [e for e in (best, *others) if any(map(budget_miss, e.runs))]
-        text += "".join(f" {entry.label}: {failure_label(entry.runs)}." for entry in fell_short)
-        text += "".join(f" {note}." for note in table.comparison_notes)
-        return f"{text} This is a single seed." if others and len(best.runs) == 1 else text
-
-    def _headline(self, best: Entry) -> str:
-        table, baseline = self.table, self.table.baseline
-        goal, metric = self.target.describe(table.split), metric_label(table.measure, table.split)
-        times, base = (table.summary(entry, table.to_target) for entry in (best, baseline))
-        if self.is_chosen and len(self.named) == 1:
-            cell, number = table.columns[table.measure].cells[0]
-            if math.isnan(number):
-                return f"{best.label} {'diverged' if cell == 'diverged' else 'has no result'}."
-            return f"{best.label} ends at {metric} {cell}."
-        if math.isnan(self.target.value):
-            return f"No finished run improved its {metric}."
-        marked = [entry for entry in table.entries if entry.can_mislead]
-        if best.can_mislead:
-            return "No method is ranked first, since every result can mislead."
-        if math.isnan(times.mean) and any(entry.reached == len(entry.runs) for entry in marked):
-            return f"Only results that can mislead always reached {goal}."
-        if not any(entry.reached for entry in table.entries):
-            return f"No run reached {goal}, so methods are ranked by final {metric}."
-        if math.isnan(times.mean):
-            return f"No method reached {goal} in all of its runs."
-        if times.mean == 0:
-            return f"The initial model already meets {goal}."
-        unit = f"{mode} seconds" if (mode := best.runs[0].mode) in UNMEASURED_MODES else "seconds"
-        text = f"{best.label} reaches {goal} in {format_duration(times, times.mean)}"
-        if table.axis != "seconds":
-            return f"{text} epochs."
-        text += f" {unit}"
-        if best is baseline:
-            is_alone = len(self.groups) == 1 or marked
-            return f"{text}." if is_alone else f"{text}; no other method is faster."
-        if math.isnan(base.mean):
-            always = "always " if baseline.reached else ""
-            return f"{text}; {baseline.label} does not {always}reach it."
-        return f"{text}, {base.mean / times.mean:.2f} times as fast as {baseline.label}."
 
 
 def rankings(
@@ -191,7 +106,7 @@ def _rank_problem(
     split = runs[0].description.evaluate_on
     directories = [entry.directory for entry in named if entry.directory]
     preferred = given or (comparison.goal if comparison else target_from_tables(directories))
-    asked, notes = _usable_target(preferred, runs, is_from_user=given is not None)
+    asked, notes = usable_target(preferred, runs, is_from_user=given is not None)
     target = asked.resolve(runs)
     tuned, tuning_of = _find_tuning(named, directories, comparison)
     entries = [
@@ -242,20 +157,3 @@ def _find_tuning(
     tuning_of = {run: entry for entry in tuned for run in entry.runs}
     tuning_of |= {each.run: saved[each.directory] for each in named if each.directory in saved}
     return tuned, tuning_of
-
-
-def _usable_target(
-    target: Target | None, runs: Sequence[Run], *, is_from_user: bool
-) -> tuple[Target, list[str]]:
-    """Return `target` if it suits the runs, or else their main metric, and any notes about that.
-
-    A target with only a metric lets `Target.resolve` choose a value that every run reaches.
-    """
-    rows = [row for run in runs for row in run.metrics]
-    if target is None or target.metric not in recorded_columns(rows):
-        return Target.parse(main_metric(rows)), []
-    is_default = not is_from_user and target == Target.parse(DEFAULT_TARGET)
-    if is_default and not any(map(target.first, runs)):
-        note = f"{MISSED_TARGET_NOTE}, {target.describe(runs[0].description.evaluate_on)}."
-        return Target.parse(main_metric(rows)), [note]
-    return target, []

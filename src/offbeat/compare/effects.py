@@ -11,8 +11,8 @@ import math
 from dataclasses import dataclass
 
 import numpy as np
+import scipy  # It loads `stats`, which is slow to import, on first use.
 from numpy.typing import NDArray
-from scipy import stats
 
 CONFIDENCE = 0.95
 """The confidence of each bound. The interval between both bounds therefore covers 90%."""
@@ -48,7 +48,7 @@ class Effect:
         The result is infinite if the estimate is at the limit.
         """
         # A test with this confidence and power needs about (z * deviation / distance) ** 2 seeds.
-        count, z = len(self.differences), float(stats.norm.ppf([CONFIDENCE, POWER]).sum())
+        count, z = len(self.differences), float(scipy.stats.norm.ppf([CONFIDENCE, POWER]).sum())
         if count < MIN_SEEDS:
             return MIN_SEEDS
         if self.statistic == "median":
@@ -65,7 +65,7 @@ class Effect:
         if not distance > 1e-6 * deviation:
             return math.inf
         # The second term corrects the normal approximation for a t test (Guenther 1981).
-        needed = (z * deviation / distance) ** 2 + float(stats.norm.ppf(CONFIDENCE)) ** 2 / 2
+        needed = (z * deviation / distance) ** 2 + float(scipy.stats.norm.ppf(CONFIDENCE)) ** 2 / 2
         return max(count + 1, math.ceil(needed))
 
 
@@ -84,7 +84,7 @@ def estimate(differences: Values) -> Effect:
 
 @functools.cache
 def _t_quantile(count: int) -> float:
-    return float(stats.t.ppf(CONFIDENCE, count - 1))
+    return float(scipy.stats.t.ppf(CONFIDENCE, count - 1))
 
 
 def _interval(values: Values) -> tuple[float, float, float, str]:
@@ -98,7 +98,7 @@ def _interval(values: Values) -> tuple[float, float, float, str]:
         return float(values[0]), float(values[0]), float(values[0]), "median"
     if trimmed > MAX_TRIMMED_FRACTION * count:
         # The interval of the sign test lies between two order statistics.
-        rank = int(stats.binom.ppf(1 - CONFIDENCE, count, 0.5))
+        rank = int(scipy.stats.binom.ppf(1 - CONFIDENCE, count, 0.5))
         bounds = [-math.inf, *map(float, values), math.inf]
         median = (bounds[(count + 1) // 2] + bounds[count // 2 + 1]) / 2
         return median, bounds[rank], bounds[-1 - rank], "median"

@@ -1,0 +1,115 @@
+"""The sentence that answers a comparison, and its uncertainty."""
+
+import html
+import re
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from offbeat import Budget, Cluster, compare_methods, compare_runs
+from offbeat.compare.answer import Standings
+from offbeat.methods import AllReduceSGD, AsyncSGD
+from offbeat.problems import Digits, LeastSquares
+from offbeat.report.runs.ranking import rankings
+from offbeat.testing import simulated, small_experiment
+from tests.support.curves import with_losses
+
+
+@pytest.fixture(scope="module")
+def compared():
+    """Return a function that compares two methods with these times to the target, one per seed."""
+    bases = [simulated(small_experiment(m, steps=2)) for m in (AllReduceSGD(), AsyncSGD())]
+
+    def run(base, seed, time, evaluations):
+        losses = [2] * evaluations + [1 if time else 2]
+        return with_losses(base, losses, interval=(time or 20) / evaluations, seed=seed)
+
+    def compare(*times, evaluations=20):
+        runs = [
+            run(base, seed, time, evaluations)
+            for base, own in zip(bases, times, strict=True)
+            for seed, time in enumerate(own)
+        ]
+        return compare_runs(runs, target="loss=1")
+
+    return compare
+
+
+def test_a_clear_speedup_has_a_paired_interval(compared):
+    # The seeds differ much more than the methods, so only pairing can separate them.
+    result = compared([2, 8.8, 29], [1, 4, 16])
+    assert result.answer == (
+        "AsyncSGD reaches test loss 1 in 7.00 ± 7.94 simulated seconds, 1.90 times as fast as "
+        "AllReduceSGD (90% interval: 1.70 to 2.35)."
+    )
+    assert result.answer == rankings(result)[0].answer
+    assert result.answer in html.unescape(result._repr_html_())
+    assert "fastest='AsyncSGD'" in repr(result)
+
+
+@pytest.mark.parametrize(
+    ("slower", "evaluations"),
+    [([0.9, 1.3, 1.4], 20), ([1.1, 1.1, 1.1], 5), ([0.9, 1.2, None], 20)],
+    ids=["interval", "evaluations", "missed seed"],
+)
+def test_a_rival_within_the_noise_is_too_close_to_call(compared, slower, evaluations):
+    for times, rival in (([slower, [1] * 3], "AllReduceSGD"), ([[1] * 3, slower], "AsyncSGD")):
+        result = compared(*times, evaluations=evaluations)
+        assert result.answer.endswith(f"Too close to call: {rival}.")
+        assert "no other method is faster" not in result.answer
+        assert "fastest" not in repr(result)
+
+
+def test_a_much_slower_rival_is_not_close_just_because_it_missed_a_seed(compared):
+    assert compared([1, 1, 1], [9, 10, None]).answer.endswith("; no other method is faster.")
+
+
+@pytest.mark.parametrize(("seeds", "subject"), [(1, "One seed is"), (2, "Two seeds are")])
+def test_fewer_than_three_seeds_are_too_few_to_rank(compared, seeds, subject):
+    result = compared([4] * seeds, [1] * seeds)
+    for text in (result.answer, result.table().note):
+        assert f"{subject} too few to rank the methods." in text
+    assert "interval" not in result.answer
+    assert "fastest" not in repr(result)
+
+
+def test_a_faster_rival_that_missed_a_seed_is_named_with_its_time_and_count(compared):
+    result = compared([4, 4, 4], [1, 1, None])
+    assert result.answer == (
+        "AllReduceSGD reaches test loss 1 in 4.00 ± 0.00 simulated seconds. "
+        "AsyncSGD takes 1.00 ± 0.00 simulated seconds, but only on 2 of 3 seeds."
+    )
+    assert result.table(["seconds_to_target"]).rows[1] == ["AsyncSGD", "1.00 ± 0.00, 2 of 3 seeds"]
+    assert "fastest" not in repr(result)
+    assert "Never reached by: AsyncSGD" in compared([4, 4, None], [None] * 3).answer
+
+
+def test_the_interval_covers_the_true_speedup_nine_times_in_ten(compared):
+    table, generator, covered = (
+        compared([2] * 3, [1] * 3, evaluations=1).summary,
+        np.random.default_rng(0),
+        [],
+    )
+    rows = [run.metrics for run in table.runs]
+    for _ in range(1000):
+        luck = generator.lognormal(0, 0.5, 3)  # A seed is lucky for both methods.
+        times = np.outer([2, 1], luck) * generator.lognormal(0, 0.2, (2, 3))
+        for metrics, time in zip(rows, times.flat, strict=True):
+            metrics[-1] = replace(metrics[-1], seconds=time)
+        lower, upper = Standings(table=table)._speedup_interval(table.baseline)
+        covered.append(lower <= 2 <= upper)
+    assert np.mean(covered) == pytest.approx(0.9, abs=0.025)
+
+
+@pytest.mark.parametrize(
+    "problem", [Digits(hidden=4), LeastSquares()], ids=["missed", "regression"]
+)
+def test_without_a_usable_target_the_table_has_the_numbers_of_the_answer(problem):
+    settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=640), "tune": "none"}
+    result = compare_methods([AllReduceSGD(), AsyncSGD()], problem, **settings)
+    assert result.answer == rankings(result)[0].answer
+    name, seconds = re.match(r"(\w+) reaches .* in ([\d.]+) simulated", result.answer).groups()
+    table = result.table()
+    assert seconds in next(row for row in table.rows if row[0] == name)
+    assert "the best value that every run reaches" in table.note

@@ -1,0 +1,133 @@
+"""Without `rates`, the grid starts around the optimizer's learning rate and grows."""
+
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.optim import SGD, Adam
+from torch.utils.data import TensorDataset
+
+from offbeat import Budget, Cluster, compare_methods
+from offbeat.cli import main
+from offbeat.compare import HALF_DECADES
+from offbeat.compare.search import default_rates
+from offbeat.methods import AsyncSGD, LocalSGD
+from offbeat.problems import Supervised
+from offbeat.testing import small_experiment
+
+WIDE = [float(f"{digit}e{power}") for power in range(-7, 2) for digit in (1, 3)]
+X = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
+
+
+def regression(scale=1.0, loss=F.mse_loss):
+    data = TensorDataset(scale * X, X.sum(1, keepdim=True))
+    return Supervised(
+        model_factory=partial(nn.Linear, 4, 1),
+        train=data,
+        validation=data,
+        test=data,
+        loss_function=loss,
+        batch_size=8,
+    )
+
+
+def tuned(problem, methods=None, **options):
+    settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=160), "evaluate_every": 80}
+    return compare_methods(methods or [AsyncSGD()], problem, target="loss", **settings | options)
+
+
+def tried(entry):
+    return sorted({trial.rate for trial in entry.trials})
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "lowest"),
+    [
+        (partial(SGD, lr=0.1), 0.01),
+        (partial(SGD, lr=0.001), 1e-4),
+        (partial(SGD, momentum=0.9), 0.01),
+        (Adam, 1e-4),
+        (partial(Adam, lr=5e-4), 3e-5),
+        (partial(Adam, lr=6e-4), 1e-4),
+        (partial(Adam, lr=1.75e-4), 3e-5),
+        (partial(Adam, lr=0), 0.01),
+        (lambda params, lr: Adam(params, lr), 0.01),
+    ],
+)
+def test_the_grid_starts_two_half_decades_below_the_optimizers_rate(optimizer, lowest):
+    experiment = small_experiment(AsyncSGD(), optimizer=optimizer)
+    grid = default_rates(experiment, "grid")
+    assert list(grid) == WIDE[WIDE.index(lowest) :][:6]
+    searched = default_rates(experiment, "optuna")
+    assert (searched[0], searched[-1]) == (lowest, HALF_DECADES[-1])
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "scale"), [(partial(Adam, lr=1e-4), 1), (partial(SGD, lr=0.1), 100)]
+)
+def test_the_default_selects_the_same_rate_as_a_wide_grid(optimizer, scale):
+    result = tuned(regression(scale), optimizer=optimizer)
+    (entry,), (wide,) = (
+        result.entries,
+        tuned(regression(scale), optimizer=optimizer, rates=WIDE).entries,
+    )
+    assert entry.rate == wide.rate
+    assert entry.rate not in result.rates
+    assert not entry.at_edge
+    assert tried(entry) == WIDE[WIDE.index(tried(entry)[0]) :][: len(tried(entry))]
+
+
+def test_extend_limits_the_growth_and_an_exception_prevents_it():
+    def broken(outputs, targets):
+        raise KeyError("broken")
+
+    assert tried(tuned(regression(100), extend=1).entries[0]) == [0.003, *HALF_DECADES]
+    assert tried(tuned(regression(loss=broken)).entries[0]) == list(HALF_DECADES)
+
+
+@pytest.mark.slow
+def test_each_row_has_its_own_grid_and_finer_grids_grow_by_half_decades():
+    result = tuned(
+        regression(),
+        [AsyncSGD(), LocalSGD()],
+        varying={"optimizer": [partial(Adam, lr=1e-5), SGD]},
+        over={"method.local_steps": [1, 2]},
+        extend=2,
+    )
+    assert list(result.rates) == [*WIDE[2:8], *HALF_DECADES]
+    finer, _, coarse, _ = map(tried, result.entries)
+    assert coarse == WIDE[2:10]
+    assert (len(finer), finer[0], finer[-3:]) == (14, 1e-6, [3e-4, 1e-3, 3e-3])
+
+
+def test_a_directory_resumes_a_grown_grid_and_refuses_another(tmp_path):
+    first = tuned(regression(100), directory=tmp_path)
+    saved = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
+    assert tuned(regression(100), directory=tmp_path).table() == first.table()
+    assert saved == {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
+    for change in ({"rates": HALF_DECADES}, {"optimizer": partial(SGD, lr=0.01)}):
+        with pytest.raises(ValueError, match="contains a different comparison"):
+            tuned(regression(100), directory=tmp_path, **change)
+
+
+def test_the_table_shows_a_failure_at_every_rate():
+    result = tuned(regression(), rates=[1e9, 1e10])
+    assert "failed at every learning rate" in result.table(["loss", "seconds_to_target"]).note
+    assert result.answer == "No method has a result."
+    untuned = tuned(regression(), optimizer=partial(SGD, lr=1e9), tune="none")
+    assert untuned.table(["loss", "seconds_to_target"]).rows == [["AsyncSGD", "diverged"]]
+
+
+@pytest.mark.parametrize("rates", [[], ["--rates", "0.1"]])
+def test_the_command_ignores_the_optimizers_rate_only_with_rates(
+    rates, tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
+    line = "compare SGD --workers 1 --budget.samples 32 --optimizer.lr 0.01 --extend 0 --jobs 1"
+    assert main([*line.split(), *rates, "--out", str(tmp_path / "out")]) == 0
+    printed = capsys.readouterr()
+    assert ("--optimizer.lr has no effect" in printed.err) == bool(rates)
+    assert ("SGD,0.001," in (tmp_path / "out/grid.csv").read_text()) != bool(rates)
+    assert "SGD ends at test accuracy" in printed.out
