@@ -177,7 +177,7 @@ def test_the_progress_bar_moves_with_every_step(monkeypatch):
     shown = []
 
     @contextmanager
-    def progress_bar(label, transient):
+    def progress_bar(label, **options):
         yield lambda fraction, status: shown.append(fraction)
 
     monkeypatch.setattr("offbeat.util.progress.progress_bar", progress_bar)

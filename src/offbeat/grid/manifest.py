@@ -174,7 +174,8 @@ def _require_same(
     if saved.get(_VERSION_KEY) != requested[_VERSION_KEY]:
         say(
             f"{directory} was started with offbeat {format_setting(saved, _VERSION_KEY)}; "
-            f"finished cells are kept, and any others run with {requested[_VERSION_KEY]}"
+            f"finished cells are kept, and any others run with {requested[_VERSION_KEY]}, whose "
+            "rounding may differ"
         )
     return inputs
 

@@ -6,7 +6,6 @@ k is the number of minibatches, R the number of replicas and b the batch size.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -27,7 +26,7 @@ from ..problems.objective import take_noise_as_input
 from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.fast_paths import gradients
-from ..util.torch_private import Convolution, tree_leaves
+from ..util.torch_private import Convolution, quiet_vmap, tree_leaves
 from .layers import forward, stackable_layers
 
 BATCH_BYTES = 4 << 20
@@ -51,6 +50,8 @@ class StackedModel:
             raise ValueError(f"replicas require float32 or float64, got {setup.model_dtype}")
         if reason := setup.behavior.untraceable or setup.speedups.state:
             raise ValueError(f"replicas cannot be used: {reason}")
+        if setup.speedups.keeps_tensors():
+            raise ValueError("replicas cannot be used: the objective or penalty keeps its tensors")
         if unused := setup.behavior.unused:
             raise ValueError(f"replicas cannot skip the unused parameter {unused[0]}")
         inputs, _ = train.batch(torch.arange(setup.batch_size) % len(train))
@@ -74,6 +75,9 @@ class StackedModel:
         with torch.no_grad():
             self.working_bytes = setup.initial.nbytes + _activation_bytes(module, inputs.clone())
             """The size of one replica's parameters and its activations for one minibatch."""
+        if setup.policy.runs_trial:
+            # Hooks miss the tensors inside a layer. Count those if they are many times larger.
+            self.working_bytes = max(self.working_bytes, setup.speedups.saved_bytes() // 8)
         # Drop the statistics only after a forward pass, which may freeze some batch norm layers.
         drop_running_statistics(module)
         speedups = setup.speedups
@@ -115,9 +119,7 @@ class StackedModel:
         # Repeat the targets per replica: vmap's mse_loss fails unless both arguments are batched.
         repeated = targets[:, None].expand(-1, parameters[0].shape[1], *targets.shape[1:])
         if self.layers is None:
-            with warnings.catch_warnings():
-                # vmap loops over operators that have no batching rule, such as fused attention.
-                warnings.filterwarnings("ignore", "There is a performance drop")
+            with quiet_vmap():
                 # Map over minibatches, and within each over replicas, which share the inputs.
                 return vmap(vmap(self._loss_of, (0, None, 0)))(parameters, inputs, repeated)
         outputs = forward(self.layers, parameters, inputs, fuse=self.fuse)

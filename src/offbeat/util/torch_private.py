@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import pkgutil
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, NoReturn
 
@@ -127,6 +128,20 @@ _INTERCEPTION_CHECKS = [
 ]
 is_profiling = _find("torch.autograd:_profiler_enabled", lambda: True)
 _has_storage = _find("torch._C:_has_storage", lambda _: False)
+_warn_in_vmap = _find("torch._C._functorch:_set_vmap_fallback_warning_enabled", lambda _: None)
+
+
+@contextmanager
+def quiet_vmap() -> Generator[None]:
+    """Do not warn when `vmap` loops over an operator that it cannot batch, such as fused attention.
+
+    A filter in `catch_warnings` would make Python forget which other warnings it has shown.
+    """
+    _warn_in_vmap(False)
+    try:
+        yield
+    finally:
+        _warn_in_vmap(True)
 
 
 def has_module_hooks(module: nn.Module) -> bool:

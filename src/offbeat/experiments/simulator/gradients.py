@@ -85,6 +85,11 @@ class Gradients:
         self._evaluator.close()
         self._evaluator = self._make_evaluator()
 
+    def recheck(self) -> None:
+        """Call this after a callback of the user's, which may change what their loss reads."""
+        if self._setup.policy.runs_trial:
+            self._evaluator.recheck()
+
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
         """Begin a worker's next gradient and return how many seconds it takes.
 

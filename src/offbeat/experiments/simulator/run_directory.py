@@ -86,6 +86,8 @@ def simulate_in(
             file.update(simulation.metrics)
         if progress is not None:
             progress(row)
+            if not str(getattr(progress, "__module__", "")).startswith("offbeat."):
+                simulation.gradients.recheck()  # It is not one of the bars or loggers.
 
     inputs = record_inputs([experiment]) if is_reusable and not checkpointing else {}
     simulation = Simulation(experiment, report)
@@ -171,9 +173,10 @@ def _require_same_inputs(directory: Path, run: Run, experiment: Experiment) -> N
     try:
         saved = saved or dict(json.loads((directory / INPUTS_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
-        say_unverified(directory, inputs_of([experiment]))
-        return
-    _, change = check_inputs(saved, [experiment])
+        if not (change := code_change(run.inputs, record_code(experiment))):
+            say_unverified(directory, inputs_of([experiment]))
+    else:
+        _, change = check_inputs(saved, [experiment])
     if change:
         raise ValueError(
             f"{directory} contains a run from before {change}; choose another directory"

@@ -504,6 +504,8 @@ class Simulation(Executor):
         if self.metrics and _evaluation_key(self.metrics[-1]) == _evaluation_key(row):
             return
         self.metrics.append(row := self._tracker.extend(row, model, nodes))
+        if any(map(callable, self.experiment.track)):
+            self.gradients.recheck()
         self._next_evaluation = next_evaluation(self.experiment, self.evaluation, self.metrics)
         if self._progress is not None:
             self._progress(row)

@@ -192,6 +192,9 @@ class Evaluator(ABC):
     def answer(self, job: PendingGradient) -> None:
         """Set `vector` and `loss` of a submitted job."""
 
+    def recheck(self) -> None:
+        """Stop relying on values that the model has read, because they may have changed."""
+
     def close(self) -> None:
         """Release the backend's resources."""
 
@@ -367,6 +370,8 @@ BATCH_SIZES = (4, 8, 16, 32, 64, 96, 128)
 """The numbers of gradients that `vmap` computes at once."""
 MAX_BATCHED_BYTES = 2 << 30
 """On an accelerator, the limit on the estimated memory of one batch of gradients."""
+MAX_CPU_BATCHED_BYTES = 256 << 20
+"""The same on the CPU, where batching such large tensors saves no time."""
 
 
 def has_sparse_gradients(module: nn.Module) -> bool:
@@ -397,7 +402,7 @@ def choose_evaluator(
     *,
     draws: bool = False,
     max_vmap_parameters: float = math.inf,
-    saved_bytes: int = 0,
+    saved_bytes: Callable[[], int] | None = None,
 ) -> EvaluatorName:
     """Select a gradient backend from the module and the number of concurrent gradients.
 
@@ -405,7 +410,8 @@ def choose_evaluator(
     faster. Recurrent layers and sparse gradients cannot be batched. The backend affects rounding,
     so it is selected by rule instead of by timing, which keeps results bitwise reproducible.
 
-    `saved_bytes` is the size of the tensors that one gradient saves for backward.
+    `saved_bytes` measures the tensors that one gradient saves for backward. Without it, the memory
+    of a batch is not limited.
     """
     if draws or jobs_in_flight < 4:
         return "serial"
@@ -413,12 +419,15 @@ def choose_evaluator(
     layers = list(module.modules())
     if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
         return "pool" if on_cpu else "serial"
-    if not on_cpu:
-        # Each job has its parameters and two copies of its gradient. Tracing also keeps the graph
-        # of the backward pass.
-        job_bytes = 3 * sum(p.nbytes for _, p in trained_parameters(module)) + 2 * saved_bytes
-        jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
-        return "vmap" if jobs * job_bytes <= MAX_BATCHED_BYTES else "serial"
     convolutional = any(isinstance(m, Convolution) for m in layers)
     large = sum(p.numel() for p in module.parameters()) > max_vmap_parameters
-    return "pool" if convolutional or large else "vmap"
+    if on_cpu and (convolutional or large):
+        return "pool"
+    if saved_bytes is None:
+        return "vmap"
+    # Each job has its parameters and two copies of its gradient. Tracing also keeps the graph of
+    # the backward pass.
+    job_bytes = 3 * sum(p.nbytes for _, p in trained_parameters(module)) + 2 * saved_bytes()
+    jobs = next((size for size in BATCH_SIZES if size >= jobs_in_flight), BATCH_SIZES[-1])
+    limit = MAX_CPU_BATCHED_BYTES if on_cpu else MAX_BATCHED_BYTES
+    return "vmap" if jobs * job_bytes <= limit else "serial"

@@ -6,8 +6,10 @@ and to find out which gradient backends can run it.
 
 from __future__ import annotations
 
+import gc
 import inspect
-from collections.abc import Generator, Sequence
+import weakref
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -28,6 +30,32 @@ class _VersionedData(TorchFunctionMode):
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         return args[0].detach() if func == _GET_DATA else func(*args, **(kwargs or {}))
+
+
+class _Results(TorchFunctionMode):
+    """Keeps weak references to the tensors that operations return."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.references: list[weakref.ref[Tensor]] = []
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        # An operation such as `to` may return its argument, which can be a constant.
+        if isinstance(result, Tensor) and not any(result is argument for argument in args):
+            self.references.append(weakref.ref(result))
+        return result
+
+
+def keeps_results(call: Callable[[], object]) -> bool:
+    """Return whether any tensor that a call creates still exists afterwards."""
+    with _Results() as results:
+        call()
+    if any(reference() is not None for reference in results.references):
+        gc.collect()  # It may be garbage in a reference cycle.
+    return any(reference() is not None for reference in results.references)
 
 
 class ValueReads(TorchFunctionMode):

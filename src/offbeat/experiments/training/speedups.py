@@ -32,7 +32,7 @@ from .gradient_backends import (
 )
 from .lockstep import LockstepPool
 from .policy import Policy
-from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads, saved_sizes
+from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
 from .trial import (
     MINIBATCHES,
     OUTPUT_TOLERANCE,
@@ -204,15 +204,14 @@ class Speedups:
         """Choose by the model's layers, and then adjust for its data, behavior and size."""
         trial, behavior, workers = self.trial, self._behavior, self._experiment.cluster.workers
         is_on_cpu = trial.initial.is_cpu
-        saved = []
-        if not is_on_cpu:
-            saved = self._once("saved", lambda: saved_sizes(module, trial.batch(0)))
+        if self.state is not None or self.keeps_tensors():
+            return "serial"
         name = choose_evaluator(
             module,
             workers,
             draws=behavior.draws,
             max_vmap_parameters=self._policy.max_vmap_parameters,
-            saved_bytes=sum(count * itemsize for count, itemsize in saved),
+            saved_bytes=self.saved_bytes if self._policy.runs_trial else None,
         )
         # With more than one thread, the serial backend rounds differently from the pool.
         is_interchangeable = self._experiment.threads == 1 and is_on_cpu
@@ -224,6 +223,12 @@ class Speedups:
         if name == "pool" and is_interchangeable and trial.initial.nbytes > MAX_POOL_MODEL_BYTES:
             return "serial"
         return name
+
+    def saved_bytes(self) -> int:
+        return self._once("saved", self.trial.saved_bytes)
+
+    def keeps_tensors(self) -> bool:
+        return self._once("keeps", self.trial.keeps_tensors)
 
     def _vmap_agrees(self) -> bool:
         def agrees(trial: Trial) -> bool:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from ...problems import Data, Problem, call_model
+from ...problems import Data, Objective, Problem, call_model
 from ...problems.batch import Batch, leaves
 from ...problems.supervised import penalty_of
 from ...tensors.fast_paths import gradients
@@ -26,7 +26,7 @@ from ...tensors.vectors import LARGE
 from .determinism import seeded
 from .loading import BatchLoader
 from .models import Models
-from .side_effects import gradient_leaves
+from .side_effects import gradient_leaves, keeps_results
 from .thread_checks import is_compiled
 from .validation import minibatch_indices
 
@@ -158,6 +158,33 @@ class Trial:
     def agrees(self, found: Sequence[Sketch], tolerance: float = GRADIENT_TOLERANCE) -> bool:
         """Return whether these gradients of `MINIBATCHES` equal the reference up to rounding."""
         return all(are_close(*pair, tolerance) for pair in zip(self.reference, found, strict=True))
+
+    def saved_bytes(self) -> int:
+        """Return the size of a minibatch, and of what its gradient saves for backward.
+
+        Constants are left out, since the gradients of a batch share them.
+        """
+        sizes = [t.numel() * t.itemsize for t in leaves(self.batch(0)) if isinstance(t, Tensor)]
+
+        def record(tensor: Tensor) -> Tensor:
+            sizes.append(tensor.numel() * tensor.itemsize if tensor.requires_grad else 0)
+            return tensor.detach()
+
+        hooks = torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor)
+        with self.model() as module, suppress(RuntimeError), hooks:  # torch.func rejects them.
+            self._loss(module, 0)
+        return sum(sizes)
+
+    def keeps_tensors(self) -> bool:
+        """Return whether an objective or a penalty stores tensors, which `vmap` makes unusable."""
+        if isinstance(problem := self.problem, Objective):
+            start = torch.as_tensor(problem.start).detach().to(self.initial.device)
+            return keeps_results(lambda: problem.function(start.clone().requires_grad_()))
+        if (penalty := self.penalty) is None:
+            return False
+        with self.model() as module:
+            self._loss(module, 0)
+            return keeps_results(lambda: penalty(module))
 
     def examine(self) -> Findings:
         """Compare the serial backend with the reference, and explain any difference.

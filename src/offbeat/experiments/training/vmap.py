@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import lru_cache
@@ -24,6 +23,7 @@ from ...tensors.missing import MISSING
 from ...tensors.parameters import Layout, trained_parameters
 from ...tensors.vectors import copy_into
 from ...util.devices import is_out_of_memory
+from ...util.torch_private import quiet_vmap
 from .batched_terms import FunctionalPenalty, noise_of
 from .gradient_backends import (
     BATCH_SIZES,
@@ -113,6 +113,7 @@ class VmapEvaluator(Evaluator):
         self._programs: dict[Hashable, Program | None] = {}
         """The final program for each key that has occurred, or None while it may yet be traced."""
         self._traced_from = RECURRING if expected_batches >= TRACE_COST else TRACE_COST
+        self._unchecked: set[Hashable] = set()
         self._asked: list[PendingGradient] = []
         self._matrix = torch.empty(0)
         self._rows: Sequence[Tensor] = ()
@@ -140,6 +141,9 @@ class VmapEvaluator(Evaluator):
             self._evaluate_asked()
             if self._error is not None:
                 raise self._error
+
+    def recheck(self) -> None:
+        self._unchecked = set(self._programs)
 
     def _make_room(self, like: Tensor) -> None:
         """Grow the matrix to the next size, or evaluate its rows if it has the largest size."""
@@ -226,9 +230,7 @@ class VmapEvaluator(Evaluator):
     def _run(self, arguments: Arguments) -> tuple[Tensor, Tensor]:
         """Return the gradients (k, d) and the losses (k,), or raise `EvaluatorError`."""
         try:
-            with warnings.catch_warnings():
-                # vmap loops over operators that have no batching rule, such as fused attention.
-                warnings.filterwarnings("ignore", "There is a performance drop")
+            with quiet_vmap():
                 return self._flatten_output(self._program(arguments)(*arguments))
         except Exception as error:
             if is_out_of_memory(error):  # Free memory must not decide how a run rounds.
@@ -250,6 +252,11 @@ class VmapEvaluator(Evaluator):
         key = (inputs.shape, inputs.dtype, targets.shape, targets.dtype, self._dtype)
         # The device matters, because a trace holds the module's buffers.
         key += (self._matrix.device, self.layout.names, self.layout.shapes)
+        if key in self._unchecked:
+            self._unchecked.remove(key)
+            program = self._programs.get(key) or self._batched
+            if program is not self._batched and not self._is_exact(program, *arguments):
+                self._programs, self._traced_from = {}, math.inf
         if key not in self._programs:
             self._prepare_module(*arguments)
             self._programs[key] = None
