@@ -1,5 +1,7 @@
 """Tracked columns and suboptimality in targets, tuning, tables and plots."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from matplotlib.figure import Figure
@@ -25,7 +27,7 @@ def test_direction_and_unit(metric, mode, threshold):
     assert (target.mode, target.threshold) == (mode, threshold)
 
 
-def test_suboptimality_is_minimized_and_plots_on_a_log_scale_unless_it_reaches_zero():
+def test_suboptimality_is_minimized_and_plots_on_a_log_scale_unless_it_is_clearly_negative():
     experiment = offbeat.Experiment(
         method=AllReduceSGD(),
         problem=Objective(function=lambda x: x @ x, start=torch.ones(2), noise=0, optimum=[0, 0]),
@@ -37,8 +39,9 @@ def test_suboptimality_is_minimized_and_plots_on_a_log_scale_unless_it_reaches_z
     result = compare([AllReduceSGD()], experiment, rates=[0.1, 0.5], target="suboptimality")
     assert result.entries[0].runs[0].metrics[-1]["suboptimality"] == 0
     assert "worker_loss" in result.summary.own
-    assert result.plot(ax=Figure().add_subplot()).get_yscale() == "linear"
-    slow = offbeat.simulate(
-        AllReduceSGD(), experiment.problem, cluster=experiment.cluster, budget=experiment.budget
-    )
-    assert slow.plot("suboptimality", ax=Figure().add_subplot()).get_yscale() == "log"
+    assert result.plot(ax=Figure().add_subplot()).get_yscale() == "log"
+    for optimum, scale in [([0, 0], "log"), ([0.5, 0], "linear")]:
+        problem = replace(experiment.problem, optimum=optimum)
+        rows = offbeat.run_sweep(experiment, problem, {"optimizer.lr": [0.01, 0.5]})
+        for x in (None, "samples"):
+            assert offbeat.plot(rows, "suboptimality", x=x).axes[0].get_yscale() == scale

@@ -249,6 +249,13 @@ def test_resume_checks_a_finished_run_fully_or_warns(capsys):
     simulate_experiment(notebook(), directory="plain")
     simulate_experiment(relabeled, directory="plain", resume=True)
     assert "has no checksums of" in capsys.readouterr().err
+    with pytest.raises(ValueError, match=r"from before Net\.forward was changed"):
+        simulate_experiment(notebook(MODEL.replace("tanh", "sin")), directory="plain", resume=True)
+
+
+def test_a_run_that_fits_several_versions_joins_that_of_the_run_before_it():
+    runs = simulated_seeds([MODEL, *[MODEL.replace("scale=1", "scale=2")] * 3], [0, 0, 1, 2])
+    assert [entry.runs for entry in offbeat.compare_runs(runs).entries] == [runs[:1], runs[1:]]
 
 
 def test_runs_from_copies_of_a_project_are_seeds_of_one_experiment():

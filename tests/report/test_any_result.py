@@ -1,8 +1,10 @@
 """Every function that reads runs accepts every kind of result, made in Python on own tensors."""
 
+import copy
 import gc
 import html
 import pickle
+from dataclasses import replace
 
 import pytest
 import torch
@@ -15,7 +17,7 @@ from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
 from offbeat.hogwild import count_collisions
 from offbeat.methods import DPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
-from offbeat.problems import Supervised
+from offbeat.problems import Digits, Supervised
 from offbeat.report.runs.ranking import rankings
 from offbeat.topology import Complete, Ring
 
@@ -94,9 +96,38 @@ def test_a_sweep_has_its_runs_until_it_is_freed_and_can_be_pickled():
     assert last.experiment.problem is PROBLEM
     assert torch.equal(last.vector, offbeat.simulate(AsyncSGD(), PROBLEM, **SETTINGS).vector)
     assert torch.equal(pickle.loads(pickle.dumps(rows)).runs[1:][0].vector, last.vector)
+    copied = copy.deepcopy(rows)
     del rows
     gc.collect()
     assert not folder.exists()
+    with pytest.raises(ValueError, match="pass directory="):
+        copied.runs[0]
+
+
+def test_a_light_sweep_keeps_neither_its_problem_nor_its_files():
+    rows = offbeat.run_sweep(AsyncSGD(), PROBLEM, {"seed": [0]}, light=True, **SETTINGS)
+    assert not rows.runs.directory.exists()
+    assert not any(rows.runs._experiments.values())
+    with pytest.raises(ValueError, match="light=False"):
+        rows.runs[0]
+
+
+def test_seeds_stay_together_if_their_backend_or_a_saved_default_differs(tmp_path):
+    settings = {"cluster": offbeat.Cluster(workers=4), "budget": offbeat.Budget(samples=64)}
+    runs = [
+        offbeat.simulate(AsyncSGD(), problem, seed=seed, evaluator=name, track=track, **settings)
+        for seed, name, problem, track in [
+            (0, "serial", Digits(), []),
+            (1, "vmap", Digits(), ["gradient_norm"]),
+            (2, "vmap", Digits(), ["gradient_norm"]),
+            (0, "vmap", Digits(), []),
+        ]
+    ]
+    del runs[2].description.config["problem"]["init_args"]["batch_size"]
+    assert rankings(runs[:3])[0].groups == {"AsyncSGD": runs[:3]}
+    assert offbeat.compare_runs(runs[:3]).runs == {"AsyncSGD": runs[:3]}
+    assert len(offbeat.plot(runs[:3], "gradient_norm").axes[0].lines[0].get_xdata()) > 1
+    assert len(rankings([runs[0], runs[3]])[0].groups) == 2  # The backends are being compared.
 
 
 def test_a_directory_has_the_cells_of_the_latest_call_in_their_order(tmp_path):
@@ -204,6 +235,10 @@ def test_repeats_of_one_seed_get_a_warning(results, capsys):
 def test_a_sweep_prints_as_its_table(results):
     assert "Ring" in str(results["sweep"])
     assert "Row(" not in str(results["sweep"])
+    for other in (results["sweep"], [replace(results["sweep"][0], values={"delay": "1"})]):
+        joined = copy.copy(results["sweep"])
+        joined += other
+        assert (str(joined), joined._repr_html_()) == (repr(joined), None)
 
 
 def test_a_table_without_a_target_says_how_to_get_one():

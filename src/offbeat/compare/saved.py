@@ -9,7 +9,7 @@ from typing import Any
 
 from ..experiments.config_diff import differing_settings, format_setting, is_within
 from ..experiments.edits import comparable_settings, edit_notes
-from ..experiments.naming import group_runs
+from ..experiments.naming import COMPUTATION_SETTINGS, group_runs
 from ..experiments.runs import Run, load_run
 from ..experiments.saved import held_experiment
 from ..grid.cell_names import current_runs
@@ -22,7 +22,7 @@ from .target import DEFAULT_TARGET, Target
 FREE_SETTINGS = ("method", "optimizer.lr", "seed")
 """Settings that may always differ between the runs of a comparison."""
 
-MINOR_SETTINGS = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv", "track")
+MINOR_SETTINGS = (*COMPUTATION_SETTINGS, "evaluate_every")
 """Settings that affect only rounding or what is evaluated. A note reports differences."""
 
 MAX_LISTED_DIFFERENCES = 3

@@ -16,7 +16,14 @@ from ..charts.summary import Summary
 from .config_diff import settings
 from .description import SCRIPT_SPLIT, default_of
 from .metrics import Metrics, ceiling_of, higher_is_better
-from .outcome import History, Shortfall, artifacts_of, off_target_note, summarize_labels
+from .outcome import (
+    History,
+    Shortfall,
+    artifacts_of,
+    off_target_note,
+    optimum_note,
+    summarize_labels,
+)
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -28,7 +35,7 @@ PERCENT_METRICS = ("accuracy", "train_accuracy", "worker_accuracy", "worst_worke
 """Metrics between 0 and 1, displayed as percentages."""
 
 LOG_METRICS = ("suboptimality",)
-"""Metrics that are plotted on a log scale whenever they are positive."""
+"""Metrics that are plotted on a log scale unless they are clearly negative."""
 
 DIAGNOSTIC_METRICS = (
     "worker_loss",
@@ -217,12 +224,13 @@ def _y_scale(
     zero = 1e-5 if "consensus" in names else 0  # A smaller consensus distance is rounding error.
     is_minimized = not any(map(higher_is_better, names))
     log = is_minimized and high > _LOG_Y_RATIO * low and min(all_values) > zero
-    log |= low > 0 and all(name in LOG_METRICS for name in names)
+    if all(name in LOG_METRICS for name in names) and high > 0:
+        log = low > 0 or not any(map(optimum_note, runs))  # Rounding can give zero or less.
     if high == low or max(all_values) < high + (high - low):
         return log, None
     # A failed run rose far above the others. Limit the axis to their range, with a margin.
     if log:
-        return log, (low / 1.5, high * 3)
+        return log, (min(value for value in healthy if value > 0) / 1.5, high * 3)
     return log, (low - (high - low) / 20, high + (high - low) / 3)
 
 
@@ -234,7 +242,7 @@ def _series(
     curves = [[row for row in run.metrics if not math.isnan(row.get(metric))] for run in used]
     marks = [
         Mark(Summary(row.get(x) for row in rows).mean, [row.get(metric) for row in rows])
-        for rows in zip(*curves, strict=False)
+        for rows in zip(*filter(None, curves), strict=False)  # Some seeds may not track the metric.
     ]
     events: list[Mark] = []
     # If every seed failed, mark the failure where the curve leaves the axes, or else at its end.

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from .config_diff import settings, without_addresses, without_folders
+from .description import default_of
 from .input_record import InputRecord, code_change
 from .outcome import History
 
@@ -17,7 +18,8 @@ def split_at_edits(runs: Sequence[History], members: Sequence[int]) -> list[list
     """Split the indices of runs with equal settings into versions, in order of appearance."""
     versions: list[list[int]] = []
     for k in members:
-        for version in versions:
+        # If a run fits several versions, it joins the one with the latest run.
+        for version in sorted(versions, key=max, reverse=True):
             if not any(_are_versions(runs[other], runs[k]) for other in version):
                 version.append(k)
                 break
@@ -39,7 +41,8 @@ def edit_notes(runs: Sequence[History], has_versions: bool) -> list[str]:
 def comparable_settings(runs: Sequence[History]) -> list[dict[str, Any]]:
     """Return each run's mode and settings, with one spelling for all copies of the same code.
 
-    A file's directory differs in a copy of the project, and each lambda has its own address.
+    A file's directory differs in a copy of the project, and each lambda has its own address. A
+    default that one run saved and another omitted is given to both.
     """
     first: dict[str, Any] = {}
     flats: list[dict[str, Any]] = []
@@ -51,6 +54,11 @@ def comparable_settings(runs: Sequence[History]) -> list[dict[str, Any]]:
             elif (bare := without_folders(value)) != value:
                 flat[name] = first.setdefault(repr([name, bare, _shapes_of(run)]), value)
         flats.append(flat)
+    for name in dict.fromkeys(name for flat in flats for name in flat):
+        saved = [flat[name] for flat in flats if isinstance(flat.get(name), int | float)]
+        for flat in flats:
+            if saved and name not in flat and (default := default_of(flat, name)) in saved:
+                flat[name] = saved[saved.index(default)]
     return flats
 
 

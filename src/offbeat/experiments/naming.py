@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,16 +20,9 @@ from .edits import comparable_settings, split_at_edits
 from .outcome import History
 
 LR_SETTING, SLOW_SETTING = "optimizer.lr", "cluster.slow"
-NOT_IN_NAMES = (
-    "mode",
-    "seed",
-    "track",
-    "evaluator",
-    "threads",
-    "device",
-    "fuse_conv",
-    "problem.arguments",
-)
+COMPUTATION_SETTINGS = ("evaluator", "threads", "device", "fuse_conv", "track")
+"""Settings that affect only rounding or add columns, and so may differ between seeds."""
+NOT_IN_NAMES = ("mode", "seed", *COMPUTATION_SETTINGS, "problem.arguments")
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
 MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
 """The suffix that each mode adds to a group's name."""
@@ -77,14 +70,23 @@ def group_runs(
         by_problem: whether each problem is shown separately, so that names need not mention it.
     """
     labels = labels or [run.description.label for run in runs]
-    by_settings: dict[str, list[int]] = {}
     flats = comparable_settings(runs)
-    for k, flat in enumerate(flats):
-        compared = {n: v for n, v in flat.items() if n not in ("seed", *ignored)}
-        key = json.dumps([labels[k], compared], sort_keys=True, default=str)
-        by_settings.setdefault(key, []).append(k)
+
+    def alike(indices: Iterable[int], free: Collection[str]) -> list[list[int]]:
+        by_settings: dict[str, list[int]] = {}
+        for k in indices:
+            compared = {n: v for n, v in flats[k].items() if n not in ("seed", *ignored, *free)}
+            key = json.dumps([labels[k], compared], sort_keys=True, default=str)
+            by_settings.setdefault(key, []).append(k)
+        return list(by_settings.values())
+
+    experiments: list[list[int]] = []
+    for members in alike(range(len(runs)), COMPUTATION_SETTINGS):
+        # If a seed is repeated with another backend or device, those are what is being compared.
+        repeats_seed = len({runs[k].description.seed for k in members}) < len(members)
+        experiments += alike(members, ()) if repeats_seed else [members]
     problems: dict[str, list[list[int]]] = {}
-    for members in by_settings.values():
+    for members in experiments:
         problem = problem_key(runs[members[0]], flats[members[0]]) if by_problem else ""
         problems.setdefault(problem, []).append(members)
     groups: list[Group] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -160,7 +161,9 @@ def run_cells(
         rows = Rows(results[task] for task in tasks)
         write_csv(rows, directory / "sweep.csv")
     for task in tasks:
-        runs.add(task.folder, task.experiment)
+        runs.add(task.folder, None if light else task.experiment)
+    if light and runs.is_temporary:  # Nothing can be loaded from it.
+        shutil.rmtree(directory, ignore_errors=True)
     rows.runs = runs
     by_name = {cell.name: cell for cell in cells}
     rows.describe(lambda row: describe(by_name[row.cell].experiment))

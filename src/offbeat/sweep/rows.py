@@ -18,6 +18,7 @@ from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
 from ..experiments.notes import merged_notes
+from ..experiments.outcome import is_below_optimum
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text
 from ..grid.early_stopping import is_stopped
@@ -160,11 +161,19 @@ class Rows(list[Row]):
             if name != SEED and len(values) > 1 and _parse_numbers(values)
         ]
 
+    @property
+    def _is_one_sweep(self) -> bool:
+        """Whether the rows are distinct points of one grid. Those of several may be joined."""
+        points = {tuple(row.values.items()) for row in self}
+        return len({tuple(row.values) for row in self}) == 1 and len(points) == len(self)
+
     def __str__(self) -> str:
-        return "\n\n".join(map(str, self.exhibits().tables.values())) if self else "[]"
+        if not self._is_one_sweep:
+            return repr(self)
+        return "\n\n".join(map(str, self.exhibits().tables.values()))
 
     def _repr_html_(self) -> str | None:
-        if not self:
+        if not self._is_one_sweep:
             return None
         *others, last = self.exhibits().tables.values()
         return "".join(table.html() for table in others) + last.html(self.notes)
@@ -255,7 +264,9 @@ class Rows(list[Row]):
         # Use a logarithmic scale for positive values that span a wide range.
         lowest, highest = min(means, default=0), max(means, default=0)
         is_wide = scale == 1 and highest > 50 * lowest
-        is_log = lowest > 0 and (is_wide or metric in LOG_METRICS)
+        is_log = lowest > 0 and is_wide
+        if metric in LOG_METRICS:
+            is_log = not any(is_below_optimum(r.get(metric), r.loss, highest) for r in self)
         return [replace(panel, log=is_log) for panel in panels]
 
     def _pivots(self, metric: str) -> list[Pivot]:

@@ -25,9 +25,9 @@ class SweepRuns(Sequence[Run]):
         if self.is_temporary:
             weakref.finalize(self, shutil.rmtree, self.directory, ignore_errors=True)
         self.folders: list[Path] = []
-        self._experiments: dict[Path, Experiment] = {}
+        self._experiments: dict[Path, Experiment | None] = {}
 
-    def add(self, folder: Path, experiment: Experiment) -> None:
+    def add(self, folder: Path, experiment: Experiment | None) -> None:
         """Append the run in a cell's folder, if it has one."""
         if (folder / "run.json").is_file():
             self.folders.append(folder.absolute())
@@ -40,6 +40,11 @@ class SweepRuns(Sequence[Run]):
         if isinstance(index, slice):
             return [self[k] for k in range(len(self))[index]]
         folder = self.folders[index]
+        if self.is_temporary and not folder.exists():
+            raise ValueError(
+                "this sweep's runs were deleted, since it was light or this is a copy of its "
+                "result; to keep them, pass directory= and light=False to run_sweep"
+            )
         experiment = self._experiments.get(folder)
         return load_run(folder) if experiment is None else load_run_of(experiment, folder)
 
