@@ -14,7 +14,7 @@ from typing import Any
 from ..experiments.experiment import Experiment
 from ..experiments.runs import run_directories
 from ..experiments.serialization import to_config
-from ..grid.early_stopping import SCREENING_FOLDER, is_stopped
+from ..grid.early_stopping import SCREENING_FOLDER
 from ..grid.manifest import (
     EVALUATION_KEY,
     UNSAVED,
@@ -26,6 +26,7 @@ from ..grid.manifest import (
 )
 from ..grid.storage import atomic_folder, write_result
 from ..textio.csv_output import write_rows
+from ..util.errors import Failure, failure_of
 from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
 from .kept import entries_from_tables
@@ -210,7 +211,7 @@ def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[flo
             raise mismatch_error("it has other seeds")
         if change := changed_settings(folder, configs[folder]):
             raise mismatch_error(change)
-    return [trial for trial in trials if not is_stopped(trial.error)]
+    return [trial for trial in trials if failure_of(trial.error) is not Failure.STOPPED]
 
 
 def _matches_search(

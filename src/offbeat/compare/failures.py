@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..grid.early_stopping import is_stopped
-from ..replicas.execute import is_exception
+from ..util.errors import Failure, failure_of
 from .entries import Entry, Trial, entry_names
 from .settings import settings_as_text
 
@@ -15,15 +14,15 @@ def failure_notes(entries: Sequence[Entry]) -> list[str]:
     named = list(zip(entry_names(entries), entries, strict=True))
     notes = [f"{name}: {entry.error}" for name, entry in named if entry.error]
     for name, entry in named:
-        if stopped := [trial for trial in entry.trials if is_stopped(trial.error)]:
+        if stopped := [t for t in entry.trials if failure_of(t.error) is Failure.STOPPED]:
             notes.append(f"{name}: stopped early at {_describe_rates(stopped)}")
-        failed = [trial for trial in entry.trials if trial.error and not is_stopped(trial.error)]
+        failed = [trial for trial in entry.trials if trial.error and trial not in stopped]
         if failed and entry.rate is not None:
-            errors = [trial.error for trial in failed if trial.error]
-            word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
+            kinds = {failure_of(trial.error) for trial in failed}
+            word = "diverged" if kinds == {Failure.DIVERGED} else "failed"
             notes.append(f"{name}: {word} at {_describe_rates(failed)}")
-            if raised := next(filter(is_exception, errors), None):
-                notes[-1] += f": {raised}"
+            if raised := [t.error for t in failed if failure_of(t.error).is_exception]:
+                notes[-1] += f": {raised[0]}"
     return notes
 
 

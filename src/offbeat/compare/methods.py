@@ -27,6 +27,7 @@ from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
 from ..problems import Problem
+from ..util.errors import Failure
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
 from .directory import has_fixed_grid, open_comparison_directory, with_data_version_of, write_csv
@@ -52,7 +53,6 @@ from .settings import (
 from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
 
-NO_RATE_PREFIX = "failed at every learning rate: "
 DEFAULT_EXTENSIONS = 8
 """How many learning rates may be added to the default grid."""
 DEFAULT_EXTRA_RATES = 6
@@ -426,8 +426,8 @@ def _error_of(
     if failed is not None:
         return failed
     if interrupted and len(outcomes) < seed_count:
-        return "interrupted"
+        return Failure.INTERRUPTED.value
     if rate is None:
         cause = next((trial.error for trial in trials if trial.error), "a metric was not finite")
-        return NO_RATE_PREFIX + cause
+        return f"{Failure.NO_RATE}: {cause}"
     return None

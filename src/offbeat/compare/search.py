@@ -15,6 +15,7 @@ import torch
 from ..experiments.description import learning_rate
 from ..experiments.experiment import Experiment
 from ..grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Search
+from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
 from .results import Trial, Tune
 from .settings import Space, settings_as_text
@@ -80,7 +81,9 @@ class HalfDecadeSearch(RateSearch):
 
 
 def _diverged(trial: Trial) -> bool:
-    return trial.error.startswith("diverged") if trial.error else trial.score[0] == -math.inf
+    """Return whether a trial diverged, or ended with a metric that is not finite."""
+    kind = failure_of(trial.error)
+    return kind in (Failure.DIVERGED, Failure.NONE) and trial.score[0] == -math.inf
 
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:

@@ -24,6 +24,7 @@ from ..experiments.naming import setting_label, value_words
 from ..experiments.outcome import barely_trained, shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
+from ..util.errors import Failure, failure_of
 from .effects import MIN_SEEDS
 from .entries import Entry, entry_names, evaluation_at, final_metrics
 from .target import DEFAULT_TARGET, Target
@@ -256,7 +257,8 @@ class ResultsTable:
         """Return a metric's column. The main metric and the loss also show how runs failed."""
         cells = _metric_cells(name, [self.summary(entry, name) for entry in self.entries])
         for k, entry in enumerate(self.entries):
-            problem = "interrupted" if entry.error == "interrupted" else failure_label(entry.runs)
+            is_interrupted = failure_of(entry.error) is Failure.INTERRUPTED
+            problem = "interrupted" if is_interrupted else failure_label(entry.runs)
             if problem.endswith("diverged") and name in (self.measure, "loss"):
                 cells[k] = (problem, math.nan)
             elif (entry.error or problem) and entry.runs and name == self.measure:
@@ -395,7 +397,8 @@ def _number_cells(column: Sequence[Summary], digits: int) -> list[Cell]:
 
 def _rate_cell(entry: Entry) -> Cell:
     if entry.rate is None or not entry.runs:
-        return "interrupted" if entry.error == "interrupted" else "failed", math.nan
+        is_interrupted = failure_of(entry.error) is Failure.INTERRUPTED
+        return "interrupted" if is_interrupted else "failed", math.nan
     star = "*" if entry.at_edge else ""
     return _BLANK if math.isnan(entry.rate) else (f"{entry.rate:g}{star}", entry.rate)
 

@@ -20,7 +20,7 @@ from ..experiments.serialization import to_config
 from ..grid.manifest import changed_settings, with_evaluation_of
 from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
-from ..replicas.execute import is_exception
+from ..util.errors import failure_of
 from ..util.labels import file_name, optimizer_class
 from .results import Trial
 from .settings import Candidate, Settings, replace_nested, settings_as_text
@@ -126,7 +126,7 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
         # Rerun unless the file has exactly these fields. It may lack `settings`.
         if not isinstance(saved, dict) or {*saved, "settings"} != trial_fields:
             return None
-        if is_exception(saved["error"]):
+        if failure_of(saved["error"]).is_exception:
             return None
         results = {name: saved[name] for name in saved.keys() - {"rate", "settings"}}
         return dataclasses.replace(self.blank, **results)
@@ -145,7 +145,7 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
             mode=goal.mode,
             seconds_to_target=reached.seconds if self.timed and reached else None,
         )
-        if not is_exception(run.error):
+        if not failure_of(run.error).is_exception:
             write_result(folder, to_config(dataclasses.replace(trial, settings=())))
         return trial
 
@@ -168,7 +168,7 @@ class FinalRun(_RequiresMetric, Task[Run | str]):
             run = load_run_of(self.experiment, folder)
         except ValueError:
             return None
-        return None if is_exception(run.error) else run
+        return None if failure_of(run.error).is_exception else run
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Run | str:
         if (run := outcome.run) is None:

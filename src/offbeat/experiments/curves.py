@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from ..charts.look import Look
 from ..charts.model import Chart, Mark, Panel, Series
 from ..charts.summary import Summary
+from ..util.errors import Failure, failure_of
 from .config_diff import settings
 from .description import SCRIPT_SPLIT, default_of
 from .metrics import Metrics, ceiling_of, higher_is_better
@@ -134,7 +135,7 @@ def budget_miss(run: History) -> Shortfall | None:
 def failure_label(runs: Sequence[History]) -> str:
     """Return a phrase such as "diverged" or "1 of 3 never updated", or "" if all ended well."""
     errors = [run.error for run in runs if run.error]
-    word = "diverged" if all(error.startswith("diverged") for error in errors) else "failed"
+    word = "diverged" if set(map(failure_of, errors)) == {Failure.DIVERGED} else "failed"
     labels: list[str | None] = []
     for run in runs:
         if miss := budget_miss(run):

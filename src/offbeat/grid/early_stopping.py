@@ -22,13 +22,11 @@ from ..experiments.config_diff import files_of, without_folders
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics
 from ..experiments.serialization import to_config
-from ..replicas.execute import is_exception
+from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
 from .storage import read_result, write_result
 from .tasks import Outcome, Task, TrialTask
 
-STOPPED_PREFIX = "stopped early"
-"""The start of a skipped trial's error message."""
 SCREENING_FOLDER = "screening"
 """The name of the folder that holds the results of screening runs."""
 BUDGET_FRACTION = 0.25
@@ -41,7 +39,7 @@ Losses = tuple[float, float]
 
 def is_stopped(error: str | None) -> bool:
     """Return whether this is the error message of a trial that early stopping skipped."""
-    return error is not None and error.startswith(STOPPED_PREFIX)
+    return failure_of(error) is Failure.STOPPED
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -63,7 +61,7 @@ class _Screening(Task[Losses]):
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Losses:
         run = outcome.run
-        if run is None or not run.metrics or is_exception(run.error):
+        if run is None or not run.metrics or failure_of(run.error).is_exception:
             return math.nan, math.nan
         losses = float(run.metrics[0].loss), math.nan if run.error else float(run.metrics[-1].loss)
         write_result(folder, losses)
@@ -105,7 +103,7 @@ class _Candidate:
         if math.isnan(initial_loss):  # Screening could not start; the full run reports why.
             return None
         return (
-            f"{STOPPED_PREFIX}: the loss went from {initial_loss:.4g} to {screened_loss:.4g} in "
+            f"{Failure.STOPPED}: the loss went from {initial_loss:.4g} to {screened_loss:.4g} in "
             f"{BUDGET_FRACTION:.0%} of the budget; the best trial reached {leader.losses[1]:.4g}"
         )
 
@@ -142,7 +140,7 @@ class EarlyStopping:
                 yield task, result
         for candidate in waiting:
             for task in candidate.tasks:
-                yield task, task.stopped(candidate.reason_to_stop() or STOPPED_PREFIX)
+                yield task, task.stopped(candidate.reason_to_stop() or Failure.STOPPED.value)
 
     def _add_candidates(self, tasks: Sequence[TrialTask[Any]]) -> list[_Candidate]:
         """Group the tasks into candidates, and add each candidate to the list of its rivals."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,11 +18,10 @@ from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints import with_checkpoints
 from ..experiments.simulator.simulation import Simulation
 from ..runtime.engine.clock import SECOND
-from ..util.errors import user_code_location
+from ..util.errors import failure_of, user_code_location
 from .grouping import can_share
 from .simulation import ReplicaSimulation, StopRule
 
-_EXCEPTION = re.compile(r"^(?!diverged)\w+(:| \(|$)| raised \w+:|ran out of memory")
 _log = logging.getLogger(__name__)
 
 
@@ -94,12 +92,8 @@ def simulate_group(
 
 
 def is_exception(error: str | None) -> bool:
-    """Return whether a run's error is an exception from the user's code or from the machine.
-
-    Other errors, such as divergence and simulated crashes, are results, which a rerun would repeat.
-    This reads the message, because that is all that saved results have.
-    """
-    return error is not None and _EXCEPTION.search(error) is not None
+    """Return whether a run's error is an exception from the user's code or from the machine."""
+    return failure_of(error).is_exception
 
 
 def _budget_fraction(experiment: Experiment, samples: int, seconds: float) -> float:

@@ -23,14 +23,13 @@ from ..experiments.experiment import Experiment
 from ..experiments.inputs import say_unverified
 from ..experiments.metrics import Metrics
 from ..grid.cell_names import cell_name
-from ..grid.early_stopping import is_stopped
 from ..grid.executor import Execution, Executor
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, drop_partial, read_result
 from ..grid.tasks import Outcome, TrialTask
 from ..problems.tasks.user_data import LATEST_VERSION
 from ..textio import yaml12
 from ..textio.text import read_text
-from ..util.errors import user_code_location
+from ..util.errors import Failure, failure_of, user_code_location
 from ..util.files import hold, write_text
 from ..util.formats import format_entry, pop_format_version
 from ..util.labels import label
@@ -106,7 +105,9 @@ class Store:
             results[task].until_target = _evaluations_to_target(task.config, results[task])
         # Equal cells share one record, which caches their probes. Skipped trials are not kept.
         return [
-            record if is_stopped(record.error) else self.records.setdefault(cell.key, record)
+            record
+            if failure_of(record.error) is Failure.STOPPED
+            else self.records.setdefault(cell.key, record)
             for cell, record in zip(cells, (results[task] for task in tasks), strict=True)
         ]
 

@@ -17,7 +17,7 @@ from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.early_stopping import SCREENING_FOLDER
 from ..grid.manifest import Growth, Settings, changed_settings, lock_manifest, read_flat
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, read_result
-from ..replicas.execute import is_exception
+from ..util.errors import failure_of
 from ..util.notices import say
 from .cells import Cell
 from .results import swept_values
@@ -62,7 +62,7 @@ def is_done(directory: Path, name: str) -> bool:
 def has_exception(folder: Path) -> bool:
     """Return whether a cell failed with an exception, so that repeating the sweep retries it."""
     stored = read_result(folder)
-    return isinstance(stored, dict) and is_exception(str(stored.get("error") or ""))
+    return isinstance(stored, dict) and failure_of(str(stored.get("error") or "")).is_exception
 
 
 def damaged_file(folder: Path, *, light: bool) -> str | None:

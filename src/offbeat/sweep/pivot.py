@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from ..charts.summary import Summary, format_alike
 from ..experiments.curves import PERCENT_METRICS
-from ..grid.early_stopping import is_stopped
+from ..util.errors import Failure, failure_of
 from .results import SEED, Group, Row, swept_values
 
 
@@ -110,9 +110,9 @@ def format_groups(table: Pivot, metric: str) -> dict[tuple[str, str], str]:
 def failure_text(group: Group) -> str:
     """Return "diverged", "1 of 3 failed" or "stopped", or "" if no run has an error."""
     errors = [row.error for row in group.rows if row.error is not None]
-    if all(map(is_stopped, errors)):
+    if (kinds := set(map(failure_of, errors))) <= {Failure.STOPPED}:
         return "stopped" if errors else ""
-    word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
+    word = "diverged" if kinds == {Failure.DIVERGED} else "failed"
     return word if len(errors) == len(group.rows) else f"{len(errors)} of {len(group.rows)} {word}"
 
 

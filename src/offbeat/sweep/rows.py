@@ -21,8 +21,7 @@ from ..experiments.notes import merged_notes
 from ..experiments.outcome import is_below_optimum
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text
-from ..grid.early_stopping import is_stopped
-from ..replicas.execute import is_exception
+from ..util.errors import Failure, failure_of
 from .pivot import Pivot, failure_text, format_groups, measuring, pivot, tabulated_metric
 from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
 
@@ -75,11 +74,13 @@ class Rows(list[Row]):
     def failures(self) -> list[str]:
         """Sentences on the cells that were stopped early or failed."""
         notes: list[str] = []
-        if stopped := sum(is_stopped(row.error) for row in self):
+        if stopped := sum(failure_of(row.error) is Failure.STOPPED for row in self):
             advice = "rerun without early stopping to complete them"
             notes.append(f"{stopped} of {len(self)} cells were stopped early; {advice}")
-        failed = [row for row in self if row.error and not is_stopped(row.error)]
-        failed.sort(key=lambda row: not is_exception(row.error))  # Divergence must not hide a bug.
+        failed = [row for row in self if row.error and failure_of(row.error) is not Failure.STOPPED]
+        failed.sort(
+            key=lambda row: not failure_of(row.error).is_exception
+        )  # Divergence must not hide a bug.
         if failed:
             first = f"{failed[0].cell}: {failed[0].error}"
             notes.append(f"{len(failed)} of {len(self)} cells failed. First error: {first}")
@@ -278,11 +279,13 @@ class Rows(list[Row]):
     def _caption(self, table: Pivot, spread: str = _DEVIATION) -> str:
         """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
         groups = table.groups.values()
-        counts = {sum(not is_exception(row.error) for row in group.rows) for group in groups}
+        counts = {
+            sum(not failure_of(row.error).is_exception for row in group.rows) for group in groups
+        }
         fewest, most = min(counts - {0}, default=0), max(counts)
         seeds = f"{fewest} to {most}" if fewest < most else most
         sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
-        if raised := sum(is_exception(row.error) for row in self):
+        if raised := sum(failure_of(row.error).is_exception for row in self):
             sentences.append(f"Unfinished: {raised} of {len(self)} runs raised an exception.")
         losses = sorted(row.get("train_loss") for row in self if not row.error)
         if self.stops_at_loss and losses:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..experiments.experiment import Experiment
-from ..grid.early_stopping import is_stopped
+from ..util.errors import Failure, failure_of
 from .results import SEED, Row, swept_values
 
 ACCURACY_MARGIN = 0.1
@@ -28,7 +28,7 @@ def stable_rates(
     Raises:
         ValueError: if `rate` is not a swept setting with numeric values.
     """
-    if any(is_stopped(row.error) for row in results):
+    if any(failure_of(row.error) is Failure.STOPPED for row in results):
         raise ValueError("stability needs complete runs; rerun the sweep without early stopping")
     swept = swept_values(results)
     if rate not in swept:

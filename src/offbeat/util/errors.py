@@ -1,10 +1,12 @@
-"""Exceptions that end a run, and helpers for reporting an exception."""
+"""Exceptions that end a run, and helpers for reporting and classifying errors."""
 
 from __future__ import annotations
 
 import os
+import re
 import sysconfig
 import traceback
+from enum import StrEnum
 from pathlib import Path
 
 import torch
@@ -48,6 +50,37 @@ class RoleError(RunError):
 
 class CaptureError(RunError, ValueError):
     """Raised when saving a node in the middle of a round, or loading a mismatched state."""
+
+
+class Failure(StrEnum):
+    """The kind of a run's error. The messages of the first five begin with their values."""
+
+    DIVERGED = "diverged"
+    STOPPED = "stopped early"
+    INTERRUPTED = "interrupted"
+    NO_RATE = "failed at every learning rate"
+    CUT_SHORT = "training raised"
+    """An exception left `simulate`, which saved the partial run."""
+    EXCEPTION = "exception"
+    OTHER = "other"
+    """A result such as a simulated crash or a deadlock."""
+    NONE = "none"
+
+    @property
+    def is_exception(self) -> bool:
+        """Whether the user's code or the machine is the cause, so that a rerun may succeed."""
+        return self in (Failure.CUT_SHORT, Failure.EXCEPTION)
+
+
+def failure_of(error: str | None) -> Failure:
+    """Classify a run's error by its message, which is all that saved results have."""
+    if not error:
+        return Failure.NONE
+    for kind in list(Failure)[:5]:
+        if error.startswith(kind):
+            return kind
+    is_exception = re.search(r"^\w+(:| \(|$)| raised \w+:|ran out of memory", error)
+    return Failure.EXCEPTION if is_exception else Failure.OTHER
 
 
 def is_failure(error: BaseException | None) -> bool:

@@ -43,13 +43,13 @@ from ...experiments.setting_text import gradient_text
 from ...experiments.simulator.gradient_time import dismiss_gradient_time
 from ...methods import ADPSGD, METHODS
 from ...methods.capabilities import untuned_note
-from ...replicas.execute import is_exception
 from ...report.runs.sources import find_runs
 from ...report.runs.unfinished import unfinished_notes
 from ...report.tables import comparison_tables, footnotes, write_csv
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.callers import set_context_var
+from ...util.errors import failure_of
 from ...util.labels import file_name
 from ...util.notices import say
 from ...util.progress import counting_progress
@@ -312,7 +312,7 @@ def _has_only_exceptions(result: Comparison) -> bool:
     for entry in result.entries:
         attempts = entry.trials if entry.rate is None else entry.runs
         errors += [attempt.error for attempt in attempts] or [entry.error]
-    return all(map(is_exception, errors))
+    return all(failure_of(error).is_exception for error in errors)
 
 
 def _final_runs(result: Comparison) -> dict[str, Run]:

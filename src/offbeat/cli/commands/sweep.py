@@ -21,7 +21,6 @@ from ...experiments.setting_text import rates_text
 from ...experiments.simulator.gradient_time import dismiss_gradient_time
 from ...grid.cell_names import MANIFEST
 from ...grid.storage import CELLS_FOLDER
-from ...replicas.execute import is_exception
 from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, pivot, run_cells, stable_rates
 from ...sweep.directory import is_done
@@ -29,6 +28,7 @@ from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, tabulated_metric
 from ...sweep.results import SEED, swept_values
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
+from ...util.errors import failure_of
 from ...util.files import write_text
 from ...util.notices import say
 from ...util.progress import counting_progress
@@ -97,7 +97,7 @@ def sweep(options: Sequence[str]) -> int:
     _print_and_save(
         _tables(cells, parsed, rows), notes + rows.failures + _retry_note(rows), directory
     )
-    return 1 if all(is_exception(row.error) for row in rows) else 0
+    return 1 if all(failure_of(row.error).is_exception for row in rows) else 0
 
 
 def _add_sweep_options(parser: ArgumentParser) -> None:
@@ -256,7 +256,7 @@ def _other_cells_note(cells: Sequence[Cell], directory: Path) -> list[str]:
 
 
 def _retry_note(rows: Sequence[Row]) -> list[str]:
-    raised = sum(is_exception(row.error) for row in rows)
+    raised = sum(failure_of(row.error).is_exception for row in rows)
     return [f"repeat the command to retry the {raised} that raised an exception"] if raised else []
 
 

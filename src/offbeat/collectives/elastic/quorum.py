@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from ...util.errors import Failure
 from ..algorithm import Tag
 from .links import Links
 
@@ -137,7 +138,8 @@ class Quorum:
         if self.diverged:
             ranks = ", ".join(map(str, self.dropped))
             return (
-                f"diverged: no worker with finite values remains (dropped, in this order: {ranks})"
+                f"{Failure.DIVERGED}: no worker with finite values remains "
+                f"(dropped, in this order: {ranks})"
                 "; check the data or lower the learning rate"
             )
         if self.lost:

@@ -24,7 +24,7 @@ from ...core.suspensions import Group, PeerLost, Receive, Started
 from ...encoding.slices import Slice, cut_into_slices, read_slice, write_slice
 from ...tensors.parameters import Dense
 from ...tensors.vectors import are_finite
-from ...util.errors import Diverged
+from ...util.errors import Diverged, Failure
 from ..algorithm import Chunk, Tag
 from ..compressed import CompressedVector
 from .quorum import ADMIT, COORDINATOR, JOIN, SERVE, Request, Verdict
@@ -154,7 +154,7 @@ class Participant(ABC):
         self._drops += 1
         if self._drops == MAX_CONSECUTIVE_DROPS:
             raise Diverged(
-                f"diverged: worker {self.node.rank} had non-finite values in "
+                f"{Failure.DIVERGED}: worker {self.node.rank} had non-finite values in "
                 f"{MAX_CONSECUTIVE_DROPS} contributions in a row, each time from a peer's state; "
                 "check its data and hardware"
             )

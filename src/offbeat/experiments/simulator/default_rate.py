@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from ...problems import CSV
+from ...util.errors import Failure, failure_of
 from ...util.notices import say
 from ..experiment import DEFAULT_SAMPLES, Budget, Experiment
 from .simulation import Simulation
@@ -56,6 +57,6 @@ def _loss_ratio(experiment: Experiment) -> float:
     if run.stop == "interrupted":
         raise KeyboardInterrupt
     if run.error is not None:
-        return math.inf if run.error.startswith("diverged") else 1.0
+        return math.inf if failure_of(run.error) is Failure.DIVERGED else 1.0
     first, last = run.metrics[0].train_loss, run.metrics[-1].train_loss
     return last / first if first else 1.0

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ...util.errors import user_code_location
+from ...util.errors import Failure, failure_of, user_code_location
 from ...util.notices import say
 from ..config_diff import differing_beyond_addresses, settings
 from ..description import _canonical
@@ -30,8 +30,6 @@ from .simulation import Simulation
 
 INPUTS_FILE = "inputs.json"
 """Where releases up to 0.6 stored the checksums of a checkpointed run's inputs."""
-_RAISED = "training raised"
-"""The start of the `error` of a run that an exception cut short. Resuming repeats such a run."""
 
 
 @contextmanager
@@ -105,7 +103,9 @@ def simulate_in(
         return complete(replace(simulation.failed_run("Ctrl-C"), stop="interrupted", error=None))
     except Exception as error:
         if directory and simulation.steps and not isinstance(error, CheckpointError):
-            reason = f"{_RAISED} {type(error).__name__}: {error}{user_code_location(error)}"
+            reason = (
+                f"{Failure.CUT_SHORT} {type(error).__name__}: {error}{user_code_location(error)}"
+            )
             try:
                 run = complete(simulation.failed_run(" ".join(reason.split())))
                 say(f"partial results are in {save_partial(run, directory)}")
@@ -155,7 +155,8 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
     if checkpoints(directory) or not (directory / "run.json").is_file():
         return None
     run = load_run(directory)
-    if run.stop == "interrupted" or run.mode != "simulated" or str(run.error).startswith(_RAISED):
+    is_partial = run.stop == "interrupted" or failure_of(run.error) is Failure.CUT_SHORT
+    if is_partial or run.mode != "simulated":
         return None
     if experiment is not None:
         saved = read_settings(directory / "experiment.yaml")

@@ -13,6 +13,7 @@ from ...problems.samples import Samples
 from ...tensors.parameters import SparseVector, Values
 from ...tensors.vectors import are_finite
 from ...util.errors import Diverged as Diverged
+from ...util.errors import Failure
 from ..runs import Metrics
 from .gradient_backends import PendingGradient
 
@@ -48,7 +49,7 @@ def require_finite(
     if train is not None and _has_non_finite_data(job, train):
         advice = "its minibatch contains NaN or infinity, so check the training data"
     raise Diverged(
-        f"diverged: worker {rank} had {what} at gradient {step}, "
+        f"{Failure.DIVERGED}: worker {rank} had {what} at gradient {step}, "
         f"{seconds:.6g} s into the run; {advice}"
     )
 
@@ -90,8 +91,8 @@ def divergence_error(metrics: Sequence[Metrics]) -> str | None:
             "infinity, and then the model and the loss"
         )
     return (
-        f"diverged: after {last.samples:,} samples the loss is {last.loss:.4g}, compared with "
-        f"{first.loss:.4g} at the start; lower the learning rate"
+        f"{Failure.DIVERGED}: after {last.samples:,} samples the loss is {last.loss:.4g}, "
+        f"compared with {first.loss:.4g} at the start; lower the learning rate"
     )
 
 

@@ -8,13 +8,12 @@ from pathlib import Path
 
 from ...compare.directory import MANIFEST as COMPARISON
 from ...compare.kept import entries_from_tables
-from ...compare.methods import NO_RATE_PREFIX
 from ...experiments.runs import run_directories
 from ...grid.cell_names import current_cells, current_runs
-from ...grid.early_stopping import is_stopped
 from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER
 from ...textio.csv_output import read_rows
+from ...util.errors import Failure, failure_of
 
 
 def unfinished_notes(runs: Iterable[Path]) -> list[str]:
@@ -35,13 +34,13 @@ def _count_cells(folder: Path) -> tuple[int, int]:
     names = set(current_cells(folder.parent))
     with suppress(OSError, ValueError):
         rows = read_rows(folder.parent / "sweep.csv", ["cell", "error"])
-        names -= {row["cell"] for row in rows if is_stopped(row["error"])}
+        names -= {row["cell"] for row in rows if failure_of(row["error"]) is Failure.STOPPED}
     return sum((folder / name / "run.json").is_file() for name in names), len(names)
 
 
 def _count_final_runs(folder: Path) -> tuple[int, int]:
     """Return how many final runs a comparison has saved, and how many it needs."""
     manifest, entries = read_flat(folder / COMPARISON), entries_from_tables(folder).values()
-    failed = sum(str(entry.error).startswith(NO_RATE_PREFIX) for entry in entries)
+    failed = sum(failure_of(entry.error) is Failure.NO_RATE for entry in entries)
     methods = len(manifest["methods"]) - failed
     return len(run_directories(folder)), methods * len(manifest["seeds"])

@@ -19,6 +19,7 @@ from ...experiments.experiment import Experiment
 from ...experiments.inputs import Inputs, inputs_of
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.parsing.validation import UnknownSettingError
+from ...util.errors import Failure, failure_of
 from ..schema import Settings, StudyError, unknown
 
 
@@ -49,7 +50,7 @@ class Record(BaseModel):
         """One of "ok", "diverged" and "failed"."""
         if self.error is None:
             return "ok"
-        return "diverged" if self.error.startswith("diverged") else "failed"
+        return "diverged" if failure_of(self.error) is Failure.DIVERGED else "failed"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,6 +17,7 @@ from ...experiments.parsing.assignments import (
     create_from_settings,
     expand_value,
 )
+from ...util.errors import Failure
 from ..schema import Settings, StudyError
 from .base import Record, Runner, Speed
 
@@ -73,7 +74,7 @@ class HogwildRunner(Runner):
         try:
             outcome = hogwild.simulate(problem, dataclasses.replace(training, seed=seed))
         except hogwild.Diverged as error:
-            return Record(error=f"diverged: {error}")
+            return Record(error=f"{Failure.DIVERGED}: {error}")
         hogwild.save([outcome], folder)
         history = [
             {"epoch": index, "seconds": epoch.seconds, "loss": epoch.objective}

@@ -13,6 +13,7 @@ from ...experiments.experiment import Budget, Experiment
 from ...experiments.runs import Run
 from ...replicas import group_experiments, simulate_group
 from ...schedule import Constant
+from ...util.errors import Failure, failure_of
 from ..schema import StudyError
 from .base import Speed
 
@@ -32,7 +33,7 @@ def short_runs(experiment: Experiment, steps: int, replicas: int = 1) -> list[Ru
     runs = simulate_group([short] * group_size)
     for run in runs:
         error = run if isinstance(run, str) else run.error  # A string is an exception's message.
-        if error and not error.startswith("diverged"):
+        if error and failure_of(error) is not Failure.DIVERGED:
             raise StudyError(error)
     return [run for run in runs if isinstance(run, Run)]
 
