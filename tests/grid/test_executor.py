@@ -18,13 +18,13 @@ from offbeat.compare import compare, compare_runs
 from offbeat.experiments.config import load_experiment
 from offbeat.grid import tasks
 from offbeat.grid.backends import default_jobs, local_pool
-from offbeat.grid.early_stopping import is_stopped
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
 from offbeat.report.tables import footnotes
 from offbeat.schedule import Steps
 from offbeat.studies import run_study
 from offbeat.sweep import grid, sweep
+from offbeat.util.errors import Failure, failure_of
 from tests.support.hosts import wait_until
 
 BASE = Experiment(
@@ -189,11 +189,16 @@ def test_a_sweep_saved_by_the_first_release_resumes(first_release, groups, monke
 def test_early_stopping_ends_hopeless_cells_and_a_sweep_without_it_reruns_them(groups, budget):
     base = dataclasses.replace(BASE, budget=budget)
     rows = sweep(base, OVER, "out", early_stopping=True)
-    assert [is_stopped(row.error) for row in rows[::2]] == [True, False, False, True]
+    assert [failure_of(row.error) is Failure.STOPPED for row in rows[::2]] == [
+        True,
+        False,
+        False,
+        True,
+    ]
     assert list(map(len, groups)) == [4, 2, 2]
     assert 0.2 < groups[0][0].metrics[-1].samples / rows[2].samples < 0.4
     before = tables("out")
-    assert not any(is_stopped(row.error) for row in sweep(base, OVER, "out"))
+    assert not any(failure_of(row.error) is Failure.STOPPED for row in sweep(base, OVER, "out"))
     sweep(base, OVER, "out", early_stopping=True)
     assert tables("out") == before
 

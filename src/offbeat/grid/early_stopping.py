@@ -37,11 +37,6 @@ Losses = tuple[float, float]
 """The initial loss and the loss at the end of a screening run; NaN if the run failed."""
 
 
-def is_stopped(error: str | None) -> bool:
-    """Return whether this is the error message of a trial that early stopping skipped."""
-    return failure_of(error) is Failure.STOPPED
-
-
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Screening(Task[Losses]):
     """A short run that stops after `samples` or `seconds`, and returns its first and last loss."""

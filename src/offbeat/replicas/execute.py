@@ -18,7 +18,7 @@ from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints import with_checkpoints
 from ..experiments.simulator.simulation import Simulation
 from ..runtime.engine.clock import SECOND
-from ..util.errors import failure_of, user_code_location
+from ..util.errors import user_code_location
 from .grouping import can_share
 from .simulation import ReplicaSimulation, StopRule
 
@@ -89,11 +89,6 @@ def simulate_group(
         ]
     except _RuleFailed as failure:
         raise failure.args[0] from None
-
-
-def is_exception(error: str | None) -> bool:
-    """Return whether a run's error is an exception from the user's code or from the machine."""
-    return failure_of(error).is_exception
 
 
 def _budget_fraction(experiment: Experiment, samples: int, seconds: float) -> float:
