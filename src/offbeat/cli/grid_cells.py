@@ -14,11 +14,14 @@ import torch
 from jsonargparse import ArgumentParser
 from torch.utils.data import Subset, TensorDataset
 
+from ..experiments.building import default_parts
 from ..experiments.config import build, resolve
 from ..experiments.experiment import Experiment
+from ..experiments.overrides import full_name_hint
 from ..experiments.parsing.assignments import with_overrides
 from ..experiments.parsing.command_options import EXPERIMENT_FIELDS, Arguments
 from ..grid.cell_names import cell_name
+from ..methods import METHODS
 from ..methods.names import with_class_names
 from ..problems import Problem, Split, Supervised
 from ..sweep.cells import Cell, check_cells, check_swept_values
@@ -47,6 +50,10 @@ def parse_setting_values(option: str, given: Sequence[str]) -> dict[str, list[st
         field = name.partition(".")[0]
         if field not in fields:
             hint = did_you_mean(field, fields, f"; choose from {', '.join(fields)}")
+            hint = (
+                full_name_hint(name, default_parts(), *({"method": m()} for m in METHODS.values()))
+                or hint
+            )
             raise UsageError(f"{option} {name}: an experiment has no field {field}{hint}")
         if name in over:
             raise UsageError(f"{option} {name} is given twice; list all its values in one option")

@@ -34,6 +34,15 @@ class ComputeTime(ABC):
             yield from map(float, self.sample(rng, 256))
 
 
+def require_distribution(compute: object) -> None:
+    """Raise ValueError for a plain time. Call it on use: real runs may ignore compute times."""
+    if isinstance(compute, int | float | str):
+        raise ValueError(
+            f"cluster.compute is {compute!r}; pass a distribution of times, such as "
+            f"offbeat.cluster.Lognormal(seconds={compute!r})"
+        )
+
+
 @dataclass(frozen=True, kw_only=True)
 class Constant(ComputeTime):
     """Every gradient takes `seconds`."""

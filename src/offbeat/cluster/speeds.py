@@ -11,12 +11,13 @@ from collections.abc import Sequence
 import numpy as np
 
 from ..util.apportion import apportion
-from .compute import ComputeTime
+from .compute import ComputeTime, require_distribution
 from .description import Cluster
 
 
 def mean_seconds(compute: ComputeTime) -> float:
     """Return the mean time per gradient, estimated by sampling if `compute` has no `seconds`."""
+    require_distribution(compute)
     seconds = getattr(compute, "seconds", None)  # The mean, or for `Recorded` all the times.
     return float(np.mean(seconds or compute.sample(np.random.default_rng(0), 4096)))
 

@@ -19,7 +19,7 @@ import numpy as np
 from ..core.method import Method
 from ..experiments.experiment import Experiment
 from ..experiments.naming import LR_SETTING, value_key
-from ..experiments.overrides import replaced
+from ..experiments.overrides import full_name_hint, replaced
 from ..methods import SGD
 from ..problems import IID
 from ..util.labels import label, optimizer_class
@@ -73,6 +73,11 @@ def build_candidates(
     """
     if isinstance(varying, Mapping):
         check_varied(varying)
+        for name in (name for name in varying if name.partition(".")[0] not in vars(experiment)):
+            hint = full_name_hint(
+                name, vars(experiment), *({"method": m} for m in methods.values())
+            )
+            raise ValueError(f"Experiment has no setting {name!r}{hint}")
         shared = {name: v for name, v in varying.items() if not name.startswith("method.")}
         variants = [
             Variant(settings_as_text(settings), replaced(experiment, dict(settings)))
@@ -193,9 +198,11 @@ def search_spaces(
             raise ValueError(f"{setting} is both tuned and varied; remove one of them")
         applies_to = [name for name, entry in entries.items() if has_setting(entry, setting)]
         if not applies_to:
+            parts = (vars(each.experiment) | {"method": each.method} for each in entries.values())
             raise ValueError(
                 f"cannot tune {setting}; name a setting of a method or the optimizer, such as "
-                "method.local_steps or optimizer.momentum, and give learning rates as rates"
+                "method.local_steps or optimizer.momentum; give learning rates as rates, and "
+                f"compare other settings with varying{full_name_hint(setting, *parts)}"
             )
         _require_distinct(setting, values)
         for name in applies_to:

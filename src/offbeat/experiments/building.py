@@ -12,7 +12,7 @@ from ..problems import Digits
 from ..util.call_syntax import require_keywords
 from .config import load_cluster
 from .experiment import DEFAULT_SAMPLES, Budget, Experiment
-from .overrides import replaced
+from .overrides import full_name_hint, replaced
 from .parsing.command_options import EXPERIMENT_FIELDS
 
 
@@ -26,21 +26,25 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
         TypeError: if a setting does not exist.
         ValueError: if its value is invalid.
     """
-    require_keywords(caller, (name.partition(".")[0] for name in given), EXPERIMENT_FIELDS)
     settings = {name: value for name, value in given.items() if value is not None}
+    for name in given:
+        if (field := name.partition(".")[0]) not in EXPERIMENT_FIELDS:
+            parts = (vars(base) if base else default_parts()) | settings
+            require_keywords(caller, [field], EXPERIMENT_FIELDS, full_name_hint(name, parts))
     try:
         if "cluster" in settings:
             settings["cluster"] = load_cluster(settings["cluster"])
         if base is None:
             fields = {name: settings.pop(name) for name in EXPERIMENT_FIELDS if name in settings}
-            base = Experiment(**_defaults() | fields)
+            base = Experiment(**default_parts() | fields)
         return replaced(base, settings) if settings else base
     except ValueError as error:
         error.args = (f"{caller}: {error}",)
         raise
 
 
-def _defaults() -> dict[str, Any]:
+def default_parts() -> dict[str, Any]:
+    """Return the parts of an experiment that a Python call need not give."""
     return {
         "method": None,  # There is none, so `Experiment` asks for one.
         "problem": Digits(),

@@ -8,10 +8,11 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from ..util.labels import label
+from .experiment import Experiment
 
 
 def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
@@ -41,7 +42,8 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         current = {f.name: getattr(part, f.name) for f in dataclasses.fields(part)}
         unknown = next((field for field in (*direct, *nested) if field not in current), None)
         if unknown is not None:
-            raise ValueError(f"{type(part).__name__} has no setting {unknown!r}")
+            hint = full_name_hint(unknown, current) if isinstance(part, Experiment) else ""
+            raise ValueError(f"{type(part).__name__} has no setting {unknown!r}{hint}")
     elif callable(part):
         part = functools.partial(part)
         current: dict[str, Any] = dict(part.keywords)
@@ -55,6 +57,29 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
     if isinstance(part, functools.partial):
         return functools.partial(part.func, *part.args, **{**current, **direct})
     return dataclasses.replace(part, **direct)
+
+
+def full_name_hint(name: str, *experiments: Mapping[str, Any]) -> str:
+    """Return text such as "; did you mean optimizer.lr?" for "lr", or else "".
+
+    Each of `experiments` has the parts of an experiment by name.
+    """
+    known = (full for parts in experiments for full in _setting_names(parts))
+    matches = dict.fromkeys(full for full in known if full.endswith(f".{name}"))
+    return f"; did you mean {' or '.join(matches)}?" if matches else ""
+
+
+def _setting_names(parts: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the dotted names of the settings within these parts."""
+    for name, part in parts.items():
+        inner: dict[str, Any] = {}
+        if dataclasses.is_dataclass(part) and not isinstance(part, type):
+            inner = {
+                field.name: getattr(part, field.name, None) for field in dataclasses.fields(part)
+            }
+        elif name in ("optimizer", "factory") and callable(part):
+            inner = dict.fromkeys(inspect.signature(part).parameters)
+        yield from (f"{name}.{setting}" for setting in (*inner, *_setting_names(inner)))
 
 
 def _require_arguments(function: functools.partial[Any], arguments: Mapping[str, Any]) -> None:

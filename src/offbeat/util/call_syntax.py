@@ -106,9 +106,11 @@ def did_you_mean(name: str, known: Iterable[str], otherwise: str = "") -> str:
     return f"; did you mean {' or '.join(names)}?" if names else otherwise
 
 
-def require_keywords(caller: str, given: Iterable[str], known: Collection[str]) -> None:
+def require_keywords(
+    caller: str, given: Iterable[str], known: Collection[str], hint: str = ""
+) -> None:
     """Raise TypeError, as Python would, if the public function `caller` got an unknown keyword."""
     for name in given:
         if name not in known:
-            hint = did_you_mean(name, known, f"; see help(offbeat.{caller})")
+            hint = hint or did_you_mean(name, known, f"; see help(offbeat.{caller})")
             raise TypeError(f"{caller}() got an unexpected keyword argument {name!r}{hint}")
