@@ -77,7 +77,8 @@ def simulate(
         optimizer: A `torch.optim` class with its arguments bound by `functools.partial`.
             Default: SGD with learning rate 0.1, or lower if a `CSV` problem diverges with it.
         budget: When to stop. Default: 30,000 samples.
-        schedule: The learning rate schedule. Default: constant.
+        schedule: The learning rate schedule, from `offbeat.schedule`. `TorchSchedule` wraps a
+            PyTorch scheduler. Default: constant.
         partition: How the training data is partitioned among workers. Default: IID.
         seed: Seed for model initialization, data order and all other random choices.
         evaluate_every: Samples between evaluations. Default: 1/30 of the budget, or up to 1/5 if
@@ -96,9 +97,11 @@ def simulate(
         plain: Use plain PyTorch: compute one gradient at a time with the unchanged model, and
             evaluate at the training batch size.
         track: What to add to every evaluation: "workers" for the metrics of the workers' own
-            models, "gradient_norm", or a function from a `TrainingState` to a dict of numbers.
+            models, "validation" for the loss and accuracy on that split, "lr", "gradient_norm", or
+            a function from a `TrainingState` to a dict of numbers.
         progress: True for a progress bar, False for none, or a callback that receives the metrics
-            of each evaluation. By default, a terminal or notebook shows a bar during long work.
+            of each evaluation, and may raise StopIteration to end the run. By default, a terminal
+            or notebook shows a bar during long work.
         directory: If given, the run is saved here. It replaces an earlier run, with a warning if
             that has other settings or code.
         checkpoint: Save a checkpoint in `directory` at this interval in wall-clock seconds, and on

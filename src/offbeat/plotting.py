@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import matplotlib as mpl
@@ -14,6 +15,7 @@ from matplotlib.figure import Figure
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
 from .charts.model import Chart, Exhibits
+from .report.plots import timeline_figure
 from .report.ready_made import exhibits_of, reject_run_options, select_figures
 from .report.runs.curves import chart_of
 from .report.runs.ranking import rankings
@@ -28,7 +30,7 @@ def plot(
     results: Sources | Measured | StudyResult,
     metrics: str | Sequence[str] | None = None,
     *,
-    kind: Literal["heatmap"] | None = None,
+    kind: Literal["heatmap", "timeline"] | None = None,
     x: str | None = None,
     xscale: Scale | None = None,
     yscale: Scale | None = None,
@@ -48,13 +50,14 @@ def plot(
             the final values, as does a column of a comparison's table, such as "seconds_to_target".
             A study or an analysis takes the name of one of its figures.
         kind: "heatmap" draws a sweep over its first two numeric settings, with a panel for each
-            value of any others.
+            value of any others. "timeline" draws when each node computes, waits and sends, for the
+            first seed of each series. It takes only `labels` and `size`.
         x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
             metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
             A sweep shows its final values, unless you ask for its curves with `x` or `target`.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
-            factor of 50. It is always linear if a value is zero or negative.
+            factor of 50. It is linear if a value is zero or negative, other than by rounding.
         xlabel: the label of the horizontal axis.
         ylabel: the label of the vertical axis.
         labels: new names for the series, in order or by their current names.
@@ -70,6 +73,11 @@ def plot(
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
+    if kind == "timeline":
+        unused = (metrics, x, xscale, yscale, xlabel, ylabel, target, ax)
+        if any(argument is not None for argument in unused):
+            raise ValueError("a timeline takes only labels and size; remove the other arguments")
+        return _shown_once(_timelines(results, labels, size))
     chart = look.apply(_chart(results, names, kind, x, target, labels, overlay=ax is not None))
     if ax is not None:
         if len(chart.panels) > 1:
@@ -77,7 +85,19 @@ def plot(
         draw_on(ax, chart)
         root: Any = ax.figure.figure  # `ax.figure` may be a subfigure.
         return root
-    figure = draw(chart, pyplot.figure(dpi=150))
+    return _shown_once(draw(chart, pyplot.figure(dpi=150)))
+
+
+def _timelines(results: Any, labels: Labels | None, size: tuple[float, float] | None) -> Figure:
+    groups = (item for each in rankings(results, labels=labels) for item in each.groups.items())
+    first_runs = {name: runs[0] for name, runs in groups}
+    figure = timeline_figure(first_runs, partial(pyplot.figure, dpi=150))
+    if size is not None:
+        figure.set_size_inches(size)
+    return figure
+
+
+def _shown_once(figure: Figure) -> Figure:
     if "inline" in mpl.get_backend():
         # A notebook would show it twice: as the result, and as an open figure.
         pyplot.close(figure)
@@ -101,7 +121,13 @@ def _chart(
         ranking, *others = rankings(results, target, labels=labels)
         if others:
             raise ValueError("these runs have different problems or splits; plot them separately")
-        return chart_of(ranking, metrics or [ranking.target.metric], x, overlay=overlay)
+        names = metrics or [ranking.target.metric]
+        # "lr" is also a column of the table, which has the learning rate before the schedule.
+        tracks_rate = any(
+            "lr" in run.description.config.get("track", ()) for run in ranking.table.runs
+        )
+        as_curves = "lr" in names and (x is not None or tracks_rate)
+        return chart_of(ranking, names, x, overlay=overlay, as_curves=as_curves)
     if not exhibits.charts:
         raise ValueError("these results have no figures")
     return next(iter(relabel_exhibits(exhibits, labels).charts.values()))

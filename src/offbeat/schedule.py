@@ -6,14 +6,27 @@ converts them to samples. Each node then multiplies its learning rates by `facto
 
 from __future__ import annotations
 
+import functools
 import math
+import pkgutil
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Self
+from typing import TYPE_CHECKING, Any, Literal, NewType, Self
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from .util.fields import OMIT_DEFAULT
 
-SCHEDULER_ADVICE = "to replace a torch scheduler, see docs/how-to/from-your-training-loop.md"
+SCHEDULER_ADVICE = (
+    "for a torch scheduler, pass "
+    'schedule=TorchSchedule(partial(CosineAnnealingLR, T_max=100), every="epoch")'
+)
+_SchedulerFactory = Callable[[Optimizer], LRScheduler]
+if not TYPE_CHECKING:
+    # jsonargparse would wrap a callable in a way that cannot be saved, so it gets plain data.
+    _SchedulerFactory = NewType("_SchedulerFactory", dict[str, Any])
 
 
 class Schedule(ABC):
@@ -197,6 +210,51 @@ class XuSchedule(Schedule):
 
     def factor(self, samples: int) -> float:
         return (1 + self.decay * samples) ** -self.power
+
+
+@dataclass(frozen=True)
+class TorchSchedule(Schedule):
+    """The learning rates of a scheduler from `torch.optim.lr_scheduler`.
+
+        TorchSchedule(functools.partial(CosineAnnealingLR, T_max=100), every="epoch")
+
+    Before training, the scheduler is stepped on a stand-in optimizer with the run's learning
+    rates. It must scale them all by one factor, and cannot read a metric or cycle the momentum.
+    Beyond its `total_steps`, if it has any, the last learning rate stays.
+
+    Args:
+        factory: a scheduler class with its arguments bound by `functools.partial`, or any function
+            from an optimizer to a scheduler.
+        every: when the scheduler is stepped: after each "epoch", or after each "step", which is
+            one minibatch from every worker.
+    """
+
+    factory: _SchedulerFactory
+    every: Literal["epoch", "step"]
+
+    def __post_init__(self) -> None:
+        if isinstance(self.factory, dict):
+            object.__setattr__(self, "factory", _bound_factory(self.factory))
+        if not callable(self.factory):
+            kind = type(self.factory).__name__
+            raise ValueError(f"schedule: factory is an instance of {kind}; {SCHEDULER_ADVICE}")
+        if self.every not in ("epoch", "step"):
+            raise ValueError(f"schedule: every is {self.every!r}; choose epoch or step")
+
+    def factor(self, samples: int) -> float:
+        raise ValueError(
+            "schedule: a TorchSchedule has factors only in a run, since they depend on the "
+            'optimizer; to record them, pass track=["lr"]'
+        )
+
+
+def _bound_factory(config: dict[str, Any]) -> Callable[..., Any]:
+    """Return the factory that a config file's `class_path` and `init_args` describe."""
+    arguments = dict(config.get("init_args", {}))
+    for name in ("lr_lambda", "scale_fn"):  # PyTorch's schedulers take functions as these.
+        if isinstance(arguments.get(name), str):
+            arguments[name] = pkgutil.resolve_name(arguments[name])
+    return functools.partial(pkgutil.resolve_name(config["class_path"]), **arguments)
 
 
 def _require_length(name: str, value: float) -> None:

@@ -9,7 +9,6 @@ import torch
 import torch.nn.functional as F
 from sklearn.metrics import f1_score, roc_auc_score
 from torch.nn.utils import parameters_to_vector
-from torch.optim import lr_scheduler
 from torch.utils.data import Subset, WeightedRandomSampler
 
 import offbeat
@@ -21,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 PAGE = (ROOT / "docs/how-to/from-your-training-loop.md").read_text()
 BLOCKS = python_blocks(PAGE)
-EPOCHS, STEPS, BATCH = 8, 32, 16
+STEPS = 32
 
 
 def run_blocks(*markers):
@@ -35,7 +34,7 @@ def run_blocks(*markers):
 
 @pytest.fixture(scope="module")
 def page():
-    return run_blocks("class Exponential")
+    return run_blocks()
 
 
 def simulate(page, method=None, problem=None, **settings):
@@ -49,7 +48,7 @@ def outputs_of(run, model, inputs):
 
 
 def test_the_script_equals_its_offbeat_form_on_the_same_batches(page):
-    run = simulate(page, schedule=page["Steps"](epochs=(2, 3)))
+    run = simulate(page, schedule=page["schedule"])
     batches = map(ExperimentSetup(run.experiment).batches[0].indices, range(4 * STEPS))
     loader = lambda train, **_: (train[next(batches)] for _ in range(STEPS))  # noqa: E731
     names = page | {"DataLoader": loader}
@@ -58,32 +57,15 @@ def test_the_script_equals_its_offbeat_form_on_the_same_batches(page):
     torch.testing.assert_close(run.vector, parameters_to_vector(names["model"].parameters()))
 
 
-def test_each_schedule_equals_its_torch_scheduler(page):
-    rows = re.findall(r"^\| `(\w+)\(?(.*?)\)?`, stepped every (\w+).*?`schedule=(.*?)`", PAGE, re.M)
-    rows.append(("ExponentialLR", "gamma=0.5", "epoch", "Exponential(gamma=0.5)"))
-    assert len(rows) == 5
-    lengths = {"CosineAnnealingLR": "T_max", "PolynomialLR": "total_iters"}
-    for name, arguments, unit, source in rows:
-        optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
-        length = {lengths[name]: EPOCHS * STEPS} if name in lengths else {}
-        scheduler = getattr(lr_scheduler, name)(optimizer, **eval(f"dict({arguments})"), **length)
-        schedule = eval(source, vars(offbeat.schedule) | page)
-        schedule = schedule.in_samples(STEPS * BATCH, EPOCHS * STEPS * BATCH)
-        for step in range(EPOCHS * STEPS):
-            assert schedule.factor(step * BATCH) == pytest.approx(*scheduler.get_last_lr()), name
-            optimizer.step()
-            if unit == "batch" or (step + 1) % STEPS == 0:
-                scheduler.step()
-
-
 def test_the_best_model_is_kept_and_a_run_without_improvement_stops():
     page = run_blocks()
     page["settings"]["budget"] = offbeat.Budget(epochs=20)
     exec(next(block for block in BLOCKS if "keep_best" in block), page)
     run, (inputs, targets) = page["run"], page["validation"].tensors
-    best = min(run.metrics, key=lambda row: row.loss)
-    assert F.cross_entropy(page["model"](inputs), targets).item() == pytest.approx(best.loss, 1e-5)
-    assert run.stop == "interrupted"
+    best = min(run.metrics, key=lambda row: row["validation_loss"])
+    loss = F.cross_entropy(page["model"](inputs), targets).item()
+    assert loss == pytest.approx(best["validation_loss"], 1e-5)
+    assert run.stop == "early"
     assert best.epoch + 1 <= run.metrics[-1].epoch < best.epoch + 2
 
 

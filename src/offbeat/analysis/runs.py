@@ -269,15 +269,8 @@ def load_model_and_samples(run: Run, settings: Settings) -> tuple[nn.Module, Sam
     require_cpu_as_default()
     problem = run.experiment.problem
     with GlobalRandomState(settings.seed).active():
-        model = Models(problem, run.experiment.seed, torch.device(settings.device)).make()
-        try:
-            model.load_state_dict(run.state_dict)
-        except RuntimeError as error:
-            raise ValueError(
-                "the saved parameters do not fit the problem's model; restore the code that the "
-                f"run used ({' '.join(str(error).split())})"
-            ) from error
-        model.eval()  # After loading, because a layer may merge its weights in eval().
+        models = Models(problem, run.experiment.seed, torch.device(settings.device))
+        model = models.trained(run.state_dict)
         samples: Samples = getattr(problem.data(), settings.split).sample(settings.samples)
         if not len(samples):
             raise ValueError(f"the {settings.split} split is empty; choose another split")

@@ -43,6 +43,7 @@ METRIC_MODES: dict[str, Mode] = {
     "bleu": "max",
     "loss": "min",
     "train_loss": "min",
+    "validation_loss": "min",
     "perplexity": "min",
     "distance_to_optimum": "min",
     "suboptimality": "min",

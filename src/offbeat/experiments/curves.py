@@ -7,7 +7,7 @@ with Matplotlib, for `Run.plot` and for comparisons.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from ..charts.look import Look
@@ -64,6 +64,12 @@ _DISPLAY_NAMES = {
     "consensus": "consensus distance",
     "epoch": "epochs",
     "bytes": "bytes sent",
+}
+_TRACK_ENTRIES = {
+    "lr": "lr",
+    "learning_rate": "lr",
+    "validation_loss": "validation",
+    "validation_accuracy": "validation",
 }
 _LOG_X_RATIO, _LOG_Y_RATIO = 10, 50
 """An axis is logarithmic above this ratio of run lengths (x) or of a metric's values (y)."""
@@ -145,6 +151,23 @@ def failure_label(runs: Sequence[History]) -> str:
     return summarize_labels(labels)
 
 
+def _quantity(metric: str) -> str:
+    return metric.removeprefix("train_").removeprefix("validation_")
+
+
+def is_one_quantity(metrics: Sequence[str]) -> bool:
+    """Return whether these are one metric on several splits, such as "train_loss" and "loss"."""
+    return len(metrics) > 1 and len(set(map(_quantity, metrics))) == 1
+
+
+def not_recorded(name: str, available: Collection[str]) -> ValueError:
+    """Return the error for a missing metric, which names the entry of `track` that records it."""
+    advice = f"choose from {', '.join(available)}"
+    if entry := _TRACK_ENTRIES.get(name):
+        advice = f'train with track=["{entry}"] (--track {entry}), or {advice}'
+    return ValueError(f"{name!r} was not recorded; {advice}")
+
+
 def curve_chart(
     groups: Groups,
     metrics: Sequence[str],
@@ -162,14 +185,15 @@ def curve_chart(
     available = recorded_columns(row for run in runs for row in run.metrics)
     if not available:
         raise ValueError("nothing to plot: no evaluations were recorded")
+    if "learning_rate" in available and "lr" not in available:
+        metrics = ["learning_rate" if name == "lr" else name for name in metrics]
     for name in (*metrics, x):
         if name not in available:
-            raise ValueError(f"{name!r} was not recorded; choose from {', '.join(available)}")
+            raise not_recorded(name, available)
     split = runs[0].description.evaluate_on
     # A pair such as "loss" and "train_loss" shares one y scale and one axis label.
-    base_names = {name.removeprefix("train_") for name in metrics}
-    is_pair = len(metrics) > 1 and len(base_names) == 1
-    pair_label = metric_label(metrics[0].removeprefix("train_"))
+    is_pair = is_one_quantity(metrics)
+    pair_label = metric_label(_quantity(metrics[0]))
     panels: list[Panel] = []
     metrics_by_panel = [metrics] if overlay else [[name] for name in metrics]
     for names in metrics_by_panel:
@@ -189,7 +213,7 @@ def curve_chart(
             y=pair_label if is_pair else panel_label,
             series=series,
             log=log,
-            percent=all(name in PERCENT_METRICS for name in names),
+            percent=all((_quantity(n) if is_pair else n) in PERCENT_METRICS for n in names),
             ceiling=ceiling_of(names[0]),
             limits=limits,
             references={"target": targets[with_target[0]]} if with_target else {},
@@ -223,7 +247,7 @@ def _y_scale(
     healthy = finite_values(run for run in runs if not run.error) or all_values
     low, high = min(healthy), max(healthy)
     zero = 1e-5 if "consensus" in names else 0  # A smaller consensus distance is rounding error.
-    is_minimized = not any(map(higher_is_better, names))
+    is_minimized = not any(map(higher_is_better, names)) and "learning_rate" not in names
     log = is_minimized and high > _LOG_Y_RATIO * low and min(all_values) > zero
     if all(name in LOG_METRICS for name in names) and high > 0:
         log = low > 0 or not any(map(optimum_note, runs))  # Rounding can give zero or less.

@@ -15,6 +15,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from ..schedule import TorchSchedule
 from ..util.errors import is_user_path
 from .digest import MAIN_NAMES, Digester, crc, operations_of, written_members
 from .experiment import Experiment
@@ -26,11 +27,12 @@ _METHOD_TYPES = (FunctionType, property, staticmethod, classmethod)
 
 def definitions_of(experiment: Experiment) -> Inputs:
     """Return a checksum for each function, by a name such as "Net.forward"."""
-    problem = experiment.problem
+    problem, schedule = experiment.problem, experiment.schedule
     parts: dict[str, list[object]] = {
         "problem": [type(problem), *map(vars(problem).get, _PROBLEM_FIELDS)],
         "optimizer": [experiment.optimizer],
         "method": [experiment.method],
+        "schedule": [schedule.factory] if isinstance(schedule, TorchSchedule) else [],
     }
     by_name = defaultdict[str, set[int]](set)
     for part, pending in parts.items():

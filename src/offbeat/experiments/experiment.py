@@ -127,7 +127,8 @@ class Experiment:
         plain: Use plain PyTorch: compute one gradient at a time with the unchanged model, and
             evaluate at the training batch size.
         track: What to add to every evaluation: workers (the metrics of the workers' own models),
-            gradient_norm, or a function such as my_file.py:name that returns a dict of numbers.
+            validation, lr, gradient_norm, or a function such as my_file.py:name that returns a dict
+            of numbers.
     """
 
     method: Method

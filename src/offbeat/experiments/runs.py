@@ -155,6 +155,20 @@ class Run:
         """The final parameters and buffers, for `module.load_state_dict(run.state_dict)`."""
         return self.parameters | self.buffers
 
+    def model(self) -> torch.nn.Module:
+        """Return a new instance of the problem's model with the final state, in eval mode.
+
+        It is on the device of `vector`. For a loaded run, this imports the code that the run names.
+
+        Raises:
+            ValueError: if the run has no model, or its problem cannot be rebuilt.
+        """
+        from .training.models import Models  # That package imports this module.
+
+        state, experiment = self.state_dict, self.experiment
+        models = Models(experiment.problem, experiment.seed, self.vector.device)
+        return models.trained(state, plain=True)
+
     @property
     def staleness(self) -> NDArray[np.int64]:
         """The staleness of each applied gradient, in optimizer steps.

@@ -15,7 +15,7 @@ from .metrics import Metrics
 
 Tracked = str | Callable[..., Any]
 """One of `TRACKED_NAMES`, or a function from a `TrainingState` to a dict of numbers."""
-TRACKED_NAMES = ("workers", "gradient_norm")
+TRACKED_NAMES = ("workers", "validation", "lr", "gradient_norm")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

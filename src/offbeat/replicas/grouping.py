@@ -24,6 +24,7 @@ from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
+from ..schedule import TorchSchedule
 from ..tensors.parameters import trained_parameters
 from ..util.devices import using_threads
 from ..util.labels import optimizer_class
@@ -96,6 +97,7 @@ def _is_eligible(experiment: Experiment) -> bool:
         experiment.evaluator == "auto"
         and not (experiment.plain or experiment.track)
         and not (has_target or experiment.full_batch or experiment.clip_norm)
+        and not isinstance(experiment.schedule, TorchSchedule)  # Its factors depend on the rate.
         and method_supports_replicas(experiment.method)
         and optimizer_supports_replicas(experiment.optimizer)
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -74,14 +74,14 @@ def plot_timelines(runs: Mapping[str, Run], directory: Path | str) -> Path:
     return save_figure(timeline_figure(runs), Path(directory, "timeline.png"))
 
 
-def timeline_figure(runs: Mapping[str, Run]) -> Figure:
-    """Return a figure with the timeline of each run."""
+def timeline_figure(runs: Mapping[str, Run], new: Callable[..., Figure] = Figure) -> Figure:
+    """Return a figure with the timeline of each run. `new` creates the empty figure."""
     columns = min(2 if len(runs) <= 6 else 3, len(runs))
     rows = math.ceil(len(runs) / columns)
     node_rows = max(min(_node_count(run), MAX_TIMELINE_NODES) for run in runs.values())
     height = rows * (0.55 + 0.09 * max(node_rows, 8)) + 0.45
     with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(PAGE_WIDTH, height), layout="constrained")
+        figure = new(figsize=(PAGE_WIDTH, height), layout="constrained")
         panels = figure.subplots(rows, columns, squeeze=False)
         span = max(_window_length(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):

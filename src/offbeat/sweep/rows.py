@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 from ..charts.model import Chart, Exhibits, Kind, Mark, Panel, Series, Table
 from ..charts.summary import Summary, format_alike
 from ..experiments.config_diff import is_within
-from ..experiments.curves import LOG_METRICS, PERCENT_METRICS, metric_label
+from ..experiments.curves import LOG_METRICS, PERCENT_METRICS, metric_label, not_recorded
 from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
@@ -136,7 +136,7 @@ class Rows(list[Row]):
         for text in metrics or dict.fromkeys([main, "loss", *extras]):
             names = [text] if text in known else text.split("+")
             if unknown := [name for name in names if name not in known]:
-                raise ValueError(f"{unknown[0]!r} was not recorded; choose from {', '.join(known)}")
+                raise not_recorded(unknown[0], known)
             if kind is None:
                 charts[stem(names)] = self.chart(*names)
             elif len(names) == 1:

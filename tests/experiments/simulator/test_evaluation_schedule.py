@@ -167,3 +167,46 @@ def test_plain_refuses_another_backend_and_a_device_becomes_its_name():
     assert plain.device == "cpu"
     with pytest.raises(ValueError, match="evaluator is vmap; remove one"):
         replace(plain, evaluator="vmap")
+
+
+def test_a_biased_rough_loss_is_corrected_and_only_the_exact_one_ends_a_run():
+    checks, computed = CostlyLossChecks(1.0, cost=8), []
+
+    def check(exact):
+        return checks.loss(1.15 * exact, lambda: computed.append(exact) or exact)
+
+    found = [check(exact) for exact in (2.0, 1.08, 1.06, 1.04, 1.02, 0.99)]
+    assert found == pytest.approx([2.3, 1.08, 1.06, 1.04, 1.02, 0.99])
+    assert computed == [1.08, 1.02, 0.99]
+
+
+@pytest.fixture
+def rough(monkeypatch):
+    """Return an experiment with rough checks, on data that is sorted by class."""
+    monkeypatch.setattr(simulation, "CHEAP_WORK", 0)
+    inputs = torch.randn(1200, 4, generator=torch.Generator().manual_seed(0))
+    labels, order = inputs[:, :3].argmax(1).sort()
+    data = Split(inputs[order], labels)
+    base = experiment(lambda: nn.Sequential(nn.Dropout(0.1), network()))
+    problem = replace(base.problem, train=data, test=data)
+    return replace(base, problem=problem, budget=Budget(epochs=3, train_loss=0.4))
+
+
+def test_a_batch_norm_model_stops_in_range_with_few_exact_checks(rough, monkeypatch):
+    exact, calls = evaluation.Evaluation.train_loss, []
+
+    def counted(self, vector):
+        calls.append(self.rough_train_loss(vector) / (loss := exact(self, vector)))
+        return loss
+
+    monkeypatch.setattr(evaluation.Evaluation, "train_loss", counted)
+    run = (simulated := Simulation(rough)).run()
+    assert 0.95 * 0.4 <= run.metrics[-1].train_loss <= 0.4
+    assert calls == pytest.approx([1] * len(calls), abs=0.05)
+    assert 0 < len(calls) < simulated._loss_checks.count / 2
+
+
+@pytest.mark.parametrize("version", [5, 6])
+def test_rough_checks_resume_from_a_checkpoint(rough, version, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "SIMULATOR_FORMAT", version)
+    assert is_same_run(resumed(rough, rough, tmp_path), Simulation(rough).run())

@@ -392,7 +392,7 @@ def test_the_errors_for_a_torch_scheduler_name_the_guide():
         optimizer = SGD(parameters)
         return optimizer, StepLR(optimizer, 1)
 
-    guide = "to replace a torch scheduler, see docs/how-to/from-your-training-loop.md"
+    guide = "for a torch scheduler, pass schedule=TorchSchedule"
     _, scheduler = with_scheduler(network().parameters())
     with pytest.raises(ValueError, match=f"schedule is .*StepLR.*{guide}"):
         offbeat.simulate(AllReduceSGD(), **settings_of(SGD, schedule=scheduler))

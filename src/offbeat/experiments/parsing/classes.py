@@ -20,11 +20,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from jsonargparse import ArgumentError, ArgumentParser
-from torch.optim import Optimizer
+from torch.optim import Optimizer, lr_scheduler
+from torch.optim.lr_scheduler import LRScheduler
 
+from ...cluster.compute import ComputeTime
 from ...core.method import Method
 from ...methods import METHODS
 from ...problems import PROBLEMS, Problem
+from ...schedule import Schedule, _SchedulerFactory
 from ...topology import TOPOLOGIES, Topology
 from ...util.call_syntax import did_you_mean
 from ...util.userfile import is_importable_by_name
@@ -32,6 +35,9 @@ from .argparse_private import actions_of, type_hint
 
 REQUIRED = inspect.Parameter.empty
 """The `default` of a setting that has none."""
+
+FACTORY_BASES = (Optimizer, LRScheduler)
+"""The classes that are created later, once their first argument is known."""
 
 _REGISTRIES: dict[type, Any] = {Method: METHODS, Problem: PROBLEMS, Topology: TOPOLOGIES}
 _WHERE_LISTED: dict[type, str] = {
@@ -62,8 +68,10 @@ def selectable_base(hint: Any) -> type | None:
     """Return the base class if a setting of this type selects one of its subclasses by name.
 
     That holds for offbeat's abstract classes, such as `Method`, and for a callable that returns an
-    `Optimizer`.
+    `Optimizer` or an `LRScheduler`.
     """
+    if hint is _SchedulerFactory:
+        return LRScheduler
     if typing.get_origin(hint) is Callable:
         return Optimizer if typing.get_args(hint)[-1:] == (Optimizer,) else None
     is_offbeat_class = isinstance(hint, type) and hint.__module__.startswith("offbeat.")
@@ -89,7 +97,11 @@ def find_class(name: str, base: type, setting: str) -> tuple[str, Any]:
     except (ImportError, AttributeError, ValueError):
         raise SettingError(_unknown_class_message(name, base, setting)) from None
     # Accept an instance, or a function that creates an optimizer, without checking annotations.
-    is_accepted = inspect.isfunction(imported) if base is Optimizer else isinstance(imported, base)
+    is_factory = base in FACTORY_BASES
+    is_accepted = inspect.isfunction(imported) if is_factory else isinstance(imported, base)
+    if is_accepted and base is LRScheduler:
+        for argument in inspect.signature(imported).parameters:  # jsonargparse requires these.
+            imported.__annotations__.setdefault(argument, Any)
     if is_accepted:
         return name, imported
     function = imported.func if isinstance(imported, functools.partial) else imported
@@ -196,6 +208,10 @@ def _unknown_class_message(name: str, base: type, setting: str) -> str:
         return f"{setting}: specify a class or function in {name}, as in {name}:MyClass"
     if base is Problem and name.lower().endswith((".csv", ".tsv")):
         return f"to train on the table {name}, use --problem CSV --problem.path {name}"
+    if base is Schedule and name.rpartition(".")[2] in lr_scheduler.__all__:
+        return f"for {name}, use --schedule 'TorchSchedule(factory={name}(...), every=epoch)'"
+    if base is ComputeTime and name[:1].isdigit():
+        return f"{setting} is a distribution; for a mean of {name}, use --{setting}.seconds {name}"
     if base is Method and name.lower() == "muloco":
         return "for MuLoCo, use --method DiLoCo --optimizer offbeat.optim.muon_adamw"
     if base is Method and (hint := optimizer_as_method_error([name])):

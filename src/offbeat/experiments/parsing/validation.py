@@ -18,11 +18,18 @@ from typing import Any, Literal, Union, get_args, get_origin
 
 import yaml
 from torch import Tensor
-from torch.optim import Optimizer
 
 from ...textio import yaml12
 from ...util.call_syntax import did_you_mean
-from .classes import REQUIRED, Parameter, SettingError, find_class, parameters_of, selectable_base
+from .classes import (
+    FACTORY_BASES,
+    REQUIRED,
+    Parameter,
+    SettingError,
+    find_class,
+    parameters_of,
+    selectable_base,
+)
 from .config_file import Config, class_name, merge_settings
 
 _NULL = (None, "null", "Null", "NULL", "~")
@@ -73,6 +80,8 @@ def validate_setting(
     old = None if isinstance(old, Missing) else old
     if (default is None or hint is NoneType) and value in _NULL:
         return None
+    if base := selectable_base(hint):
+        return _as_class_choice(_parse_text(value, name), base, name, old, default)
     if origin in (Union, UnionType):
         return _as_union(value, hint, name, old)
     if origin in (Literal, NoneType, *_SCALARS):
@@ -81,8 +90,6 @@ def validate_setting(
         return _as_list(value, hint, name, old or [])
     if origin in _MAPPINGS:
         return _as_mapping(_parse_text(value, name), hint, name, old or {})
-    if base := selectable_base(hint):
-        return _as_class_choice(_parse_text(value, name), base, name, old, default)
     if dataclasses.is_dataclass(hint) and isinstance(value := _parse_text(value, name), dict):
         # Accept both `Fault(rank=1)` and `{rank: 1}`.
         if class_name(value) == getattr(hint, "__name__", ""):
@@ -195,7 +202,7 @@ def _as_class_choice(value: Any, base: type, name: str, old: Any, default: Any) 
         if given:
             raise SettingError(f"{name}: {chosen} is an instance, so its settings cannot be set")
         return chosen
-    skip = int(base is Optimizer)  # Its first argument is the model's parameters.
+    skip = int(base in FACTORY_BASES)  # The first argument is the parameters or the optimizer.
     arguments: Config = old.get("init_args", {})
     if class_name(result) == class_name(old):
         result = old | result

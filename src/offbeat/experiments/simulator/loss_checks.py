@@ -8,6 +8,7 @@ reproducible.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from ..outcome import TARGET_LOSS_RANGE
@@ -28,6 +29,10 @@ MIN_POWER, MIN_DISTANCE = 2.5, 0.025
 """Costly checks assume that the loss falls like time ** -power, and by this fraction at least."""
 POWER_MARGIN, POWER_DECAY, MAX_POWER = 3, 0.7, 12
 """They raise that power to a multiple of the steepest recent one, which noise and delay cause."""
+EXACT_WITHIN = 1.03
+"""Above this multiple of the target, a costly check accepts a corrected rough loss."""
+CALIBRATE_WITHIN = 1.25
+"""The same before the first exact loss. A rough loss can be 15% too high if the loss is small."""
 MAX_DIPS = 8
 """How often a noisy loss may be found below the target's range without ending the run."""
 
@@ -89,12 +94,25 @@ class CostlyLossChecks(LossChecks):
         lowest: the lowest loss so far.
         is_noisy: whether the loss has risen between two checks, within twice the target.
         dips: the number of checks that found the loss below the target's range.
+        correction: the ratio of the exact to the rough loss when both were last computed, or 0.
     """
 
     first: float = 0.0
     lowest: float = math.inf
     is_noisy: bool = False
     dips: int = 0
+    correction: float = 0.0
+
+    def loss(self, rough: float | None, exact: Callable[[], float]) -> float:
+        """Return the corrected `rough` loss if it is clearly above the target, or else `exact`."""
+        if not rough:
+            return exact()
+        estimate = rough * (self.correction or 1)
+        if estimate > self.target * (EXACT_WITHIN if self.correction else CALIBRATE_WITHIN):
+            return estimate
+        loss = exact()
+        self.correction = min(1.0, loss / rough)  # A larger one could delay the next exact loss.
+        return loss
 
     def record(self, gradients: int, steps: int, loss: float) -> bool:
         self.count, self.steps = self.count + 1, steps

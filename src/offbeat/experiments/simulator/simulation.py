@@ -11,6 +11,7 @@ import gc
 from array import array
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakSet
 
@@ -39,6 +40,7 @@ from ..training.determinism import deterministic_kernels, seeded
 from ..training.divergence import divergence_error, require_finite, rising_loss_notes
 from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
+from ..training.schedulers import zero_rate_notes
 from ..training.shared_parameters import CommonParameters
 from ..training.tracking import Tracker
 from .delivery import Post
@@ -63,6 +65,9 @@ LARGE_BYTES = 64 << 20
 """The total size of all workers' parameters from which that, or a garbage collection, pays off."""
 _LARGE_SETUPS = WeakSet[ExperimentSetup]()
 """The setups of simulations of at least `LARGE_BYTES` that have not been freed yet."""
+
+_FINAL_STOPS = (*TARGET_STOPS, "early")
+"""The stops that end a run at once, with the model that was just evaluated."""
 
 T = TypeVar("T")
 Series: TypeAlias = "Rows | list[Metrics] | array[float]"
@@ -334,7 +339,7 @@ class Simulation(Executor):
         """Process the next event. Return False if none is left, or if the run ends at once."""
         if not self.method.synchronous:  # Any event may have updated the model.
             self._check_loss()
-        if self.stop in ("error", "interrupted", *TARGET_STOPS):
+        if self.stop in ("error", "interrupted", *_FINAL_STOPS):
             return False
         return self.clock.advance()
 
@@ -408,7 +413,7 @@ class Simulation(Executor):
 
     def _result(self, error: str | None) -> Run:
         """Evaluate the final model, check it for divergence and return the run."""
-        if self.stop not in TARGET_STOPS:  # Otherwise the model that met the target is final.
+        if self.stop not in _FINAL_STOPS:
             self._evaluate(self._last_change, final=True)
         if error is None and (error := divergence_error(self.metrics)) is not None:
             self.stop = "error"
@@ -469,6 +474,7 @@ class Simulation(Executor):
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
             )
         notes += schedule_notes(self.experiment, self.evaluation, rows, self._tracker.samples)
+        notes += zero_rate_notes(self.setup.schedule, rows[-1].samples if rows else 0)
         return self.setup.notes + notes + rising_loss_notes(rows)
 
     @property
@@ -507,10 +513,13 @@ class Simulation(Executor):
         if any(map(callable, self.experiment.track)):
             self.gradients.recheck()
         self._next_evaluation = next_evaluation(self.experiment, self.evaluation, self.metrics)
-        if self._progress is not None:
-            self._progress(row)
         if target:
             self._end(target)
+        if self._progress is not None:
+            try:
+                self._progress(row)
+            except StopIteration:
+                self._end("early")
 
     def _check_loss(self) -> None:
         """If a check is due, compute the training loss, and evaluate if it meets the target."""
@@ -518,7 +527,12 @@ class Simulation(Executor):
         if checks is None or self.stop or self.computed < checks.due or self.steps == checks.steps:
             return
         with suppress(ModelLost):
-            loss = self.setup.evaluation.train_loss(self.method.model(self.nodes))
+            model, evaluation = self.method.model(self.nodes), self.setup.evaluation
+            if isinstance(checks, CostlyLossChecks):
+                exact = partial(evaluation.train_loss, model)
+                loss = checks.loss(evaluation.rough_train_loss(model), exact)
+            else:
+                loss = evaluation.train_loss(model)
             if checks.record(self.computed, self.steps, loss):
                 self._evaluate(self._last_change)
 
@@ -662,7 +676,7 @@ class Simulation(Executor):
             # steps on other nodes.
             self._evaluate(self._last_change)
         self._check_loss()
-        if self.stop in TARGET_STOPS:
+        if self.stop in _FINAL_STOPS:
             return
         now, rank = self.clock.now, task.node.rank
         job = self.gradients.take(request)

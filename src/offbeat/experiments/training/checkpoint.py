@@ -41,7 +41,7 @@ from ..runs import Metrics, versions
 from ..serialization import to_config
 
 FORMAT = 2
-SIMULATOR_FORMAT = 5
+SIMULATOR_FORMAT = 6
 """The version of the files that only simulations have. Earlier versions can be read."""
 HISTORY_FILE = "history"
 KEPT_CHECKPOINTS = 2

@@ -46,6 +46,8 @@ CHECKED_BATCH_SIZE = 32
 """The batch size that suffices for those checks."""
 SMALL_ACTIVATION_BYTES = 64 << 20
 """Up to this size, activations may be larger than those of training."""
+ROUGH_BATCH_SIZE, MIN_ROUGH_BATCH_SIZE = 512, 200
+"""The largest and smallest batch whose statistics stand in for those of the training set."""
 _NORM_BLOCK_ELEMENTS = 1 << 18
 
 
@@ -72,7 +74,7 @@ class Evaluation:
         self._penalty = penalty_of(problem)
         self._seed = experiment.seed
         self._initial = initial
-        self._train = data.train
+        self._train, self._validation = data.train, data.validation
         self._split: Samples = getattr(data, experiment.evaluate_on)
         if not len(self._split):
             raise ValueError(
@@ -131,6 +133,13 @@ class Evaluation:
         with self._model_with(vector) as module, _eval_mode(module):
             return evaluate_model(self._problem, module, self._split, size)
 
+    def validation(self, vector: Tensor) -> dict[str, float]:
+        """Return the problem's metrics on the validation split."""
+        split = self._validation
+        size = self._adjusted(self._batch_size_for(split), split)
+        with self._model_with(vector) as module, _eval_mode(module):
+            return evaluate_model(self._problem, module, split, size)
+
     def columns(self, vector: Tensor, *, check: bool = True) -> dict[str, float]:
         """Return every column of a metrics row that depends only on the parameters (d,).
 
@@ -181,6 +190,28 @@ class Evaluation:
         """Return the column `train_loss` alone."""
         assert self._train_sample is not None
         return self._loss_on(self._train_sample, vector)
+
+    def rough_train_loss(self, vector: Tensor) -> float | None:
+        """Estimate `train_loss` in one pass, in which batch norm uses each batch's statistics.
+
+        Returns None if the model has no such statistics, or its batches would be too small.
+        """
+        module, sample = self._buffer.module, self._train_sample
+        if not (layers := updated_layers(module)) or sample is None or sample.sequential:
+            return None
+        largest = min(ROUGH_BATCH_SIZE, self._estimation_batch_size())
+        size = len(sample) // math.ceil(len(sample) / largest)
+        if size < MIN_ROUGH_BATCH_SIZE or self._batch_size_for(sample) == self._problem.batch_size:
+            return None
+        self._buffer.load(vector)
+        with self._seeded_without_grad(), _eval_mode(module), uncompiled(module):
+            for layer in layers:
+                layer.train()
+            # Shuffle in case the data is sorted by class, and leave out a last small batch.
+            mixed = sample.take(torch.randperm(len(sample))[: len(sample) // size * size])
+            means = self._with_penalty(module, mean_metrics(self._problem, module, mixed, size))
+        self._buffer.release()
+        return means["loss"]
 
     def gradient_norm(self, vector: Tensor) -> float:
         """Return the norm of the gradient of the loss on the whole training set, in eval mode."""

@@ -36,6 +36,7 @@ from ...problems.objective import take_noise_as_input
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
+from ...schedule import TorchSchedule
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.clipping import clip_gradient
 from ...tensors.conv_pool import MAX_THREADS, is_fused
@@ -58,6 +59,7 @@ from .loading import BatchLoader
 from .models import Models
 from .optimizers import make_optimizer, takes_names
 from .policy import resolve_policy
+from .schedulers import stepped_schedule
 from .speedups import Speedups
 from .trial import Trial
 from .validation import probe_model, require_device, require_no_self_updates, require_own_parameters
@@ -144,6 +146,12 @@ class ExperimentSetup:
         experiment.check_budget()
         self.epoch_size = experiment.epoch_size_for(len(train))
         self.schedule = experiment.schedule.in_samples(self.epoch_size, experiment.sample_budget)
+        if isinstance(schedule := self.schedule, TorchSchedule):
+            period = (
+                self.batch_size * cluster.workers if schedule.every == "step" else self.epoch_size
+            )
+            budget = experiment.sample_budget
+            self.schedule = stepped_schedule(schedule, self.whole_optimizer(), period, budget)
         self.notes = [*partition_notes, *self.models.notes, *self._weight_decay_notes()]
         """One-line messages for the user about this experiment."""
         trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
@@ -339,6 +347,10 @@ class ExperimentSetup:
         by_name, attributes = self._optimizer_takes_names, self.parameter_attributes
         return make_optimizer(self.experiment, self.layout, named, by_name, attributes)
 
+    def whole_optimizer(self) -> torch.optim.Optimizer:
+        """Return a new optimizer for the whole model, whose groups show the run's settings."""
+        return self.make_optimizer(trained_parameters(self.module))
+
     @cached_property
     def _optimizer_takes_names(self) -> bool:
         return takes_names(self.experiment.optimizer)
@@ -350,7 +362,7 @@ class ExperimentSetup:
         if not self.behavior.unused or not (compresses or has_sparse_gradients(self.module)):
             return []
         named = dict(trained_parameters(self.module))
-        groups = self.make_optimizer(named.items()).param_groups
+        groups = self.whole_optimizer().param_groups
         decayed = {p for group in groups if group.get("weight_decay") for p in group["params"]}
         return [
             f"model: {name} had no gradient on a first batch; in a compressed or sparse gradient "
@@ -433,7 +445,8 @@ class ExperimentSetup:
     def evaluation_batches(self) -> tuple[Data, int]:
         """Return the data as evaluations read it, and the samples in each forward pass."""
         data, name = self.data, self.experiment.evaluate_on
-        splits = {key: getattr(data, key) for key in ("train", name)}
+        tracked = ["validation"] if "validation" in self.experiment.track else []
+        splits = {key: getattr(data, key) for key in ("train", name, *tracked)}
         joined = {key: split for key, split in splits.items() if type(split) is Split}
         if joined and not self.speedups.may_join_batches():
             separate = {k: SeparateBatches(s.inputs, s.targets) for k, s in joined.items()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -99,6 +100,19 @@ class Models:
         _keep_recurrent_weights_in_place(module)
         if self.fuse and not plain and not is_compiled(module):
             defer(fuse_sequentials(module), self.deferred)
+        return module
+
+    def trained(self, state: Mapping[str, Tensor], *, plain: bool = False) -> nn.Module:
+        """Return a new instance with a run's `state_dict`, in eval mode."""
+        module = self.make(plain=plain)
+        try:
+            module.load_state_dict(state)
+        except RuntimeError as error:
+            raise ValueError(
+                "the saved parameters do not fit the problem's model; restore the code that the "
+                f"run used ({' '.join(str(error).split())})"
+            ) from error
+        module.eval()  # After loading, because a layer may merge its weights in eval().
         return module
 
     def can_defer(self, module: nn.Module) -> bool:

@@ -19,7 +19,7 @@ from ...problems.seeding import GlobalRandomState
 from ...util.errors import user_code_location
 from ..metrics import Metrics
 from ..tracked import TrainingState
-from .determinism import fork_generators
+from .determinism import fork_generators, seeded
 from .experiment_setup import ExperimentSetup
 
 MAX_WORKERS = 32
@@ -36,6 +36,11 @@ class Tracker:
         self._setup = setup
         self._entries = setup.experiment.track
         self._on_demand = on_demand
+        if "validation" in self._entries and not len(setup.data.validation):
+            raise ValueError(
+                "cannot track validation, since that split is empty; set problem.validation to a "
+                "fraction such as 0.1"
+            )
 
     @property
     def samples(self) -> int:
@@ -43,6 +48,8 @@ class Tracker:
         setup, samples = self._setup, 0
         if "workers" in self._entries:
             samples += min(MAX_WORKERS, len(setup.workers)) * setup.evaluation.held_out_samples
+        if "validation" in self._entries:
+            samples += setup.evaluation.estimation_samples + len(setup.data.validation)
         if "gradient_norm" in self._entries:
             samples += len(setup.data.train)
         return samples
@@ -58,6 +65,11 @@ class Tracker:
                 columns = self._call(entry, self._state(row, model, self._workers(nodes)))
             elif entry == "workers":
                 columns = self._worker_columns(row, model, self._workers(nodes))
+            elif entry == "validation":
+                found = self._setup.evaluation.validation(model)
+                columns = {f"validation_{k}": found[k] for k in ("loss", "accuracy") if k in found}
+            elif entry == "lr":
+                columns = {"learning_rate": self._rate * self._setup.schedule.factor(row.samples)}
             else:
                 columns = {"gradient_norm": self._setup.evaluation.gradient_norm(model)}
             for name, value in columns.items():
@@ -65,6 +77,12 @@ class Tracker:
                     name = f"track_{name}"
                 row = replace(row, extra={**row.extra, name: value})
         return row
+
+    @cached_property
+    def _rate(self) -> float:
+        """The learning rate of the first parameter group, before the schedule."""
+        with seeded(0, self._setup.initial.device):  # The optimizer may draw random numbers.
+            return float(self._setup.whole_optimizer().param_groups[0]["lr"])
 
     def _workers(self, nodes: Sequence[Holder]) -> dict[int, Tensor]:
         """Return the model (d,) of each live worker, by rank."""

@@ -16,6 +16,7 @@ from ...experiments.curves import (
     PROGRESS_COLUMNS,
     curve_chart,
     extra_metric_names,
+    is_one_quantity,
     metric_label,
     recorded_columns,
 )
@@ -157,18 +158,25 @@ def grid_rows(rows: Sequence[Row]) -> Rows | None:
 
 
 def chart_of(
-    ranking: Ranking, metrics: Sequence[str], x: str | None = None, *, overlay: bool = False
+    ranking: Ranking,
+    metrics: Sequence[str],
+    x: str | None = None,
+    *,
+    overlay: bool = False,
+    as_curves: bool = False,
 ) -> Chart:
     """Return the curves of some metrics with a caption. A target is drawn if the user set it.
 
-    Names for which `is_final` holds give a chart of final values instead.
+    Names for which `is_final` holds give a chart of final values instead, unless `as_curves`.
     """
-    if all(is_final(ranking, name) for name in metrics) or (metrics == ["seconds"] and not x):
+    are_final = all(is_final(ranking, name) for name in metrics) and not as_curves
+    if are_final or (metrics == ["seconds"] and not x):
         return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics])
     table, target, groups = ranking.table, ranking.target, ranking.groups
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {} if ranking.is_chosen else {target.metric: target.value}
-    overlay = overlay or (is_train_and_test and len(groups) == 1)
+    has_validation = is_one_quantity(metrics) and any("validation_" in name for name in metrics)
+    overlay = overlay or ((is_train_and_test or has_validation) and len(groups) == 1)
     chart = curve_chart(groups, metrics, x or table.axis, overlay=overlay, targets=targets)
     title = " and ".join(metric_label(name, table.split) for name in metrics)
     bands = f" Lines are means over {table.seeds}, and bands show one standard deviation."

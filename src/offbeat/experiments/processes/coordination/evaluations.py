@@ -44,6 +44,8 @@ class Evaluations:
 
     def __init__(self, setup: ExperimentSetup, progress: Progress | None) -> None:
         self.metrics: list[Metrics] = []
+        self.is_stop_requested = False
+        """Whether `progress` has raised StopIteration."""
         self._evaluated_model = setup.initial
         """The model (d,) evaluated in the last row of `metrics`."""
         self._restored_checkpoint: Checkpoint | None = None
@@ -111,7 +113,10 @@ class Evaluations:
         self._restored_checkpoint = None
         self.metrics.append(row := self._tracker.extend(row, self._evaluated_model, nodes))
         if self._progress is not None:
-            self._progress(row)
+            try:
+                self._progress(row)
+            except StopIteration:
+                self.is_stop_requested = True
         return self._evaluated_model
 
     def last_model(self) -> Tensor:

@@ -9,6 +9,7 @@ from ....core.trace import Trace
 from ....runtime.engine.status import Status
 from ...runs import Run
 from ...training.divergence import divergence_error, rising_loss_notes
+from ...training.schedulers import zero_rate_notes
 from .member import Member
 from .run_state import RunState
 
@@ -48,6 +49,7 @@ def build_run(
     if error is None and (error := divergence_error(evaluations.metrics)) is not None:
         stop = "error"
     more_notes += _late_gradient_notes(members)
+    more_notes += zero_rate_notes(setup.schedule, evaluations.counts(statuses)[0])
     run = Run(
         experiment=setup.experiment,
         mode="processes",

@@ -92,11 +92,12 @@ class RunState:
         self.interrupted = True
 
     def limit_reached(self) -> str | None:
-        """Return the limit that ends the run early: "seconds", "accuracy" or "train_loss"."""
+        """Return why the run must end now: "seconds", "accuracy", "train_loss" or "early"."""
         budget, metrics = self.experiment.budget, self.evaluations.metrics
         if budget.seconds is not None and self.seconds >= budget.seconds:
             return "seconds"
-        return budget.target_reached(metrics[-1]) if metrics else None
+        target = budget.target_reached(metrics[-1]) if metrics else None
+        return target or ("early" if self.evaluations.is_stop_requested else None)
 
     def start_message(self) -> control.Start:
         return control.Start(

@@ -54,7 +54,7 @@ FIELDS: dict[type, dict[str, str]] = {}
 """For each class, the attribute that each stored field name stands for."""
 CALLBACKS: dict[type, dict[str, str]] = {}
 """For each class, the method that each stored callback name stands for."""
-ADDED_IN = {"loss_checks": 3}
+ADDED_IN = {"loss_checks": 3, "correction": 6}
 """The format that added each later field. With older checkpoints, it keeps its initial value."""
 
 
@@ -161,7 +161,7 @@ declare(ModelSizes, "parts=_parts")
 declare(Gradient, "values=_values vector=_vector sparse=_sparse versions loss", name="Gradient")
 declare(SparseVector, "size indices values", name="SparseVector")
 declare(LossChecks, "target cost due count last steps slope", name="LossChecks")
-declare(CostlyLossChecks, "first lowest is_noisy dips", name="CostlyLossChecks")
+declare(CostlyLossChecks, "first lowest is_noisy dips correction", name="CostlyLossChecks")
 declare(Mailbox, "by_type counts taken", name="Mailbox")
 declare(Link, "queue waiting last broken", name="Link")
 declare(Transfer, "source to message size sent here there link begun sides", name="Transfer")

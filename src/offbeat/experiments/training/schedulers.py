@@ -1,0 +1,96 @@
+"""A run's learning rate schedule: the factors of a `TorchSchedule`, and notes on a decay."""
+
+from __future__ import annotations
+
+import math
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from ...schedule import Schedule, TorchSchedule, _Decay
+
+
+class _StandIn(Optimizer):
+    """Has the settings of an optimizer's groups, but no parameters."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        groups = [
+            group | {"params": [], "lr": float(group["lr"])} for group in optimizer.param_groups
+        ]
+        for group in groups:
+            group.pop("param_names", None)
+        # With a momentum, a scheduler that would cycle it gets the error that explains the remedy.
+        super().__init__(groups, {"momentum": 0.0, **optimizer.defaults})
+
+    def step(self, closure: None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        pass
+
+
+class _Factors(Schedule):
+    """The factors of a scheduler that is stepped after every `period` samples."""
+
+    def __init__(self, schedule: TorchSchedule, optimizer: Optimizer, period: int) -> None:
+        self._period, self._optimizer = period, _StandIn(optimizer)
+        self._initial = [dict(group) for group in self._optimizer.param_groups]
+        self._scheduler = scheduler = schedule.factory(self._optimizer)
+        self._name = type(scheduler).__name__
+        if isinstance(scheduler, ReduceLROnPlateau):
+            raise ValueError(
+                "schedule: ReduceLROnPlateau needs a metric, which a schedule does not see; use "
+                "MultiStepLR, with milestones at the plateaus of a validation curve"
+            )
+        if not isinstance(scheduler, LRScheduler):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ValueError(f"schedule: the factory must return an LRScheduler, got {self._name}")
+        self._last_step = getattr(scheduler, "total_steps", math.inf) - 1
+        self._factors = [self._current_factor()]
+        self._optimizer.step()  # Otherwise, the scheduler warns that it is stepped too early.
+
+    def factor(self, samples: int) -> float:
+        step = int(min(samples // self._period, self._last_step))
+        while len(self._factors) <= step:
+            self._scheduler.step()
+            self._factors.append(self._current_factor())
+        return self._factors[step]
+
+    def _current_factor(self) -> float:
+        """Return the factor of the learning rates, or raise ValueError if there is none."""
+        pairs = list(zip(self._initial, self._optimizer.param_groups, strict=True))
+        base, rate = max((old["lr"], float(new["lr"])) for old, new in pairs)
+        factor = rate / base if base else 1.0
+        for old, new in pairs:
+            if changed := [key for key in old if key != "lr" and new[key] is not old[key]]:
+                raise ValueError(
+                    f"schedule: {self._name} changes {changed[0]}, but a schedule can only scale "
+                    "the learning rate; for OneCycleLR or CyclicLR, pass cycle_momentum=False"
+                )
+            if not math.isclose(new["lr"], factor * old["lr"], abs_tol=1e-9 * old["lr"]):
+                raise ValueError(
+                    f"schedule: {self._name} changes a learning rate of {old['lr']:g} to "
+                    f"{new['lr']:g}, but all parameter groups share the factor {factor:g}; make "
+                    "settings such as eta_min or max_lr proportional to each group's rate"
+                )
+        return factor
+
+
+def stepped_schedule(
+    schedule: TorchSchedule, optimizer: Optimizer, period: int, budget: int | None
+) -> Schedule:
+    """Return a scheduler's factors for this optimizer, with a step every `period` samples.
+
+    Raises:
+        ValueError: if it does more than scale all learning rates alike, within `budget` samples.
+    """
+    factors = _Factors(schedule, optimizer, period)
+    factors.factor((budget or 1) - 1)
+    return factors
+
+
+def zero_rate_notes(schedule: Schedule, samples: int) -> list[str]:
+    """Return a note if a decay reached 0 well before the end of a run with this many samples."""
+    total = schedule.total if isinstance(schedule, _Decay) else None
+    if total is None or total >= 0.9 * samples:
+        return []
+    return [
+        f"schedule: the learning rate was 0 for the last {1 - total / samples:.0%} of the run; "
+        "lengthen the schedule, or use a TorchSchedule for a cosine that rises again"
+    ]
