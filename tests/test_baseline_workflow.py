@@ -128,8 +128,10 @@ def test_stop_iteration_ends_a_simulation_as_finished(method, epoch, stop, tmp_p
 @pytest.mark.slow
 def test_stop_iteration_ends_a_real_run(tmp_path):
     settings = SETTINGS | {"budget": Budget(epochs=1e6), "track": ["validation", "lr"]}
+    settings["cluster"] = Cluster(workers=2, slow={0: 4.0})
     run = offbeat.run(AsyncSGD(), PROBLEM, progress=stop_at(2, []), directory=tmp_path, **settings)
     assert (run.stop, run.error, offbeat.load_run(tmp_path).stop) == ("early", None, "early")
+    assert any("cluster.slow had no effect" in note for note in run.notes)
     loss = F.cross_entropy(run.model()(VALIDATION.tensors[0]), VALIDATION.tensors[1])
     assert loss.item() == pytest.approx(run.metrics[-1]["validation_loss"])
 

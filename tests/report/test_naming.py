@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 
 import offbeat
 from offbeat.charts.look import relabel_exhibits
+from offbeat.charts.model import EMPTY_CELL
 from offbeat.cli import main
 from offbeat.cluster import Constant
 from offbeat.compare import compare, compare_runs
@@ -271,3 +272,37 @@ def test_an_analysis_averages_seeds_in_the_order_of_the_sweep():
     assert cells["distance to first run"][0] == "-"
     assert float(cells["distance to first run"][1].split()[0]) < float(rows[3]["distance"]) / 10
     assert exhibits.charts["3-from-ring-0-to-each-run-1"].title == "From a (0) to each run (1)"
+
+
+def test_real_runs_are_named_by_what_took_effect_and_get_no_speedup_over_simulated_ones():
+    base = simulated(small_experiment(AsyncSGD(), steps=2))
+    slow = offbeat.Cluster(workers=4, slow={0: 4.0})
+
+    def run(mode, interval=1.0, **settings):
+        return replace(with_losses(base, [2, 1], interval=interval, **settings), mode=mode)
+
+    def names(*runs):
+        return [group.name for group in group_runs(runs)]
+
+    simulation, ignored = run("simulated", cluster=slow), run("processes", cluster=slow)
+    injected = run("processes", 2.0, cluster=replace(slow, bandwidth=1e3), inject=True)
+    assert names(simulation, injected) == ["AsyncSGD", "AsyncSGD (real)"]
+    assert names(simulation, ignored) == ["AsyncSGD, worker 0 is 4\u00d7 slower", "AsyncSGD (real)"]
+    assert names(ignored, run("processes")) == ["AsyncSGD (real)"] * 2
+    for runs in ([simulation, injected], [injected, simulation]):
+        (ranking,) = rankings(runs, "loss=1")
+        assert [text for text, _ in ranking.table.columns["speedup"].cells][1] == EMPTY_CELL
+        assert "fast" not in ranking.answer
+        assert "Wall-clock times are not comparable" in ranking.answer
+
+
+def test_a_schedules_length_is_not_labeled_like_the_training_progress():
+    assert value_label("schedule.epochs", "2") == "schedule's epochs 2"
+    assert value_key("schedule.epochs", "2") == "epochs 2"
+
+
+def test_the_final_accuracy_of_a_regression_is_not_drawn():
+    runs = [simulated(small_experiment(AsyncSGD(), steps=2))]
+    for name in ("accuracy", "final-accuracy"):
+        with pytest.raises(ValueError, match="'accuracy' was not recorded"):
+            chart_of(rankings(runs)[0], [name], "seconds")

@@ -44,6 +44,7 @@ class Standings:
         """The entry that is faster than all of its rivals, if the seeds show that."""
         best = self._ranked[0]
         is_doubtful = self.table.few_seeds_note or self._close_rivals or self._faster_sometimes
+        is_doubtful = is_doubtful or self._has_two_clocks
         return best if self._rivals and self._times(best).mean > 0 and not is_doubtful else None
 
     @property
@@ -60,6 +61,8 @@ class Standings:
             sentences.append(f"The learning rate is at the edge of the grid for {'; '.join(edges)}")
         fell_short = [entry for entry in self._ranked if any(map(budget_miss, entry.runs))]
         sentences += [f"{entry.label}: {failure_label(entry.runs)}" for entry in fell_short]
+        if self._has_two_clocks:
+            sentences.append("Wall-clock times are not comparable with the others")
         sentences += [*table.comparison_notes, table.few_seeds_note]
         return " ".join(f"{sentence}." for sentence in sentences if sentence)
 
@@ -88,7 +91,7 @@ class Standings:
         if times.mean == 0:
             return f"The initial model already meets {goal}"
         text = f"{best.label} reaches {goal} in {self._duration(best)}"
-        if table.axis != "seconds":
+        if table.axis != "seconds" or not best.is_timed_like(baseline):
             return text
         if best is baseline:
             return f"{text}; no other method is faster" if self.fastest and not marked else text
@@ -106,8 +109,13 @@ class Standings:
 
     @property
     def _rivals(self) -> list[Entry]:
-        """The entries after the first, without those that can mislead."""
-        return [entry for entry in self._ranked[1:] if not entry.can_mislead]
+        """The entries after the first, without those that can mislead or have another clock."""
+        best, *others = self._ranked
+        return [entry for entry in others if entry.is_timed_like(best) and not entry.can_mislead]
+
+    @property
+    def _has_two_clocks(self) -> bool:
+        return not all(map(self._ranked[0].is_timed_like, self._ranked))
 
     @property
     def _faster_sometimes(self) -> list[Entry]:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from ..charts.summary import Summary
+from ..experiments.curves import UNMEASURED_MODES
 from ..experiments.metrics import REQUIRED_COLUMNS
 from ..experiments.naming import LR_SETTING, group_runs
 from ..experiments.outcome import artifacts_of
@@ -143,6 +144,10 @@ class Entry:
     def spread(self) -> dict[str, float]:
         """Return the sample standard deviation of `row` over seeds; NaN with one seed."""
         return {key: summary.deviation for key, summary in self.summaries().items()}
+
+    def is_timed_like(self, other: Entry) -> bool:
+        """Return False if one has wall-clock times and the other simulated or predicted ones."""
+        return len({run.mode in UNMEASURED_MODES for run in (*self.runs, *other.runs)}) < 2
 
     @property
     def can_mislead(self) -> bool:

@@ -27,6 +27,7 @@ from ..experiments.setting_text import setup_text
 from ..util.errors import Failure, failure_of
 from .effects import MIN_SEEDS
 from .entries import Entry, entry_names, evaluation_at, final_metrics
+from .one_machine import ONE_MACHINE
 from .target import DEFAULT_TARGET, Target
 
 GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
@@ -165,8 +166,11 @@ class ResultsTable:
     @property
     def setup(self) -> str:
         """The problem, cluster, partition and budget, in sentences."""
-        descriptions = [(run.description, run.mode) for run in self.runs]
-        return setup_text(descriptions, labels=[entry.label for entry in self.entries])
+        # The label of the baseline on one machine already describes its cluster.
+        others = [e for e in self.entries if e.runs and not e.label.startswith(ONE_MACHINE)]
+        entries = others or self.entries
+        descriptions = [(run.description, run.mode) for entry in entries for run in entry.runs]
+        return setup_text(descriptions, labels=[entry.label for entry in entries])
 
     @property
     def seeds_note(self) -> str:
@@ -343,7 +347,8 @@ class ResultsTable:
 
         def speedup(entry: Entry) -> Cell:
             base, mean = (self.summary(e, "seconds_to_target").mean for e in (self.baseline, entry))
-            return (f"{base / mean:.2f}\u00d7", base / mean) if base > 0 and mean > 0 else _BLANK
+            is_defined = base > 0 and mean > 0 and entry.is_timed_like(self.baseline)
+            return (f"{base / mean:.2f}\u00d7", base / mean) if is_defined else _BLANK
 
         unit = metric_label("samples", self.split)
         return {

@@ -29,6 +29,12 @@ MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predi
 MAX_SETTINGS_IN_NAME = 4
 
 _SETTING_LABELS = {LR_SETTING: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
+_DISPLAY_LABELS = {SLOW_SETTING: "worker speeds", "schedule.epochs": "schedule's epochs"}
+"""Labels that differ from those in `value_key`."""
+_REAL_SETTINGS = ("workers", "faults", "all_reduce")
+"""The fields of a cluster that affect every real run."""
+_INJECTED_SETTINGS = ("compute", "computes", "slow", "balance_batches")
+"""Those that affect it only with `inject`."""
 _BETWEEN_OPTIONS = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)")
 
 
@@ -132,7 +138,7 @@ def problem_key(run: History, comparable: Mapping[str, Any] | None = None) -> st
 
 def setting_label(name: str) -> str:
     """Return a setting's name in words, such as "batch size" for "problem.batch_size"."""
-    return "worker speeds" if name == SLOW_SETTING else _short_name(name)
+    return _DISPLAY_LABELS.get(name) or _short_name(name)
 
 
 def _short_name(name: str) -> str:
@@ -151,6 +157,8 @@ def value_key(name: str, text: str) -> str:
 def value_label(name: str, text: str) -> str:
     """Like `value_key`, but with mappings in words."""
     words = value_words(name, text)
+    if words == text and name in _DISPLAY_LABELS:
+        return f"{setting_label(name)} {text}"
     return value_key(name, text) if words == text else words
 
 
@@ -232,6 +240,10 @@ def _differences(
             # The classes that the setting belongs to, such as SGD for "optimizer.momentum".
             owners = repr([flat.get(name[: dot.start()]) for dot in re.finditer(r"\.", name)])
             key, text = (name, category, owners), _value_text(flat, name)
+            if not _takes_effect(flat, name):
+                if name != SLOW_SETTING:
+                    continue
+                text = ""  # It still differs from the runs that have slow workers.
             values_seen[key].add(text)
             row.append((name, key, text))
         rows.append(row)
@@ -243,6 +255,15 @@ def _differences(
         shared = [name for name in names if name not in varied and name != LR_SETTING]
         _append_shared_arguments(varied, flat, shared)
     return differences
+
+
+def _takes_effect(flat: Mapping[str, Any], name: str) -> bool:
+    """Return False for a setting that runs of this mode ignore."""
+    owner, *fields = name.split(".")
+    if flat.get("mode") not in ("processes", "replay"):
+        return name != "inject"
+    used = _REAL_SETTINGS + (_INJECTED_SETTINGS if flat.get("inject") else ())
+    return owner != "cluster" or fields[0] in used
 
 
 def _append_shared_arguments(

@@ -18,6 +18,7 @@ from ...experiments.curves import (
     extra_metric_names,
     is_one_quantity,
     metric_label,
+    not_recorded,
     recorded_columns,
 )
 from ...experiments.naming import value_label
@@ -69,6 +70,9 @@ def _final_chart(ranking: Ranking, names: Sequence[str]) -> Chart:
     table = ranking.table
     if unknown := [name for name in names if name not in table.columns]:
         raise ValueError(f"unknown column {unknown[0]!r}; choose from {', '.join(table.columns)}")
+    recorded = recorded_columns(row for run in table.runs for row in run.metrics)
+    if "accuracy" in names and "accuracy" not in recorded:  # Every table has this column.
+        raise not_recorded("accuracy", recorded)
     # A metric keeps its name, from which the sweep takes its unit and scale.
     metrics = recorded_columns(row for run in table.runs for row in run.metrics[-1:])
     titles = {n: table.columns[n].title for n in names if n not in metrics or n in PROGRESS_COLUMNS}

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from ....core.method import ModelLost
 from ....core.trace import Trace
 from ....runtime.engine.status import Status
+from ...experiment import Experiment
 from ...runs import Run
 from ...training.divergence import divergence_error, rising_loss_notes
 from ...training.schedulers import zero_rate_notes
@@ -48,7 +49,7 @@ def build_run(
         stop = "error"
     if error is None and (error := divergence_error(evaluations.metrics)) is not None:
         stop = "error"
-    more_notes += _late_gradient_notes(members)
+    more_notes += _late_gradient_notes(members) + _equal_speed_notes(setup.experiment)
     more_notes += zero_rate_notes(setup.schedule, evaluations.counts(statuses)[0])
     run = Run(
         experiment=setup.experiment,
@@ -95,6 +96,17 @@ def _cut_if_truncated(trace: Trace, members: Sequence[Member]) -> list[str]:
         return []
     trace.cut(min(cuts))
     return [f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size"]
+
+
+def _equal_speed_notes(experiment: Experiment) -> list[str]:
+    """Return a note if the cluster has unequal workers, which the run did not imitate."""
+    cluster = experiment.cluster
+    if experiment.inject or not (cluster.computes or set(cluster.slow.values()) - {1}):
+        return []
+    return [
+        f"cluster.{'slow' if cluster.slow else 'computes'} had no effect, so all workers ran at "
+        "full speed; to slow them down, pass inject=True (--inject)"
+    ]
 
 
 def _late_gradient_notes(members: Sequence[Member]) -> list[str]:
