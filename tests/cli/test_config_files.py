@@ -68,6 +68,7 @@ def call(tmp_path, monkeypatch, capsys):
             {"cluster.workers": 2, "cluster.slow.0": 4},
         ),
         ("simulate --method SGD --budget c.yaml", "samples: 1e3", {"budget.samples": 1000}),
+        (f"{SIMULATE} --budget.samples 1.5e3", "seed: 0", {"budget.samples": 1500}),
     ],
 )
 def test_config_file_keys_appear_in_the_printed_config(call, line, text, expected):

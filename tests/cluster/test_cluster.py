@@ -128,9 +128,9 @@ def test_recorded_times_are_read_from_a_file_once(tmp_path):
     [
         (None, "compute.seconds file .*times.csv does not exist"),
         ("", "compute.seconds is empty"),
-        ("0.1\nfast\n", "times.csv, line 2: expected a number in column 1, got 'fast'"),
+        ("0.1\nfast\n", "times.csv, line 2: expected a number in column 0 .*, got 'fast'"),
         ("0.1\n-2\n", r"compute.seconds\[1\] is -2; it must be a positive number"),
-        ("0.1\nnan\n", r"line 2: expected a number in column 1, got 'nan'"),
+        ("0.1\nnan\n", r"line 2: expected a number in column 0 .*, got 'nan'"),
     ],
 )
 def test_invalid_file_of_recorded_times_is_refused(text, told, tmp_path):

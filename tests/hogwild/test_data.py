@@ -48,8 +48,8 @@ def test_ratings_are_read_in_every_movielens_format(tmp_path, text):
     [
         (TABBED + "7\t8\t6\t1\n", r"line 4: rating 6 is outside the range 0.5 to 5; .* and most"),
         (COMMAS + "7,8,nan,1\n", r"line 5: expected a number in column 'rating', got 'nan'"),
-        (COLONS + "7::8\n", r"line 4: expected a number in column 3, got ''"),
-        (TABBED + "7\teight\t3\t1\n", r"line 4: expected a number in column 2"),
+        (COLONS + "7::8\n", r"line 4: expected a number in column 2 \(counted from 0\), got ''"),
+        (TABBED + "7\teight\t3\t1\n", r"line 4: expected a number in column 1"),
         (TABBED + "7.5\t8\t3\t1\n", r"line 4: '7.5' is not a valid user or item ID"),
         (TABBED + "196\t242\t4\t1\n", r"line 4: user 196 already rated item 242 on line 1"),
         ("", "has no ratings"),
@@ -91,6 +91,14 @@ def test_the_default_step_suits_the_scale_of_the_ratings(tmp_path, most):
     problem = MatrixCompletion(ratings=str(path), most=most)
     found = train(problem, Settings(scheme="serial", workers=1))
     assert found.errors["train error"] < ratings.std()
+
+
+def test_ratings_start_near_their_mean(tmp_path):
+    rng = np.random.default_rng(0)
+    pairs, ratings = rng.choice(50 * 400, 1000, replace=False), rng.integers(2, 6, 1000)
+    np.savetxt(path := tmp_path / "ratings", np.c_[pairs // 400, pairs % 400, ratings], fmt="%d")
+    instance = MatrixCompletion(ratings=str(path)).build(np.float64)
+    assert instance.errors(instance.start)["train error"] < 1.1 * ratings.std()
 
 
 SQUARE = """c a square with a terminal at two corners

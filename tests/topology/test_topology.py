@@ -556,12 +556,12 @@ def test_invalid_topology_settings_are_refused(make, text):
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("0 1\n1 two\n", "line 2: expected a number in column 2, got 'two'"),
+        ("0 1\n1 two\n", "line 2: expected a number in column 1 \\(counted from 0\\), got 'two'"),
         ("0 1\n\n# x\n1 2 3\n", "line 4: 3 values; expected 2"),
         ("0 -1\n", "line 1: expected two ranks such as `0 1`, got 0 and -1"),
         ("# nothing\n", "has no edges"),
         ("id,u,v\n0,0,1\n1,1,2\n", "line 2: expected two nodes and an optional weight"),
-        ("1,2,3\n,3,1\n3,4,1\n", "line 2: expected a number in column 3"),
+        ("1,2,3\n,3,1\n3,4,1\n", "line 2: expected a number in column 2"),
         ("from,to\na,b\nb,\n", "line 3: expected two nodes, got only 'b'"),
         ("% path\n2\n0 1\n1 2\n", "line 4: rank 2 does not fit the node count 2"),
     ],
@@ -577,7 +577,9 @@ def test_malformed_or_missing_edge_lists_are_refused(tmp_path, content, text):
 
 def test_an_edge_list_names_its_file_in_errors(tmp_path):
     (tmp_path / "edges.txt").write_text("0 1\n1 7  # far\n")
-    with pytest.raises(ValueError, match=r"edges.txt has an edge \(1, 7\) but 3 workers"):
+    with pytest.raises(
+        ValueError, match=r"edges.txt .* renumber them from 0 to 2, and use 3 workers"
+    ):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(3)
     with pytest.raises(ValueError, match=r"edges.txt has 3 nodes but there are 8 workers"):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(8)

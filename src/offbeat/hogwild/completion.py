@@ -19,6 +19,9 @@ from .kernels.kinds import FactorCosts
 from .problem import Instance, SparseProblem
 from .ratings import Ratings, read_ratings
 
+START_NOISE = 0.1
+"""The share of the random factors in a start near the mean rating."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class MatrixCompletion(SparseProblem):
@@ -105,6 +108,9 @@ class MatrixCompletion(SparseProblem):
         mean_square = max(np.mean(train.values**2), 1e-12)
         scale = (mean_square / self.rank) ** 0.25
         factors = scale * rng.standard_normal((vertices, self.rank))
+        if self.ratings is not None and (mean := train.values.mean()) > train.values.std():
+            # Start near the mean rating, which is the best guess for rarely rated items.
+            factors = math.sqrt(mean / self.rank) + START_NOISE * factors
         costs = FactorCosts(
             vertices=edges.vertices,
             ratings=train.values.astype(precision),

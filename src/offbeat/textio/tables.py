@@ -243,7 +243,8 @@ class Table(ABC):
     def describe(self, column: str | int) -> str:
         """Return how error messages refer to a column."""
         k = self.position(column)
-        return f"column {self.names[k]!r}" if self.has_header else f"column {k + 1}"
+        # Settings such as `ignore` count the columns from 0.
+        return f"column {self.names[k]!r}" if self.has_header else f"column {k} (counted from 0)"
 
     def error(self, row: int, message: str) -> DataError:
         """Return an error that names the file and the line of a data row."""

@@ -152,10 +152,21 @@ class EdgeList(Listed):
             _require_ranks(Path(self.path).name, self.edges, size)
 
     def validate(self, size: int) -> None:
-        if size > 1 and (count := len(self._nodes)) != size:
+        name, count, first, last = (
+            Path(self.path).name,
+            len(self._nodes),
+            self._nodes[0],
+            self._nodes[-1],
+        )
+        if size > 1 and (first > 1 or last - first >= count):  # No number of workers would fit.
             raise ValueError(
-                f"{Path(self.path).name} has {count} nodes but there are {size} workers: use "
-                f"{count} workers, or change the file"
+                f"{name} has {count} nodes with numbers from {first} to {last}: renumber them from "
+                f"0 to {count - 1}, and use {count} workers"
+            )
+        if size > 1 and count != size:
+            raise ValueError(
+                f"{name} has {count} nodes but there are {size} workers: use {count} workers, or "
+                "change the file"
             )
         super().validate(size)
 
@@ -186,7 +197,7 @@ class WeightedGraph(Listed):
         if isinstance(self.weights, str | Path):
             raise ValueError(
                 f"weights is {str(self.weights)!r}, but WeightedGraph needs a matrix; "
-                "load the file first, as in np.loadtxt(path, delimiter=',')"
+                "load the file first with np.loadtxt(path), adding delimiter=',' for a CSV file"
             )
         rows = tuple(tuple(float(weight) for weight in row) for row in self.weights)
         if rows and all(len(row) == len(rows) for row in rows):

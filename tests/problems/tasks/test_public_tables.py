@@ -98,6 +98,13 @@ def test_both_decimal_separators_are_read_unless_a_number_is_ambiguous(table, ca
             problem.data()
 
 
+def test_an_unnamed_column_is_named_by_the_number_that_ignore_takes(table, capsys):
+    path = table([f"{k % 7}.5,song {k % 190} title,{k % 13}.25,{k % 2}" for k in range(200)])
+    CSV(path=path).data()
+    assert "column 1 (counted from 0) looks like free text" in capsys.readouterr().err
+    assert CSV(path=path, ignore=(1,)).data().train.inputs.shape[1] == 2
+
+
 def test_a_free_text_column_gets_a_notice_or_an_error_if_it_is_the_only_feature(table, capsys):
     rows = [f"{'ham' if k % 5 else 'spam'},call me at {k},c{k % 30}" for k in range(100)]
     path = table(["type,text,city", *rows, *rows[:10]])

@@ -121,6 +121,9 @@ def _as_scalar(value: Any, hint: Any, name: str) -> Any:
     for form in (value, _read_scalar(value)) if isinstance(value, str) else (value,):
         if form in get_args(hint) or type(form) is hint or (hint is float and type(form) is int):
             return form
+    number = _read_scalar(value) if isinstance(value, str) and "e" in value.lower() else None
+    if hint is int and isinstance(number, float) and number.is_integer():  # Such as 1e3.
+        return int(number)
     raise _type_error(value, hint, name)
 
 
