@@ -44,7 +44,9 @@ def test_the_example_gives_its_table_in_an_empty_folder(tmp_path):
     command = [sys.executable, "-X", "utf8", "-c", example]
     printed = subprocess.run(command, cwd=tmp_path, capture_output=True, check=True).stdout.decode()
     shown, found = results_in(README), results_in(printed)
-    assert printed.splitlines()[0] in README
+    head, *_, answer = printed.splitlines()
+    assert head in README
+    assert answer.startswith("AsyncSGD reaches 90% test accuracy in ")
     assert list(found) == list(shown) == ["AllReduceSGD", "AsyncSGD", "SGD (one machine)"]
     # Another processor rounds differently, which moves a result about as far as another seed does.
     for name, (rate, accuracy, _, seconds, deviation) in shown.items():

@@ -14,6 +14,7 @@ from .config import load_cluster
 from .experiment import DEFAULT_SAMPLES, Budget, Experiment
 from .overrides import full_name_hint, replaced
 from .parsing.command_options import EXPERIMENT_FIELDS
+from .simulator.gradient_time import DEFAULT_SECONDS, dismiss_gradient_time
 
 
 def build_experiment(caller: str, base: Experiment | None = None, /, **given: Any) -> Experiment:
@@ -31,6 +32,10 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
         if (field := name.partition(".")[0]) not in EXPERIMENT_FIELDS:
             parts = (vars(base) if base else default_parts()) | settings
             require_keywords(caller, [field], EXPERIMENT_FIELDS, full_name_hint(name, parts))
+    # A time that equals the default needs no notice if the user has chosen it.
+    compute = getattr(settings.get("cluster"), "compute", Cluster.compute)
+    if compute is not Cluster.compute and getattr(compute, "seconds", None) == DEFAULT_SECONDS:
+        dismiss_gradient_time()
     try:
         if "cluster" in settings:
             settings["cluster"] = load_cluster(settings["cluster"])

@@ -10,8 +10,9 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.cli import main
-from offbeat.cluster import Cluster, Constant, Recorded
+from offbeat.cluster import Cluster, Constant, Lognormal, Recorded
 from offbeat.experiments.description import describe
+from offbeat.experiments.parsing.command_options import Arguments
 from offbeat.experiments.setting_text import setup_text
 from offbeat.experiments.simulator import gradient_time
 from offbeat.methods import SGD
@@ -53,8 +54,21 @@ def test_the_real_time_is_printed_once_and_changes_nothing(capsys):
 
 def test_a_chosen_time_or_a_built_in_problem_gets_no_notice(capsys):
     simulate(make(), compute=Constant(seconds=0.5))
+    simulate(make(), compute=Lognormal(seconds=0.01))
     gradient_time.note_gradient_time([small_experiment(SGD(), problem=offbeat.problems.Digits())])
     assert "per gradient" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (Arguments(options=[("cluster.compute", "Normal(seconds=0.01)")]), True),
+        (Arguments([{"cluster": {"compute": {"seconds": 0.01}}}]), True),
+        (Arguments([{"cluster": "one-straggler"}], [("cluster.compute.sigma", "1")]), False),
+    ],
+)
+def test_a_call_or_a_file_can_choose_the_time(arguments, expected):
+    assert arguments.sets_gradient_time == expected
 
 
 def test_a_table_of_the_user_gets_the_notice(tmp_path, capsys):

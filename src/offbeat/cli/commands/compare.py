@@ -256,7 +256,7 @@ def _compare_methods(
     setup_notes: list[str] = []
     for candidate in {id(each.experiment): each for each in candidates}.values():
         setup_notes += check_experiment(candidate.experiment, parsed.backend)
-    if arguments.sets("cluster.compute.seconds"):
+    if arguments.sets_gradient_time:
         dismiss_gradient_time()
     _warn_of_unused_options(arguments if rates else arguments.without(LR_SETTING), parsed.tune)
     listed = (split_name_and_values("--over", text) for text in parsed.over)

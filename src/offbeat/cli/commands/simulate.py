@@ -80,7 +80,7 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
     code = print_outcome("simulate", result, directory, plots=parsed.plots)
     if result.stop == "interrupted" and checkpoints(directory):
         say(f"resume this run with `{resume_command}`")
-    if code == 0 and not arguments.sets("cluster.compute.seconds"):
+    if code == 0 and not arguments.sets_gradient_time:
         note_gradient_time([experiment])
     return code
 

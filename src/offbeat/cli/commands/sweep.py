@@ -70,7 +70,7 @@ def sweep(options: Sequence[str]) -> int:
     execution = execution_arguments(parsed, cells[0].experiment.device)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
-    if arguments.sets("cluster.compute.seconds"):
+    if arguments.sets_gradient_time:
         dismiss_gradient_time()
     setup_notes = _check_experiments(cells, parsed.backend)
     with usage_errors():  # Report invalid table options before anything runs.

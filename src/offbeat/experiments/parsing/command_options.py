@@ -16,6 +16,7 @@ from typing import Any
 from jsonargparse import ArgumentParser
 
 from ...textio import yaml12
+from ..config_diff import settings as flat_settings
 from ..experiment import Experiment
 from .argparse_private import actions_of
 from .assignments import Assignment
@@ -61,6 +62,15 @@ class Arguments:
     def sets(self, name: str) -> bool:
         """Return whether an option sets `name`, or a part of it such as `name.samples`."""
         return any(f"{key}.".startswith(f"{name}.") for key, _ in self.options)
+
+    @property
+    def sets_gradient_time(self) -> bool:
+        """Whether an option or a file sets `cluster.compute.seconds`, also within a call."""
+        options = (
+            f"{key}={value}" for key, value in self.options if key.startswith("cluster.compute")
+        )
+        in_files = any("cluster.compute.seconds" in flat_settings(file) for file in self.files)
+        return in_files or any("seconds" in text for text in options)
 
     def without(self, *names: str) -> Arguments:
         """Return a copy without these options."""

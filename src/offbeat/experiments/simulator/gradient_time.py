@@ -19,6 +19,7 @@ from ..inputs import is_own_problem
 from ..training.determinism import seeded
 from ..training.models import Models
 
+DEFAULT_SECONDS = mean_seconds(Cluster.compute)
 _is_due = True
 """Whether this process may still print the notice."""
 
@@ -31,19 +32,18 @@ def dismiss_gradient_time() -> None:
 
 def note_gradient_time(experiments: list[Experiment]) -> None:
     """Print the real time of a gradient once, if a user's problem was timed with the default."""
-    default = mean_seconds(Cluster.compute)
     own = [each for each in experiments if _is_from_user(each.problem)]
     times = {mean_seconds(each.cluster.compute) for each in own if not each.cluster.computes}
-    if not _is_due or times != {default}:
+    if not _is_due or times != {DEFAULT_SECONDS}:
         return
     dismiss_gradient_time()
     # The finished runs must not be lost, for example if only a Ray cluster has their device.
     with suppress(Exception, KeyboardInterrupt):
         seconds = float(f"{_measure(own[0]):.2g}")
         say(
-            f"simulated times assume the default of {format_seconds(default)} per gradient, and a "
-            f"minibatch gradient of your model took {format_seconds(seconds)} on this machine "
-            f"(batch size {own[0].problem.batch_size}); "
+            f"simulated times assume the default of {format_seconds(DEFAULT_SECONDS)} per "
+            f"gradient, and a minibatch gradient of your model took {format_seconds(seconds)} "
+            f"on this machine (batch size {own[0].problem.batch_size}); "
             f"to use that, pass --cluster.compute.seconds {seconds:g}, or in Python "
             f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))"
         )
