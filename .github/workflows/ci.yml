@@ -43,7 +43,7 @@ jobs:
       matrix:
         include:
           - { versions: oldest, python: "3.11" }
-          - { versions: newest, python: "3.15" }
+          - { versions: newest, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

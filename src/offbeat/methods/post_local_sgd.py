@@ -15,8 +15,8 @@ class PostLocalSGD(LocalSGD):
         Each step: x_i <- x_i - lr * g_i(x_i)
         Each step until `switch`, then every H steps: x_i <- mean_j x_j
 
-    Apart from momentum, the first phase equals all-reduce SGD. The paper switches at the first
-    learning rate decay.
+    With plain SGD, the first phase equals all-reduce SGD. With an optimizer such as Adam it can be
+    clearly worse. The paper switches at the first learning rate decay.
 
     Args:
         local_steps: H, the number of local steps between averaging rounds after the switch.
@@ -26,7 +26,7 @@ class PostLocalSGD(LocalSGD):
     Roles: worker. Messages: all-reduce.
     Reference: Lin et al., "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020.
     Differences: the first phase averages parameters instead of gradients, so inner optimizer state,
-    such as momentum, is local to each worker throughout.
+    such as momentum or Adam's moments, is local to each worker throughout.
     """
 
     local_steps: int = 16
