@@ -581,6 +581,7 @@ def test_an_edge_list_names_its_file_in_errors(tmp_path):
         ValueError, match=r"edges.txt .* renumber them from 0 to 2, and use 3 workers"
     ):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(3)
+    (tmp_path / "edges.txt").write_text("0 1\n1 2\n")
     with pytest.raises(ValueError, match=r"edges.txt has 3 nodes but there are 8 workers"):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(8)
 
