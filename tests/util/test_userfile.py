@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import json
+import runpy
 import sys
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+import offbeat
 from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
 from offbeat.experiments.config_diff import differing_settings, settings, without_folders
@@ -163,6 +165,26 @@ def test_loading_a_problem_built_in_python_raises_a_clear_error(file: Path):
     Path("experiment.yaml").write_text(yaml12.dump(to_config(own)))
     with pytest.raises(ValueError, match=r"its problem was built in Python from tensors"):
         load_experiment(Path("experiment.yaml"))
+
+
+@pytest.mark.parametrize("data", ["Split", "torch.utils.data.TensorDataset"])
+def test_a_run_whose_data_was_not_saved_does_not_import_its_script(data: str, tmp_path: Path):
+    script = tmp_path / "unguarded.py"
+    script.write_text(f"""
+import torch, offbeat
+from offbeat.problems import Split, Supervised
+def net(): return torch.nn.Linear(3, 1)
+data = {data}(torch.ones(64, 3), torch.ones(64, 1))
+problem = Supervised(
+    model_factory=net, train=data, test=data, loss_function=torch.nn.MSELoss(), batch_size=2
+)
+budget, directory = offbeat.Budget(epochs=1), {str(tmp_path / "run")!r}
+offbeat.simulate(offbeat.methods.AsyncSGD(), problem, budget=budget, directory=directory)
+""")
+    runpy.run_path(str(script), run_name="__main__")
+    script.write_text("raise SystemExit('the script was imported')")
+    with pytest.raises(ValueError, match=r"not saved.*load_state_dict"):
+        offbeat.load_run(tmp_path / "run").model()
 
 
 def test_functions_are_serialized_by_name(file: Path):

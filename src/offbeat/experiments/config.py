@@ -269,6 +269,13 @@ def load_cluster(given: Cluster | Path | str) -> Cluster:
         raise ValueError(f"{given} is not a valid cluster: {error}") from error
 
 
+UNSAVED_DATA = (
+    "its problem was built in Python from tensors that were not saved; in Python, pass the result "
+    "of the call instead of its directory or use `model.load_state_dict(run.state_dict)`, and on "
+    "the command line, train with `--problem my_file.py:my_function`"
+)
+
+
 def experiment_of(settings: Config, path: Path | str) -> Experiment:
     """Build the experiment whose settings were read from `path`, importing the code it names."""
     parser = experiment_parser("offbeat")
@@ -278,11 +285,7 @@ def experiment_of(settings: Config, path: Path | str) -> Experiment:
     except SettingError as error:
         reason = str(error)
         if class_name(settings.get("problem")) == Supervised.__name__:
-            reason = (
-                "its problem was built in Python from tensors that were not saved; in Python, pass "
-                "the result of the call instead of its directory, and on the command line, train "
-                "with `--problem my_file.py:my_function`"
-            )
+            reason = UNSAVED_DATA
         raise ValueError(f"{path} is not a valid experiment: {reason}") from error
 
 
