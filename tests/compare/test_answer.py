@@ -49,14 +49,18 @@ def test_a_clear_speedup_has_a_paired_interval(compared):
 
 
 @pytest.mark.parametrize(
-    ("slower", "evaluations"),
-    [([0.9, 1.3, 1.4], 20), ([1.1, 1.1, 1.1], 5), ([0.9, 1.2, None], 20)],
+    ("slower", "evaluations", "reason"),
+    [
+        ([0.9, 1.3, 1.4], 20, "90% interval: 0.79 to 1.76"),
+        ([1.1, 1.1, 1.1], 5, "within one evaluation"),
+        ([0.9, 1.2, None], 20, "90% interval: 0.15 to 50.04"),
+    ],
     ids=["interval", "evaluations", "missed seed"],
 )
-def test_a_rival_within_the_noise_is_too_close_to_call(compared, slower, evaluations):
+def test_a_rival_within_the_noise_is_too_close_to_call(compared, slower, evaluations, reason):
     for times, rival in (([slower, [1] * 3], "AllReduceSGD"), ([[1] * 3, slower], "AsyncSGD")):
         result = compared(*times, evaluations=evaluations)
-        assert result.answer.endswith(f"Too close to call: {rival}.")
+        assert result.answer.endswith(f"Too close to call: {rival} ({reason}).")
         assert "no other method is faster" not in result.answer
         assert "fastest" not in repr(result)
 

@@ -55,8 +55,8 @@ class Standings:
         for entry in self._faster_sometimes:
             count = f"{entry.reached} of {len(entry.runs)} seeds"
             sentences.append(f"{entry.label} takes {self._duration(entry)}, but only on {count}")
-        if close := [entry.label for entry in self._close_rivals]:
-            sentences.append(f"Too close to call: {'; '.join(close)}")
+        if self._close_rivals:
+            sentences.append(f"Too close to call: {'; '.join(self._close_rivals)}")
         if edges := [entry.label for entry in self._ranked if entry.at_edge]:
             sentences.append(f"The learning rate is at the edge of the grid for {'; '.join(edges)}")
         fell_short = [entry for entry in self._ranked if any(map(budget_miss, entry.runs))]
@@ -125,14 +125,17 @@ class Standings:
         return [entry for entry in sometimes if not self._times(entry).finite.mean > first]
 
     @cached_property
-    def _close_rivals(self) -> list[Entry]:
-        """The rivals that the seeds, or the spacing of evaluations, do not tell from the first."""
-        best, close = self._ranked[0], list[Entry]()
+    def _close_rivals(self) -> list[str]:
+        """The rivals that cannot be told from the first, each with the reason in parentheses."""
+        best, close = self._ranked[0], list[str]()
         for rival in self._rivals:
             gap = self._times(rival).finite.mean - self._times(best).mean
-            if gap >= 0 and (bounds := self._speedup_interval(rival)):
-                resolution = max(map(self._evaluation_spacing, (best, rival)))
-                close += [rival] if bounds[0] <= 1 or gap < resolution else []
+            if not (gap >= 0 and (bounds := self._speedup_interval(rival))):
+                continue
+            if bounds[0] <= 1:
+                close.append(f"{rival.label} (90% interval: {bounds[0]:.2f} to {bounds[1]:.2f})")
+            elif gap < max(map(self._evaluation_spacing, (best, rival))):
+                close.append(f"{rival.label} (within one evaluation)")
         return close
 
     def _speedup_interval(self, rival: Entry) -> tuple[float, float] | None:
