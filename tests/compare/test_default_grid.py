@@ -16,6 +16,7 @@ from offbeat.compare.search import default_rates
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.testing import small_experiment
+from offbeat.util.progress import Counter
 
 WIDE = [float(f"{digit}e{power}") for power in range(-7, 2) for digit in (1, 3)]
 X = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
@@ -83,7 +84,10 @@ def test_extend_limits_the_growth_and_an_exception_prevents_it():
     def broken(outputs, targets):
         raise KeyError("broken")
 
-    assert tried(tuned(regression(100), extend=1).entries[0]) == [0.003, *HALF_DECADES]
+    counter = Counter(None, 0, "run", log=False)
+    (entry,) = tuned(regression(100), extend=1, progress=counter).entries
+    assert tried(entry) == [0.003, *HALF_DECADES]
+    assert counter.total == len(entry.trials) + 1, "the progress bar counts the added runs"
     assert tried(tuned(regression(loss=broken)).entries[0]) == list(HALF_DECADES)
 
 

@@ -29,7 +29,7 @@ from ..grid.tasks import Result, Task
 from ..problems import Problem
 from ..util.errors import Failure
 from ..util.labels import label, optimizer_class
-from ..util.progress import count_runs
+from ..util.progress import Counter, count_runs
 from .directory import has_fixed_grid, open_comparison_directory, with_data_version_of, write_csv
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import (
@@ -196,6 +196,7 @@ def compare_methods(
             Executor(execution, plan.directory, advance) as executor,
         ):
             runner.plan = replace(plan, manifest=manifest)
+            runner.counter = advance if isinstance(advance, Counter) else None
             runner.select_rates(executor, tune)
             runner.run_finals(executor)
     except KeyboardInterrupt:
@@ -266,6 +267,8 @@ class _ComparisonRunner:
 
     def __init__(self, plan: Plan, searches: Mapping[str, RateSearch]) -> None:
         self.plan, self._searches = plan, searches
+        self.counter: Counter | None = None
+        """The progress bar's counter, whose total grows when a grid is extended."""
         self._trials = {name: search.trials for name, search in searches.items()}
         self._best_rates: dict[str, float | None] = dict.fromkeys(plan.entries)
         self._best_settings: dict[str, Settings] = dict.fromkeys(plan.entries, ())
@@ -329,6 +332,10 @@ class _ComparisonRunner:
             for search, values in proposals
             for seed in seeds
         ]
+        if self.counter is not None:
+            finished = sum(map(len, self._trials.values()))
+            finals = len(self.plan.entries) * len(self.plan.seeds)
+            self.counter.total = max(self.counter.total, finished + len(tasks) + finals)
         trials = _collect_results(tasks, executor.run_trials(tasks), self._trials)
         return [score_rate(trials[k : k + len(seeds)]) for k in range(0, len(trials), len(seeds))]
 
