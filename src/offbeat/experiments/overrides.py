@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from ..util.labels import label
-from .experiment import Experiment
 
 
 def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
@@ -42,7 +41,7 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         current = {f.name: getattr(part, f.name) for f in dataclasses.fields(part)}
         unknown = next((field for field in (*direct, *nested) if field not in current), None)
         if unknown is not None:
-            hint = full_name_hint(unknown, current) if isinstance(part, Experiment) else ""
+            hint = full_name_hint(unknown, current)
             raise ValueError(f"{type(part).__name__} has no setting {unknown!r}{hint}")
     elif callable(part):
         part = functools.partial(part)

@@ -130,6 +130,14 @@ def test_the_last_rate_stays_beyond_total_steps_and_a_time_budget_needs_no_lengt
     assert last["learning_rate"] == pytest.approx(0.1 / 25 / 1e4)
 
 
+def test_a_run_that_ends_well_before_total_steps_gets_a_note():
+    for steps, count in ((STEPS, 0), (4 * STEPS, 1)):
+        run = simulated(scheduled(partial(FACTORIES["OneCycleLR"], total_steps=steps), "step"))
+        notes = [note for note in run.notes if "total_steps" in note]
+        assert len(notes) == count
+        assert all("after 25% of" in note for note in notes)
+
+
 @pytest.mark.parametrize(
     ("factory", "optimizer", "message"),
     [
@@ -177,6 +185,8 @@ def test_sweeps_and_comparisons_give_each_rate_and_setting_its_own_factors(tmp_p
     over = {"schedule.factory.T_max": [2, 6], "optimizer.lr": [0.01, 0.1]}
     for run in offbeat.run_sweep(experiment, over, tmp_path).runs:
         torch.testing.assert_close(run.vector, plain_loop(run.experiment))
+    with pytest.raises(ValueError, match=r"did you mean factory\.T_max"):
+        offbeat.run_sweep(experiment, {"schedule.T_max": [2]})
     del over["optimizer.lr"]
     compare = partial(offbeat.compare_methods, [AllReduceSGD()], experiment, rates=[0.1])
     assert [row[1] for row in compare(varying=over).table().rows] == ["2", "6"]

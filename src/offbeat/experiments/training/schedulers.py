@@ -42,6 +42,8 @@ class _Factors(Schedule):
         if not isinstance(scheduler, LRScheduler):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(f"schedule: the factory must return an LRScheduler, got {self._name}")
         self._last_step = getattr(scheduler, "total_steps", math.inf) - 1
+        self.total: float = (self._last_step + 1) * period
+        """The number of samples in the scheduler's `total_steps`, or infinity if it has none."""
         self._factors = [self._current_factor()]
         self._optimizer.step()  # Otherwise, the scheduler warns that it is stepped too early.
 
@@ -86,7 +88,12 @@ def stepped_schedule(
 
 
 def zero_rate_notes(schedule: Schedule, samples: int) -> list[str]:
-    """Return a note if a decay reached 0 well before the end of a run with this many samples."""
+    """Return a note if a schedule's length is far from that of a run with this many samples."""
+    if isinstance(schedule, _Factors) and 0 < samples < 0.9 * schedule.total < math.inf:
+        return [
+            f"schedule: the run ended after {samples / schedule.total:.0%} of the scheduler's "
+            "total_steps; a step is one batch from every worker, or with every='epoch' an epoch"
+        ]
     total = schedule.total if isinstance(schedule, _Decay) else None
     if total is None or total >= 0.9 * samples:
         return []
