@@ -71,6 +71,8 @@ def plot(
     """
     if ax is not None and not hasattr(ax, "plot"):
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
+    if kind not in (None, "heatmap", "timeline"):
+        raise ValueError(f"kind is {kind!r}; choose heatmap or timeline, or leave it out")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
     if kind == "timeline":

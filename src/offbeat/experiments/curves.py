@@ -160,6 +160,13 @@ def is_one_quantity(metrics: Sequence[str]) -> bool:
     return len(metrics) > 1 and len(set(map(_quantity, metrics))) == 1
 
 
+def recorded_names(names: Sequence[str], available: Collection[str]) -> Sequence[str]:
+    """Return the names with "lr" replaced by the column that `track=["lr"]` records."""
+    if "learning_rate" in available and "lr" not in available:
+        return ["learning_rate" if name == "lr" else name for name in names]
+    return names
+
+
 def not_recorded(name: str, available: Collection[str]) -> ValueError:
     """Return the error for a missing metric, which names the entry of `track` that records it."""
     advice = f"choose from {', '.join(available)}"
@@ -185,8 +192,7 @@ def curve_chart(
     available = recorded_columns(row for run in runs for row in run.metrics)
     if not available:
         raise ValueError("nothing to plot: no evaluations were recorded")
-    if "learning_rate" in available and "lr" not in available:
-        metrics = ["learning_rate" if name == "lr" else name for name in metrics]
+    metrics = recorded_names(metrics, available)
     for name in (*metrics, x):
         if name not in available:
             raise not_recorded(name, available)

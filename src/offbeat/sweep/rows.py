@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Literal
 from ..charts.model import Chart, Exhibits, Kind, Mark, Panel, Series, Table
 from ..charts.summary import Summary, format_alike
 from ..experiments.config_diff import is_within
-from ..experiments.curves import LOG_METRICS, PERCENT_METRICS, metric_label, not_recorded
+from ..experiments.curves import (
+    LOG_METRICS,
+    PERCENT_METRICS,
+    metric_label,
+    not_recorded,
+    recorded_names,
+)
 from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
@@ -134,7 +140,7 @@ class Rows(list[Row]):
             return "sweep" if names == [main] else "-".join(["sweep", *names])
 
         for text in metrics or dict.fromkeys([main, "loss", *extras]):
-            names = [text] if text in known else text.split("+")
+            names = [text] if text in known else [*recorded_names(text.split("+"), known)]
             if unknown := [name for name in names if name not in known]:
                 raise not_recorded(unknown[0], known)
             if kind is None:
