@@ -72,6 +72,8 @@ def test_short_work_a_callback_and_a_file_show_no_bar(monkeypatch):
     monkeypatch.setattr(progress, "DELAY_SECONDS", 0)
     assert not bars(partial(simulate, progress=lambda row: None))[0]
     assert not bars(simulate, io.StringIO)[0]
+    with redirect_stderr(SimpleNamespace(write=len, flush=list)):  # A logger without `isatty`.
+        assert simulate().error is None
 
 
 def test_a_notebook_shows_a_bar_but_a_worker_process_does_not(no_delay, monkeypatch):

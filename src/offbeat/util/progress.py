@@ -33,7 +33,9 @@ def _bar_class() -> Any:
 
 def _may_draw(*, automatic: bool) -> bool:
     """Return whether to draw a bar that is erased at the end."""
-    is_terminal = bool(sys.stderr and sys.stderr.isatty())
+    is_terminal = False
+    with suppress(AttributeError, OSError, ValueError):  # It may be closed, or a user's own logger.
+        is_terminal = sys.stderr.isatty()
     if not automatic:
         return is_terminal
     notebook_stream = getattr(sys.modules.get("ipykernel.iostream"), "OutStream", ())
