@@ -12,7 +12,8 @@ from torch.utils.data import TensorDataset
 from offbeat import Budget, Cluster, compare_methods
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES
-from offbeat.compare.search import default_rates
+from offbeat.compare.entries import Trial
+from offbeat.compare.search import best_rate, default_rates, rate_search, score_rate
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.testing import small_experiment
@@ -80,6 +81,19 @@ def test_the_default_selects_the_same_rate_as_a_wide_grid(optimizer, scale):
     assert tried(entry) == WIDE[WIDE.index(tried(entry)[0]) :][: len(tried(entry))]
 
 
+def test_the_grid_crosses_a_plateau_on_which_noise_selects_an_inner_rate():
+    search = rate_search("SGD", "grid", WIDE[4:10], trials=0, extend=8, seed=0, is_default=True)
+    for proposals in search.rounds():
+        for values in proposals:
+            rate = values["rate"]
+            loss = {0.3: 0.5, 1.0: 0.2, 3.0: 0.9}.get(rate, 1.39)
+            accuracy = 1.5 - loss + (0.01 if rate == WIDE[6] else 0)
+            trial = Trial(label="SGD", rate=rate, seed=0, accuracy=accuracy, loss=loss)
+            search.trials.append(trial)
+            search.scores.append((values, score_rate([trial])))
+    assert (best_rate(search.trials), search.trials[-1].rate) == (1.0, 3.0)
+
+
 def test_extend_limits_the_growth_and_an_exception_prevents_it():
     def broken(outputs, targets):
         raise KeyError("broken")
@@ -111,7 +125,10 @@ def test_a_directory_resumes_a_grown_grid_and_refuses_another(tmp_path):
     saved = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
     assert tuned(regression(100), directory=tmp_path).table() == first.table()
     assert saved == {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
-    for change in ({"rates": HALF_DECADES}, {"optimizer": partial(SGD, lr=0.01)}):
+    explicit = tuned(regression(100), directory=tmp_path, rates=iter(HALF_DECADES))
+    assert tried(explicit.entries[0]) == list(HALF_DECADES)
+    assert tuned(regression(100), directory=tmp_path).table() == first.table()
+    for change in ({"rates": HALF_DECADES[1:]}, {"optimizer": partial(SGD, lr=0.01)}):
         with pytest.raises(ValueError, match="contains a different comparison"):
             tuned(regression(100), directory=tmp_path, **change)
 

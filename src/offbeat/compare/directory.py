@@ -107,7 +107,8 @@ def open_comparison_directory(
     lacks_manifest = has_files and not manifest_path.exists()
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
-    if is_default:
+    # The same rates resume a directory, whether or not they were given explicitly.
+    if _DEFAULT_KEY in read_flat(manifest_path) if manifest_path.is_file() else is_default:
         manifest[_DEFAULT_KEY] = True
     if lacks_manifest:
         manifest[EVALUATION_KEY] = 1

@@ -153,8 +153,9 @@ def compare_methods(
     if rates is None and has_fixed_grid(directory):
         rates = HALF_DECADES
     is_default = rates is None and tune != "none"
+    given = None if rates is None else sorted(set(rates))
     rates_of = {
-        name: default_rates(each.experiment, tune) if rates is None else sorted(set(rates))
+        name: default_rates(each.experiment, tune) if given is None else given
         for name, each in contenders.items()
     }
     all_rates = {rate for grid in rates_of.values() for rate in grid}

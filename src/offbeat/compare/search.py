@@ -22,6 +22,8 @@ from .settings import Space, settings_as_text
 
 HALF_DECADES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 """The default grid of learning rates for SGD at 0.1, and for an optimizer without a rate."""
+FLAT_LOSS = 0.05
+"""The default grid grows while the loss at its highest rate is within this fraction of the best."""
 
 
 def _half_decade(index: int) -> float:
@@ -71,13 +73,21 @@ class HalfDecadeSearch(RateSearch):
     """A grid that starts and ends at half decades, and is extended by more of them."""
 
     def extend_lists(self) -> None:
-        """Add a rate beyond the best one if that is at an end, or a lower one if all diverged."""
+        """Add a rate at each end that may hide a better one, or a lower one if all diverged."""
         rates, best = self._lists["rate"], best_trial(self.trials)
         at_lowest = [trial for trial in self.trials if trial.rate == rates[0]]
+        if best and (best.rate == rates[-1] or self._is_flat_at(rates[-1])):
+            rates.append(_half_decade(_nearest_half_decade(rates[-1]) + 1))
         if best.rate == rates[0] if best else any(map(_diverged, at_lowest)):
             rates.insert(0, _half_decade(_nearest_half_decade(rates[0]) - 1))
-        elif best and best.rate == rates[-1]:
-            rates.append(_half_decade(_nearest_half_decade(rates[-1]) + 1))
+
+    def _is_flat_at(self, rate: float) -> bool:
+        """Return whether a rate's loss is about the lowest, as when no rate is enough to train."""
+        at_rate = [trial for trial in self.trials if trial.rate == rate]
+        if best_trial(at_rate) is None:
+            return False
+        ours, lowest = (-max(t.score[1] for t in trials) for trials in (at_rate, self.trials))
+        return ours - lowest <= FLAT_LOSS * abs(lowest)
 
 
 def _diverged(trial: Trial) -> bool:
