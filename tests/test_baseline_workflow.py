@@ -88,6 +88,19 @@ def test_curves_are_drawn_if_tracked_and_otherwise_say_what_to_pass(runs):
     assert offbeat.plot(plain, "lr").axes[0].get_ylabel() == "learning rate"
 
 
+def test_own_validation_columns_and_labeled_seeds_are_drawn_apart(runs):
+    def percent(model):
+        return {"validation_accuracy": 90.0}
+
+    plain = runs[1]
+    settings = SETTINGS | {"schedule": Cosine(), "seed": 1}
+    own = offbeat.simulate(AllReduceSGD(), PROBLEM, track=[percent], **settings)
+    assert len(offbeat.plot(own, ["accuracy", "validation_accuracy"]).axes) == 2
+    assert len(offbeat.plot([plain, own], "loss").axes[0].lines) == 1
+    lines = offbeat.plot([plain, own], "loss", labels=["a", "b"]).axes[0].lines
+    assert [line.get_label() for line in lines] == ["a", "b"]
+
+
 def test_a_timeline_has_a_panel_for_each_series(runs):
     figure = offbeat.plot(dict(zip("ab", runs, strict=True)), kind="timeline", size=(5, 2))
     assert [axes.get_title() for axes in figure.axes] == ["a", "b"]

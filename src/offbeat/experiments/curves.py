@@ -155,8 +155,11 @@ def _quantity(metric: str) -> str:
     return metric.removeprefix("train_").removeprefix("validation_")
 
 
-def is_one_quantity(metrics: Sequence[str]) -> bool:
+def is_one_quantity(metrics: Sequence[str], runs: Iterable[History]) -> bool:
     """Return whether these are one metric on several splits, such as "train_loss" and "loss"."""
+    is_tracked = any("validation" in (run.description.config.get("track") or ()) for run in runs)
+    if not is_tracked and any(name.startswith("validation_") for name in metrics):
+        return False  # The user's own function recorded it, possibly in another unit.
     return len(metrics) > 1 and len(set(map(_quantity, metrics))) == 1
 
 
@@ -198,7 +201,7 @@ def curve_chart(
             raise not_recorded(name, available)
     split = runs[0].description.evaluate_on
     # A pair such as "loss" and "train_loss" shares one y scale and one axis label.
-    is_pair = is_one_quantity(metrics)
+    is_pair = is_one_quantity(metrics, runs)
     pair_label = metric_label(_quantity(metrics[0]))
     panels: list[Panel] = []
     metrics_by_panel = [metrics] if overlay else [[name] for name in metrics]

@@ -136,11 +136,6 @@ def off_target_note(run: History) -> str | None:
     return f"the run ended at {where}, because {why}"
 
 
-def is_below_optimum(gap: float, loss: float, largest_loss: float) -> bool:
-    """Return whether a suboptimality is more negative than the rounding of the losses explains."""
-    return gap < -(1e-4 * abs(loss) + 1e-6 * abs(largest_loss))
-
-
 def optimum_note(run: History) -> str | None:
     """Say so if the training loss fell below that of `optimum` by more than rounding explains."""
     gaps = [(row.get("suboptimality"), row.loss) for row in run.metrics]
@@ -148,7 +143,7 @@ def optimum_note(run: History) -> str | None:
     if not gaps or not math.isfinite(run.metrics[0].loss):
         return None
     gap, loss = min(gaps)
-    if not is_below_optimum(gap, loss, run.metrics[0].loss):
+    if gap >= -(1e-4 * abs(loss) + 1e-6 * abs(run.metrics[0].loss)):
         return None
     return (
         f"suboptimality fell to {gap:.3g}, so `optimum` is not the minimizer of the training loss; "

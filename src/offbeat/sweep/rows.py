@@ -24,7 +24,6 @@ from ..experiments.description import Description
 from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
 from ..experiments.notes import merged_notes
-from ..experiments.outcome import is_below_optimum
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text
 from ..util.errors import Failure, failure_of
@@ -271,9 +270,7 @@ class Rows(list[Row]):
         # Use a logarithmic scale for positive values that span a wide range.
         lowest, highest = min(means, default=0), max(means, default=0)
         is_wide = scale == 1 and highest > 50 * lowest
-        is_log = lowest > 0 and is_wide
-        if metric in LOG_METRICS:
-            is_log = not any(is_below_optimum(r.get(metric), r.loss, highest) for r in self)
+        is_log = lowest > 0 and (is_wide or metric in LOG_METRICS)
         return [replace(panel, log=is_log) for panel in panels]
 
     def _pivots(self, metric: str) -> list[Pivot]:

@@ -179,7 +179,8 @@ def chart_of(
     table, target, groups = ranking.table, ranking.target, ranking.groups
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {} if ranking.is_chosen else {target.metric: target.value}
-    has_validation = is_one_quantity(metrics) and any("validation_" in name for name in metrics)
+    has_validation = any("validation_" in name for name in metrics)
+    has_validation = has_validation and is_one_quantity(metrics, table.runs)
     overlay = overlay or ((is_train_and_test or has_validation) and len(groups) == 1)
     chart = curve_chart(groups, metrics, x or table.axis, overlay=overlay, targets=targets)
     title = " and ".join(metric_label(name, table.split) for name in metrics)

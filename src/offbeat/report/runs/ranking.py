@@ -60,6 +60,10 @@ def rankings(
     goal = None if target is None else Target.parse(target)
     comparison = sources if isinstance(sources, Comparison) else None
     named = named_runs(sources)
+    if isinstance(sources, list | tuple) and isinstance(labels, list | tuple):
+        group_count = len({entry.group.name for entry in named})
+        if group_count < len(sources) == len(labels) == len(set(labels)):  # One label per source.
+            named, labels = named_runs(dict(zip(labels, sources, strict=True))), None
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
     problems: dict[str, dict[str, list[NamedRun]]] = {}  # By problem, then by group name.
