@@ -27,6 +27,11 @@ class LARS(Layerwise):
     eta is `trust_coefficient`, beta is `weight_decay` and m is `momentum`. A ratio that is 0 or
     undefined is replaced by 1. Tensors excluded by `adapt` use ratio 1 and beta = 0.
 
+    By default, biases and normalization weights therefore take plain momentum steps at the global
+    learning rate. A small `trust_coefficient` needs a large one, such as 10 in a short run with
+    large batches. That can be too large for these tensors, and cost accuracy even after tuning.
+    If so, pass `adapt="all"`, or raise `trust_coefficient` and lower `lr` by the same factor.
+
     Args:
         params: Iterable of parameters to optimize, or dicts defining parameter groups.
         lr: Global learning rate. The paper decays it to 0 with a polynomial of power 2.
