@@ -17,15 +17,22 @@ pytestmark = pytest.mark.slow
 NOTEBOOKS = {
     path.stem: nbformat.read(path, as_version=4) for path in sorted(ROOT.glob("docs/*/*.ipynb"))
 }
+SHORTER = {
+    "seeds = [0, 1, 2]": "seeds = [0]",
+    "seeds=seeds": "tune='none', seeds=seeds",
+    "samples=1000": "samples=40",
+    "samples=200 *": "samples=8 *",
+    "warmup_epochs=2": "warmup_epochs=0.1",
+    "[32, 128, 512]": "[128, 512]",
+    "[0, 2, 8, 32]": "[0, 2]",
+    "(0.1, 0.3, 1, 3, 10)": "(0.1, 1)",
+}
 
 
 def shortened(source):
-    """Use one seed, one learning rate and short runs. The test does not check the results."""
-    source = source.replace("seeds = [0, 1, 2]", "seeds = [0]").replace(
-        "samples=1000", "samples=40"
-    )
-    source = source.replace("seeds=seeds", "tune='none', seeds=seeds")
-    source = source.replace("warmup_epochs=2", "warmup_epochs=0.1")
+    """Use one seed, one learning rate, small grids and short runs. The results are not checked."""
+    for full, short in SHORTER.items():
+        source = source.replace(full, short)
     return re.sub(r"\bepochs=\d+", "epochs=0.5", source)
 
 
@@ -40,7 +47,7 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
         joined.cells += map(nbformat.v4.new_code_cell, [*map(shortened, sources), "%reset -f"])
     client = NotebookClient(joined, config=Config({"KernelManager": {"transport": "ipc"}}))
     outputs = [output for cell in client.execute().cells for output in cell.get("outputs")]
-    assert sum("image/png" in output.get("data", {}) for output in outputs) == 11
+    assert sum("image/png" in output.get("data", {}) for output in outputs) == 13
     assert not any("Warning" in output.get("text", "") for output in outputs)
     assert (tmp_path / "paper" / "loss.pdf").read_bytes().startswith(b"%PDF")
 
@@ -48,10 +55,18 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
 def test_each_answer_of_the_course_project_has_at_most_ten_lines_and_a_saved_figure():
     cells = NOTEBOOKS["course-project"].cells
     answers = [cell for cell in cells if cell.cell_type == "code" and "plot(" in cell.source]
-    assert len(answers) == 10
+    assert len(answers) == 12
     for cell in answers:
         assert len(cell.source.splitlines()) <= 10
         assert sum("image/png" in output.get("data", {}) for output in cell.outputs) == 1
+
+
+def test_the_saved_outputs_have_no_errors_progress_bars_or_paths():
+    for notebook in NOTEBOOKS.values():
+        for output in (output for cell in notebook.cells for output in cell.get("outputs", ())):
+            assert output.output_type != "error"
+            text = output.get("text") or output.get("data", {}).get("text/plain", "")
+            assert not re.search(r"\r|(?<!\w)/\w+/", text)
 
 
 def test_method_tutorial_contains_the_whole_gosgd_example_of_at_most_40_lines():
