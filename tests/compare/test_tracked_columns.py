@@ -43,5 +43,6 @@ def test_suboptimality_is_minimized_and_plots_on_a_log_scale_unless_it_is_clearl
     for optimum, scale in [([0, 0], "log"), ([0.5, 0], "linear")]:
         problem = replace(experiment.problem, optimum=optimum)
         rows = offbeat.run_sweep(experiment, problem, {"optimizer.lr": [0.01, 0.5]})
-        for x in (None, "samples"):
-            assert offbeat.plot(rows, "suboptimality", x=x).axes[0].get_yscale() == scale
+        assert offbeat.plot(rows, "suboptimality", x="samples").axes[0].get_yscale() == scale
+        # A log scale would hide a final value of zero, which is the best one.
+        assert offbeat.plot(rows, "suboptimality").axes[0].get_yscale() == "linear"

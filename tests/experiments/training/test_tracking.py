@@ -156,7 +156,7 @@ def test_clients_count_before_they_are_built(monkeypatch):
 @pytest.mark.parametrize(
     ("entry", "message"),
     [
-        ("worker", "cannot track 'worker'; choose workers, gradient_norm or a function"),
+        ("worker", "cannot track 'worker'; choose workers, validation, lr, gradient_norm or a"),
         (lambda state: 1.0, "must return a dict of numbers or None, got float"),
         (lambda state: {"x": state.parameters}, "'x' must be a single number"),
         (lambda state: state.evaluate(torch.ones(1)), r"shape \(12,\), got \(1,\)"),
