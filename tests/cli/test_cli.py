@@ -341,9 +341,8 @@ def test_a_run_from_a_user_file_repeats_in_a_new_process_after_the_file_moves(mi
     )
     assert again.returncode == 0, again.stderr
     moved = tmp_path / "elsewhere" / "my_file.py"
-    notice, timing = again.stderr.splitlines()
+    (notice,) = again.stderr.splitlines()  # The saved time per gradient is an explicit one.
     assert notice == f"offbeat: {mine} does not exist; using {moved} instead"
-    assert "10 ms per gradient" in timing
     there, here = (
         settings(yaml.safe_load(Path(run, "experiment.yaml").read_text()))
         for run in ("first", "elsewhere/second")

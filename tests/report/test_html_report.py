@@ -364,7 +364,7 @@ def test_the_toolbar_is_above_a_chart_and_its_legend_below(opened, tmp_path):
 def test_report_opens_with_a_sortable_ranking(opened, ranked):
     page = opened(path=ranked)
     answer = page.locator(".answer").inner_text()
-    assert answer.endswith("SGD: never communicated.")
+    assert answer.endswith("SGD: never communicated. Two seeds are too few to rank the methods.")
     assert answer.startswith(
         "LocalSGD(local_steps=2) reaches test loss 1 in 1.50 ± 0.71 simulated seconds, "
         "10.00 times as fast as AllReduceSGD."
@@ -377,7 +377,7 @@ def test_report_opens_with_a_sortable_ranking(opened, ranked):
         r.locator("td").all_inner_texts() for r in page.locator(".ranking tbody tr").all()
     )
     assert first[:5] == ["1", "1.50 ± 0.71", "10.00\u00d7", "150 ± 71", "0.7500 ± 0.3536"]
-    assert last[1] == "1 of 2 seeds"
+    assert last[1] == "0.10, 1 of 2 seeds"
     for order in ("1234567", "6543217"):
         page.get_by_role("button", name="seconds to 1").click()
         assert page.locator(".ranking td:first-of-type").all_inner_texts() == list(order)
@@ -529,7 +529,7 @@ def test_run_names_include_the_settings_that_differ():
     assert [entry.name for entry in named_runs([plain, slow, real, other])] == [
         "AsyncSGD, lr 0.1",
         "AsyncSGD, worker 2 is 4\u00d7 slower, lr 0.03",
-        "AsyncSGD, worker 2 is 4\u00d7 slower, lr 0.03 (real)",
+        "AsyncSGD, lr 0.03 (real)",  # Without `inject`, no worker is slowed.
         "ADPSGD",
     ]
     assert [entry.name for entry in named_runs({"mine": real})] == ["mine (real)"]
