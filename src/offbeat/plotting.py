@@ -57,7 +57,8 @@ def plot(
             A sweep shows its final values, unless you ask for its curves with `x` or `target`.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
-            factor of 50. It is linear if a value is zero or negative, other than by rounding.
+            factor of 50. It is linear if a value is zero or negative, except for a curve of
+            `suboptimality` that gets there by rounding.
         xlabel: the label of the horizontal axis.
         ylabel: the label of the vertical axis.
         labels: new names for the series, in order or by their current names.

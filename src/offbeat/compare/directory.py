@@ -108,7 +108,9 @@ def open_comparison_directory(
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
     # The same rates resume a directory, whether or not they were given explicitly.
-    if _DEFAULT_KEY in read_flat(manifest_path) if manifest_path.is_file() else is_default:
+    if manifest_path.is_file():
+        is_default = _DEFAULT_KEY in read_flat(manifest_path)
+    if is_default:
         manifest[_DEFAULT_KEY] = True
     if lacks_manifest:
         manifest[EVALUATION_KEY] = 1

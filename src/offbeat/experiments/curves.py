@@ -36,7 +36,7 @@ PERCENT_METRICS = ("accuracy", "train_accuracy", "worker_accuracy", "worst_worke
 """Metrics between 0 and 1, displayed as percentages."""
 
 LOG_METRICS = ("suboptimality",)
-"""Metrics that are plotted on a log scale unless they are clearly negative."""
+"""Metrics with a log scale whenever they are positive, and in curves also if they round to zero."""
 
 DIAGNOSTIC_METRICS = (
     "worker_loss",

@@ -83,9 +83,8 @@ class Rows(list[Row]):
             advice = "rerun without early stopping to complete them"
             notes.append(f"{stopped} of {len(self)} cells were stopped early; {advice}")
         failed = [row for row in self if row.error and failure_of(row.error) is not Failure.STOPPED]
-        failed.sort(
-            key=lambda row: not failure_of(row.error).is_exception
-        )  # Divergence must not hide a bug.
+        # Divergence must not hide a bug.
+        failed.sort(key=lambda row: not failure_of(row.error).is_exception)
         if failed:
             first = f"{failed[0].cell}: {failed[0].error}"
             notes.append(f"{len(failed)} of {len(self)} cells failed. First error: {first}")

@@ -152,12 +152,8 @@ class EdgeList(Listed):
             _require_ranks(Path(self.path).name, self.edges, size)
 
     def validate(self, size: int) -> None:
-        name, count, first, last = (
-            Path(self.path).name,
-            len(self._nodes),
-            self._nodes[0],
-            self._nodes[-1],
-        )
+        name, count = Path(self.path).name, len(self._nodes)
+        first, last = self._nodes[0], self._nodes[-1]
         if size > 1 and (first > 1 or last - first >= count):  # No number of workers would fit.
             raise ValueError(
                 f"{name} has {count} nodes with numbers from {first} to {last}: renumber them from "

@@ -53,7 +53,7 @@ class CaptureError(RunError, ValueError):
 
 
 class Failure(StrEnum):
-    """The kind of a run's error. The messages of the first five begin with their values."""
+    """The kind of a run's error."""
 
     DIVERGED = "diverged"
     STOPPED = "stopped early"
@@ -72,11 +72,21 @@ class Failure(StrEnum):
         return self in (Failure.CUT_SHORT, Failure.EXCEPTION)
 
 
+_PREFIXES = (
+    Failure.DIVERGED,
+    Failure.STOPPED,
+    Failure.INTERRUPTED,
+    Failure.NO_RATE,
+    Failure.CUT_SHORT,
+)
+"""The kinds whose messages begin with their values."""
+
+
 def failure_of(error: str | None) -> Failure:
     """Classify a run's error by its message, which is all that saved results have."""
     if not error:
         return Failure.NONE
-    for kind in list(Failure)[:5]:
+    for kind in _PREFIXES:
         if error.startswith(kind):
             return kind
     is_exception = re.search(r"^\w+(:| \(|$)| raised \w+:|ran out of memory", error)

@@ -40,7 +40,7 @@ from ..training.determinism import deterministic_kernels, seeded
 from ..training.divergence import divergence_error, require_finite, rising_loss_notes
 from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
-from ..training.schedulers import zero_rate_notes
+from ..training.schedulers import schedule_length_notes
 from ..training.shared_parameters import CommonParameters
 from ..training.tracking import Tracker
 from .delivery import Post
@@ -474,7 +474,7 @@ class Simulation(Executor):
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
             )
         notes += schedule_notes(self.experiment, self.evaluation, rows, self._tracker.samples)
-        notes += zero_rate_notes(self.setup.schedule, rows[-1].samples if rows else 0)
+        notes += schedule_length_notes(self.setup.schedule, rows[-1].samples if rows else 0)
         return self.setup.notes + notes + rising_loss_notes(rows)
 
     @property

@@ -1,4 +1,4 @@
-"""A run's learning rate schedule: the factors of a `TorchSchedule`, and notes on a decay."""
+"""A run's learning rate schedule: the factors of a `TorchSchedule`, and notes on its length."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def stepped_schedule(
     return factors
 
 
-def zero_rate_notes(schedule: Schedule, samples: int) -> list[str]:
+def schedule_length_notes(schedule: Schedule, samples: int) -> list[str]:
     """Return a note if a schedule's length is far from that of a run with this many samples."""
     if isinstance(schedule, _Factors) and 0 < samples < 0.9 * schedule.total < math.inf:
         return [

@@ -10,7 +10,7 @@ from ....runtime.engine.status import Status
 from ...experiment import Experiment
 from ...runs import Run
 from ...training.divergence import divergence_error, rising_loss_notes
-from ...training.schedulers import zero_rate_notes
+from ...training.schedulers import schedule_length_notes
 from .member import Member
 from .run_state import RunState
 
@@ -50,7 +50,7 @@ def build_run(
     if error is None and (error := divergence_error(evaluations.metrics)) is not None:
         stop = "error"
     more_notes += _late_gradient_notes(members) + _equal_speed_notes(setup.experiment)
-    more_notes += zero_rate_notes(setup.schedule, evaluations.counts(statuses)[0])
+    more_notes += schedule_length_notes(setup.schedule, evaluations.counts(statuses)[0])
     run = Run(
         experiment=setup.experiment,
         mode="processes",
