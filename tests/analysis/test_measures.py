@@ -172,6 +172,17 @@ def test_sensitivity_is_unchanged_by_rescaling_inputs(by, convolution):
     assert sensitivity(model, F.mse_loss, [(x, y)], by=by) == pytest.approx(before, rel=1e-3)
 
 
+def test_sensitivity_is_not_decided_by_a_barely_active_relu():
+    torch.manual_seed(0)
+    x, y = torch.randn(256, 10), torch.randint(3, (256,))
+    model = nn.Sequential(nn.Linear(10, 32), nn.ReLU(), nn.Linear(32, 3))
+    largest = []
+    for margin in (-1e-5, 1e-5):  # Unit 0 fires on no sample, and then barely on one.
+        model[0].bias.data[0] = margin - (x @ model[0].weight.data[0]).max()
+        largest.append(max(sensitivity(model, F.cross_entropy, [(x, y)]).values()))
+    assert largest[1] == pytest.approx(largest[0], rel=0.05)
+
+
 def test_layer_sensitivity_is_the_root_mean_square_of_its_coordinates():
     arguments, _ = network()
     exact = sensitivity(*arguments)

@@ -17,6 +17,8 @@ from .objective import Batches, LossFunction, Objective, objective
 
 MAX_COORDINATES = 256
 """Models with more parameters are measured by layer by default."""
+LEAST_HIDDEN_SCALE = 0.1
+"""The smallest scale of a hidden layer's input, relative to the median of its nonzero scales."""
 
 
 def sensitivity(
@@ -34,6 +36,9 @@ def sensitivity(
     square `s` of its input (the standard deviation, for centered inputs), so the units of the
     inputs do not matter. Other parameters have `s = 1`. With the Hessian `H` and `D = diag(1 / s)`,
     the sensitivity of coordinate `j` is the norm of column `j` of `D H D`.
+
+    If a layer's input depends on parameters, `s` is at least a tenth of the median of the layer's
+    nonzero scales. Otherwise, a ReLU that barely fires on one sample would decide the result.
 
     Args:
         by: "coordinate" gives keys such as `"fc.weight[0,3]"`. "layer" gives the root mean square
@@ -64,7 +69,7 @@ def sensitivity(
 
 
 def _inverse_scales(f: Objective) -> Tensor:
-    """Return `1 / s` of shape (d,), with 0 for weights whose input is always zero.
+    """Return `1 / s` of shape (d,), with 0 for weights whose input is data that is always zero.
 
     `s` is the root mean square of the input that a weight multiplies. During one pass over the
     batches, forward hooks add the squared inputs to `squares`, which has the parameters' shapes.
@@ -72,11 +77,15 @@ def _inverse_scales(f: Objective) -> Tensor:
     names_by_id = {id(parameter): name for name, parameter in f.parameters.items()}
     squares = f.views(torch.zeros_like(f.center))
     input_counts: Counter[str] = Counter()
+    hidden: set[str] = set()  # The weights whose input depends on parameters.
 
     def add_dense(layer: Any, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
         name, weight = names_by_id[id(layer.weight)], torch.atleast_2d(layer.weight)
+        inputs = (*args, *kwargs.values())[0]
+        if inputs.requires_grad:
+            hidden.add(name)
         # Move the channels last. They come before the spatial dimensions of a convolution.
-        inputs = (*args, *kwargs.values())[0].detach().movedim(1 - weight.ndim, -1)
+        inputs = inputs.detach().movedim(1 - weight.ndim, -1)
         rows = inputs.reshape(-1, inputs.shape[-1])  # (positions, channels)
         groups = getattr(layer, "groups", 1)
         # The shape is (groups, outputs per group, inputs per group, kernel elements).
@@ -106,5 +115,8 @@ def _inverse_scales(f: Objective) -> Tensor:
     scaling = torch.ones_like(f.center)
     for name, part in f.views(scaling).items():
         if input_counts[name]:
-            part.copy_((squares[name] / input_counts[name]).rsqrt().nan_to_num(posinf=0.0))
+            scales = (squares[name] / input_counts[name]).sqrt()
+            if name in hidden and scales.any():
+                scales = scales.clamp(min=LEAST_HIDDEN_SCALE * scales[scales > 0].median())
+            part.copy_(scales.reciprocal().nan_to_num(posinf=0.0))
     return scaling
