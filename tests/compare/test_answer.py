@@ -1,16 +1,14 @@
-"""The sentence that answers a comparison, and its uncertainty."""
+"""The sentence that answers a comparison with a target, and its uncertainty."""
 
 import html
-import re
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from offbeat import Budget, Cluster, compare_methods, compare_runs
-from offbeat.compare.answer import Standings
+from offbeat import compare_runs
+from offbeat.compare.by_time import ByTime
 from offbeat.methods import AllReduceSGD, AsyncSGD
-from offbeat.problems import Digits, LeastSquares
 from offbeat.report.runs.ranking import rankings
 from offbeat.testing import simulated, small_experiment
 from tests.support.curves import with_losses
@@ -49,24 +47,37 @@ def test_a_clear_speedup_has_a_paired_interval(compared):
 
 
 @pytest.mark.parametrize(
-    ("slower", "evaluations", "reason"),
+    ("slower", "evaluations", "ending"),
     [
-        ([0.9, 1.3, 1.4], 20, "90% interval: 0.79 to 1.76"),
-        ([1.1, 1.1, 1.1], 5, "within one evaluation"),
-        ([0.9, 1.2, None], 20, "90% interval: 0.15 to 50.04"),
+        ([0.9, 1.3, 1.4], 20, " in 1.20 ± 0.26 (90% interval of the ratio: 0.79 to 1.76)."),
+        ([1.1, 1.1, 1.1], 5, " in 1.10 ± 0.00, less than one evaluation later."),
+        ([0.9, 1.2, None], 20, " does not always reach it."),
     ],
     ids=["interval", "evaluations", "missed seed"],
 )
-def test_a_rival_within_the_noise_is_too_close_to_call(compared, slower, evaluations, reason):
+def test_a_rival_within_the_noise_is_too_close_to_call(compared, slower, evaluations, ending):
     for times, rival in (([slower, [1] * 3], "AllReduceSGD"), ([[1] * 3, slower], "AsyncSGD")):
         result = compared(*times, evaluations=evaluations)
-        assert result.answer.endswith(f"Too close to call: {rival} ({reason}).")
-        assert "no other method is faster" not in result.answer
+        assert result.answer.startswith("The time to the target is too close to call for ")
+        assert result.answer.endswith(rival + ending)
+        assert result.answer.count("too close") == 1
+        assert "times as fast" not in result.answer
         assert "fastest" not in repr(result)
 
 
-def test_a_much_slower_rival_is_not_close_just_because_it_missed_a_seed(compared):
-    assert compared([1, 1, 1], [9, 10, None]).answer.endswith("; no other method is faster.")
+def test_a_baseline_that_wins_gets_its_margin(compared):
+    assert "2.00 times as fast as AsyncSGD (90%" in compared([1, 2, 3], [2, 4, 6]).answer
+    missed = compared([1, 1, 1], [9, 10, None])
+    assert missed.answer.endswith("seconds; AsyncSGD does not always reach it.")
+    assert "fastest='AllReduceSGD'" in repr(missed)
+
+
+def test_seeds_that_start_at_the_target_leave_no_interval(compared):
+    runs = compared([4] * 3, [1] * 3).summary.runs
+    runs = [with_losses(run, [1, 1], seed=0) if run.description.seed == 0 else run for run in runs]
+    result = compare_runs(runs, target="loss=1")
+    assert result.answer.endswith("Too few seeds start short of the target to rank the methods.")
+    assert "fastest" not in repr(result)
 
 
 @pytest.mark.parametrize(("seeds", "subject"), [(1, "One seed is"), (2, "Two seeds are")])
@@ -74,6 +85,7 @@ def test_fewer_than_three_seeds_are_too_few_to_rank(compared, seeds, subject):
     result = compared([4] * seeds, [1] * seeds)
     for text in (result.answer, result.table().note):
         assert f"{subject} too few to rank the methods." in text
+    assert "AllReduceSGD in 4.00" in result.answer
     assert "interval" not in result.answer
     assert "fastest" not in repr(result)
 
@@ -101,19 +113,6 @@ def test_the_interval_covers_the_true_speedup_nine_times_in_ten(compared):
         times = np.outer([2, 1], luck) * generator.lognormal(0, 0.2, (2, 3))
         for metrics, time in zip(rows, times.flat, strict=True):
             metrics[-1] = replace(metrics[-1], seconds=time)
-        lower, upper = Standings(table=table)._speedup_interval(table.baseline)
+        lower, upper = ByTime(table).speedup_interval(table.baseline)
         covered.append(lower <= 2 <= upper)
     assert np.mean(covered) == pytest.approx(0.9, abs=0.025)
-
-
-@pytest.mark.parametrize(
-    "problem", [Digits(hidden=4), LeastSquares()], ids=["missed", "regression"]
-)
-def test_without_a_usable_target_the_table_has_the_numbers_of_the_answer(problem):
-    settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=640), "tune": "none"}
-    result = compare_methods([AllReduceSGD(), AsyncSGD()], problem, **settings)
-    assert result.answer == rankings(result)[0].answer
-    name, seconds = re.match(r"(\w+) reaches .* in ([\d.]+) simulated", result.answer).groups()
-    table = result.table()
-    assert seconds in next(row for row in table.rows if row[0] == name)
-    assert "the best value that every run reaches" in table.note

@@ -1,5 +1,7 @@
 """Without `rates`, the grid starts around the optimizer's learning rate and grows."""
 
+import statistics
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -7,15 +9,17 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.optim import SGD, Adam
+from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.utils.data import TensorDataset
 
 from offbeat import Budget, Cluster, compare_methods
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES
 from offbeat.compare.entries import Trial
-from offbeat.compare.search import best_rate, default_rates, rate_search, score_rate
+from offbeat.compare.search import HalfDecadeSearch, best_rate, default_rates, score_rate
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
+from offbeat.schedule import TorchSchedule
 from offbeat.testing import small_experiment
 from offbeat.util.progress import Counter
 
@@ -37,7 +41,8 @@ def regression(scale=1.0, loss=F.mse_loss):
 
 def tuned(problem, methods=None, **options):
     settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=160), "evaluate_every": 80}
-    return compare_methods(methods or [AsyncSGD()], problem, target="loss", **settings | options)
+    settings["target"] = "loss"
+    return compare_methods(methods or [AsyncSGD()], problem, **settings | options)
 
 
 def tried(entry):
@@ -82,7 +87,7 @@ def test_the_default_selects_the_same_rate_as_a_wide_grid(optimizer, scale):
 
 
 def test_the_grid_crosses_a_plateau_on_which_noise_selects_an_inner_rate():
-    search = rate_search("SGD", "grid", WIDE[4:10], trials=0, extend=8, seed=0, is_default=True)
+    search = HalfDecadeSearch(label="SGD", space={"rate": WIDE[4:10]}, extend=8)
     for proposals in search.rounds():
         for values in proposals:
             rate = values["rate"]
@@ -92,6 +97,56 @@ def test_the_grid_crosses_a_plateau_on_which_noise_selects_an_inner_rate():
             search.trials.append(trial)
             search.scores.append((values, score_rate([trial])))
     assert (best_rate(search.trials), search.trials[-1].rate) == (1.0, 3.0)
+
+
+def test_tuning_for_time_ends_with_the_midpoints_around_the_best_rate(tmp_path):
+    timed = {"target": "loss=0.5", "tune_for": "time", "evaluate_every": 16}
+    (entry,) = tuned(regression(), directory=tmp_path, **timed).entries
+    on_grid = best_rate(trial for trial in entry.trials if trial.rate in WIDE)
+    below, above = sorted(set(tried(entry)) - set(WIDE))
+    k = WIDE.index(on_grid)
+    expected = [(WIDE[k - 1] * on_grid) ** 0.5, (on_grid * WIDE[k + 1]) ** 0.5]
+    assert [below, above] == pytest.approx(expected, rel=0.03)
+    assert entry.rate == best_rate(entry.trials)
+    assert tried(tuned(regression(), rates=WIDE[10:13], **timed).entries[0]) == WIDE[10:13]
+    # A directory of offbeat 0.9.0 finishes without them.
+    manifest = tmp_path / "comparison.yaml"
+    manifest.write_text(manifest.read_text().replace("default_rates: 2", "default_rates: true"))
+    (earlier,) = tuned(regression(), directory=tmp_path, **timed).entries
+    assert (earlier.rate, set(tried(earlier)) - set(WIDE)) == (on_grid, set())
+
+
+def test_the_grid_grows_downward_while_its_lowest_rate_raises_the_loss():
+    def classifier():
+        layer = nn.Linear(4, 2, bias=False)
+        nn.init.zeros_(layer.weight)
+        return layer
+
+    # Accuracy does not depend on the scale of the weights, so it cannot show that a rate is high.
+    data = TensorDataset(100 * (X + 3), (X[:, 0] > 0).long())
+    problem = replace(regression(loss=F.cross_entropy), model_factory=classifier)
+    problem = replace(problem, train=data, validation=data, test=data)
+    (entry,) = tuned(problem, target=None).entries
+    lowest = [trial.loss for trial in entry.trials if trial.rate == tried(entry)[0]]
+    assert statistics.median(lowest) < entry.runs[0].metrics[0].loss
+    assert tried(entry)[0] < 1e-4
+
+
+def test_a_row_whose_scheduler_overrides_the_rate_tries_only_its_own():
+    one_cycle = partial(OneCycleLR, max_lr=0.1, total_steps=10, cycle_momentum=False)
+    factories = one_cycle, partial(StepLR, step_size=5)
+    result = tuned(
+        regression(),
+        varying={"schedule": [TorchSchedule(each, every="step") for each in factories]},
+        over={"optimizer.weight_decay": [0, 0.1]},
+        extend=0,
+    )
+    fixed, stepped = result.entries
+    assert (tried(fixed), len(fixed.trials), fixed.at_edge) == ([0.1], 6, False)
+    assert tried(stepped) == list(HALF_DECADES)
+    (note,) = result.notes
+    assert "max_lr" in note
+    assert "StepLR" not in note
 
 
 def test_extend_limits_the_growth_and_an_exception_prevents_it():

@@ -364,7 +364,7 @@ def test_the_toolbar_is_above_a_chart_and_its_legend_below(opened, tmp_path):
 def test_report_opens_with_a_sortable_ranking(opened, ranked):
     page = opened(path=ranked)
     answer = page.locator(".answer").inner_text()
-    assert answer.endswith("SGD: never communicated. Two seeds are too few to rank the methods.")
+    assert answer.endswith("Two seeds are too few to rank the methods. SGD: never communicated.")
     assert answer.startswith(
         "LocalSGD(local_steps=2) reaches test loss 1 in 1.50 ± 0.71 simulated seconds, "
         "10.00 times as fast as AllReduceSGD."
@@ -407,20 +407,19 @@ def test_plots_have_no_upload_button(shown):
 # Tests without a browser
 
 
-def test_unreached_default_target_is_replaced_but_a_chosen_one_is_not(runs, tmp_path):
+def test_unreached_default_target_is_hidden_but_a_given_one_is_not(runs, tmp_path):
     for seed in (0, 1):
         experiment = dataclasses.replace(runs["async"].experiment, seed=seed)
         dataclasses.replace(runs["async"], experiment=experiment).save(tmp_path / str(seed))
     result, path = compare_runs(tmp_path), tmp_path / "report.html"
     page = write_report(result, path).read_text("utf-8")
-    assert '"answer">AsyncSGD reaches' in page
+    assert '"answer">AsyncSGD ends at test accuracy' in page
     assert "Cluster: 4 simulated workers (1 of them 4 times slower), 10 ms per gradient," in page
-    assert "No run reached the default target, 93% test accuracy." in page
+    assert "seconds to" not in page
     page = write_report(result, path, target=0.93).read_text("utf-8")
     assert '"answer">No run reached 93% test accuracy' in page
-    (table,) = export_results(tmp_path, "latex", tmp_path / "paper")
+    (table,) = export_results(tmp_path, "latex", tmp_path / "paper", columns="seconds_to_target")
     assert "The target is the best value" in table.read_text("utf-8")
-    assert "default target" not in table.read_text("utf-8")
 
 
 def test_methods_that_miss_the_target_equally_often_are_ranked_by_final_value(runs):
@@ -587,7 +586,7 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
         page = (tmp_path / name).read_text()
         assert page.count("<td>0.1*</td>") == 2
         assert any(
-            f"edge of the grid for {both}." in page for both in ("SGD; ADPSGD", "ADPSGD; SGD")
+            f"edge of the grid for {both}." in page for both in ("SGD and ADPSGD", "ADPSGD and SGD")
         )
         text = page.replace("</strong>", "")
         assert [note for note in notes if escape(note) not in text] == []

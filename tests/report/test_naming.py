@@ -106,7 +106,7 @@ def test_batch_sizes_are_compared_in_epochs_unless_each_has_its_own_time():
 
     runs = [run(size, 0.01) for size in range(1, 7)]
     (ranking,) = rankings(runs, "loss=2")
-    assert ranking.answer.startswith("SGD, batch size 1 reaches test loss 2 in 1.00 epochs.")
+    assert ranking.answer.startswith("SGD, batch size 1 reaches test loss 2 in 1.00 epochs, and")
     assert ranking.table.table().keys == [
         "learning_rate",
         "test_loss",

@@ -45,7 +45,7 @@ def test_a_comparison_shows_its_results_as_a_dataframe_a_plot_html_and_a_report(
     assert target.get_ydata()[0] == result.target
     assert f"<td>{times['sync'] / times['async']:.2f}\u00d7</td>" in result._repr_html_()
     page = write_report(result, str(tmp_path / "report.html")).read_text("utf-8")
-    assert f"{times['sync'] / times['async']:.2f} times as fast as sync" in page
+    assert f"{times['sync'] / times['async']:.2f} times as long" in page
 
 
 @pytest.mark.parametrize("budget", [Budget(samples=170), Budget(seconds=0.05), Budget(epochs=0.2)])

@@ -29,15 +29,17 @@ from ..textio.csv_output import write_rows
 from ..util.errors import Failure, failure_of
 from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
+from .kept import MANIFEST as MANIFEST
 from .kept import entries_from_tables
 from .results import Comparison, Entry, Trial
 from .search import HALF_DECADES, tuning_seeds
 from .settings import settings_as_text
 from .tasks import TRIALS_FOLDER, Plan
 
-MANIFEST = "comparison.yaml"
 _DEFAULT_KEY = "default_rates"
-"""It is set in the manifest if the grids follow the optimizers."""
+"""The manifest has the version of the default grid under this key, unless rates were given."""
+GRID_VERSION = 2
+"""The version of the default grid's rules. Version 1 is saved as `true`."""
 
 
 def has_comparison(directory: Path) -> bool:
@@ -57,14 +59,20 @@ def _has_only_failures(directory: Path) -> bool:
     return False
 
 
-def has_fixed_grid(directory: Path | str | None) -> bool:
-    """Return whether a saved comparison searches `HALF_DECADES`, the default up to offbeat 0.8."""
+def grid_version_of(directory: Path | str | None) -> int:
+    """Return the version of the default grid that finishes the comparison in a directory.
+
+    It is 0 for one that searches `HALF_DECADES`, the default up to offbeat 0.8.
+    """
     if directory is None or not has_comparison(path := Path(directory)):
-        return False
+        return GRID_VERSION
     if not (path / MANIFEST).is_file():
-        return not _has_only_failures(path)
+        return GRID_VERSION if _has_only_failures(path) else 0
     saved = read_flat(path / MANIFEST)
-    return _DEFAULT_KEY not in saved and saved.get("rates") == list(HALF_DECADES)
+    version = saved.get(_DEFAULT_KEY, saved.get("rates") != list(HALF_DECADES))
+    if version not in range(GRID_VERSION + 1):
+        raise ValueError(f"{path / MANIFEST} has unknown {_DEFAULT_KEY} {version}; upgrade offbeat")
+    return int(version)
 
 
 def with_data_version_of(experiment: Experiment, directory: Path | str | None) -> Experiment:
@@ -81,12 +89,12 @@ def open_comparison_directory(
     rates: Sequence[float],
     trials: int,
     over: Mapping[str, Sequence[Any]] | None = None,
-    is_default: bool = False,
+    grid_version: int = 0,
 ) -> Generator[Settings]:
     """Create or resume the plan's directory, if it has one, lock it, and yield its manifest.
 
     If no run finishes, the manifest is removed again. `tune`, `rates`, `trials` and `over` are the
-    arguments of `compare`, which must match those in an existing manifest. `is_default` says that
+    arguments of `compare`, which must match those in an existing manifest. With a `grid_version`,
     `rates` was not given, and is the union of the default grids.
 
     Raises:
@@ -109,9 +117,9 @@ def open_comparison_directory(
     manifest = _build_manifest(plan, tune, rates, trials, over)
     # The same rates resume a directory, whether or not they were given explicitly.
     if manifest_path.is_file():
-        is_default = _DEFAULT_KEY in read_flat(manifest_path)
-    if is_default:
-        manifest[_DEFAULT_KEY] = True
+        grid_version = read_flat(manifest_path).get(_DEFAULT_KEY, 0)
+    if grid_version:
+        manifest[_DEFAULT_KEY] = grid_version
     if lacks_manifest:
         manifest[EVALUATION_KEY] = 1
     has_only_manifest = False

@@ -40,6 +40,8 @@ class Trial:
     mode: Mode = "max"
     seconds_to_target: float | None = None
     settings: Settings = ()
+    _has_rising_loss: bool = field(default=False, repr=False, compare=False)
+    """Whether the loss ended above its start. It is False in the trials of earlier releases."""
 
     @property
     def score(self) -> tuple[float, float]:

@@ -10,14 +10,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from ..experiments.runs import run_directories
+from ..grid.manifest import read_flat
 from ..textio.csv_output import unescape
 from ..textio.tables import read_table
 from ..util.labels import file_name
 from .results import Entry, Trial
-from .target import Target
+from .target import DEFAULT_TARGET, Target
+
+MANIFEST = "comparison.yaml"
 
 
 def entries_from_tables(folder: Path) -> dict[str, Entry]:
@@ -77,8 +82,8 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
 
 def target_from_tables(runs: Iterable[Path]) -> Target | None:
     """Return the target of the comparisons that saved these runs, if they agree on one."""
-    targets = {_read_target(folder) for folder in {run.resolve().parent for run in runs}} - {None}
-    return targets.pop() if len(targets) == 1 else None
+    targets = list(filter(None, map(_read_target, {run.resolve().parent for run in runs})))
+    return min(targets, key=lambda target: target.is_default) if len({*targets}) == 1 else None
 
 
 def _read_trials(folder: Path, goal: Target) -> list[Trial]:
@@ -103,11 +108,19 @@ def _read_trials(folder: Path, goal: Target) -> list[Trial]:
 def _read_target(folder: Path) -> Target | None:
     # A comparison of a user's script has only summary.csv.
     table = folder / ("comparison.csv" if (folder / "comparison.csv").exists() else "summary.csv")
-    text = next((row["target"] for row in _read_rows(table) if row.get("target")), None)
+    if (row := next((row for row in _read_rows(table) if row.get("target")), None)) is None:
+        return None
     try:
-        return None if text is None else Target.parse(text)
+        target = Target.parse(row["target"])
     except ValueError as error:
         raise ValueError(f"{table}: {error}") from error
+    if is_given := row.get("target_given", "").lower():
+        return replace(target, is_default=is_given == "false")
+    # Up to offbeat 0.9.0, 0.93 is the default unless it was tuned for.
+    is_default = target == Target.parse(DEFAULT_TARGET) and table.name == "comparison.csv"
+    with suppress(ValueError):  # There is no valid manifest.
+        is_default = is_default and read_flat(folder / MANIFEST).get("tune_for") != "time"
+    return replace(target, is_default=is_default)
 
 
 def _entry_name(row: dict[str, str]) -> str:
@@ -131,7 +144,7 @@ def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
         return []
     table = read_table(path, header=True)
     optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
-    optional += ("entry", "varied")
+    optional += ("entry", "varied", "target_given")
     names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]
     columns = {name: list(map(unescape, table.text(name))) for name in names if name}
     for name, cells in columns.items():

@@ -7,7 +7,6 @@ seeds and are evaluated on the test set.
 from __future__ import annotations
 
 import functools
-import inspect
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -28,35 +27,15 @@ from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
 from ..problems import Problem
 from ..util.errors import Failure
-from ..util.labels import label, optimizer_class
+from ..util.labels import label
 from ..util.progress import Counter, count_runs
-from .directory import has_fixed_grid, open_comparison_directory, with_data_version_of, write_csv
+from .directory import open_comparison_directory, with_data_version_of, write_csv
+from .grids import choose_grids
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
-from .search import (
-    HALF_DECADES,
-    RateSearch,
-    best_trial,
-    default_rates,
-    rate_search,
-    score_rate,
-    tuning_seeds,
-)
-from .settings import (
-    Candidate,
-    Settings,
-    Varying,
-    build_candidates,
-    equal_grids,
-    search_spaces,
-    settings_as_text,
-)
+from .search import RateSearch, best_trial, score_rate, tuning_seeds
+from .settings import Settings, Varying, build_candidates, search_spaces, settings_as_text
 from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
-
-DEFAULT_EXTENSIONS = 8
-"""How many learning rates may be added to the default grid."""
-DEFAULT_EXTRA_RATES = 6
-"""How many learning rates may be added to a given grid if the optimizer varies."""
 
 
 def compare_methods(
@@ -68,7 +47,7 @@ def compare_methods(
     tune: Tune = "grid",
     trials: int = 20,
     extend: int | None = None,
-    target: float | str = DEFAULT_TARGET,
+    target: float | str | None = None,
     tune_for: TuneFor = "final",
     seeds: Sequence[int] = (0,),
     seconds: float | None = None,
@@ -99,14 +78,15 @@ def compare_methods(
         tune: "grid" tries every learning rate, "optuna" samples `trials` of them with TPE, and
             "none" uses the experiment's learning rate.
         trials: number of Optuna trials per method.
-        extend: how many learning rates may be added to a method's grid while its best one is at an
-            end. Defaults to 8, or with `rates` to 0. If you give `rates` and the optimizer varies,
+        extend: how many times a method's grid may grow, by one learning rate at either end or
+            both. Defaults to 8, or with `rates` to 0. If you give `rates` and the optimizer varies,
             it defaults to 6. The lists in `over` are not extended.
         target: an accuracy such as `0.9`, or a threshold on any recorded metric, such as
             `"loss=0.3"` or `"f1>=0.8"`. A name alone, such as `"perplexity"`, selects the best
-            value that every run reaches.
+            value that every run reaches. Methods are ranked by the time to it. Without a target,
+            they are ranked by their final value, except on `Digits` if a run reaches 0.93.
         tune_for: "final" selects the learning rate with the best final value of the target's
-            metric; "time" selects the one that reaches the target soonest.
+            metric; "time" selects the one that reaches the target (default: 0.93) soonest.
         seeds: seeds of the final runs. Tuning uses as many other seeds, and at least three.
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
@@ -150,23 +130,11 @@ def compare_methods(
         methods, with_data_version_of(experiment, directory), varying or {}, one_machine=one_machine
     )
     base_rate = learning_rate(experiment)  # It is NaN if the optimizer has no argument `lr`.
-    if rates is None and has_fixed_grid(directory):
-        rates = HALF_DECADES
-    is_default = rates is None and tune != "none"
-    given = None if rates is None else sorted(set(rates))
-    rates_of = {
-        name: default_rates(each.experiment, tune) if given is None else given
-        for name, each in contenders.items()
-    }
-    all_rates = {rate for grid in rates_of.values() for rate in grid}
-    rate_grid = (base_rate,) if tune == "none" else tuple(sorted(all_rates))
     _check_arguments(seeds, trials)
-    if tune != "none":
-        _require_tunable(contenders.values(), rate_grid)
-    if extend is None and is_default and tune == "grid":
-        extend = DEFAULT_EXTENSIONS
-    extend = _resolve_extend(extend, tune, rate_grid, contenders)
-    goal = check_goals(target, seconds)
+    grids = choose_grids(contenders, tune, rates, extend, directory)
+    rate_grid = (base_rate,) if tune == "none" else grids.rates
+    timed = tune_for == "time"
+    goal = check_goals(DEFAULT_TARGET if timed and target is None else target, seconds)
     _check_objective(goal, tune, tune_for)
     _require_fixed_budgets([each.experiment for each in contenders.values()])
     execution = Execution(jobs, backend, replicas, early_stopping)
@@ -174,7 +142,7 @@ def compare_methods(
         entries=contenders,
         seeds=seeds,
         goal=goal,
-        timed=tune_for == "time",
+        timed=timed,
         directory=None if directory is None else Path(directory),
     )
     if over and tune == "none":
@@ -183,20 +151,16 @@ def compare_methods(
     for name, space in other_spaces.items():  # Build every run now, so that invalid ones raise.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
-    grids = equal_grids(rates_of, other_spaces) if tune == "grid" else rates_of
-    search = functools.partial(
-        rate_search, trials=trials, extend=extend, seed=seeds[0], is_default=is_default
-    )
-    searches = {name: search(name, tune, grids[name], others=other_spaces[name]) for name in grids}
+    searches = grids.searches(other_spaces, trials=trials, seed=seeds[0], timed=timed)
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
     runner, interrupted = _ComparisonRunner(plan, searches), False
     try:
         with (
-            open_comparison_directory(plan, tune, rate_grid, trials, over, is_default) as manifest,
+            open_comparison_directory(plan, tune, rate_grid, trials, over, grids.version) as saved,
             count_runs(progress, "compare", total) as advance,
             Executor(execution, plan.directory, advance) as executor,
         ):
-            runner.plan = replace(plan, manifest=manifest)
+            runner.plan = replace(plan, manifest=saved)
             runner.counter = advance if isinstance(advance, Counter) else None
             runner.select_rates(executor, tune)
             runner.run_finals(executor)
@@ -215,7 +179,8 @@ def compare_methods(
         mode=goal.mode,
         seconds=seconds if seconds is not None else common_seconds(entries),
         interrupted=interrupted,
-        notes=_missed_target_notes(entries, goal) if tune_for == "time" else [],
+        notes=grids.notes + (_missed_target_notes(entries, goal) if timed else []),
+        _is_default_target=goal.is_default,
     )
     if directory is not None and (not interrupted or comparison.runs):
         write_csv(comparison, directory)
@@ -245,19 +210,6 @@ def _named_methods(methods: Any) -> Mapping[str, Method]:
     if len(named) < len(listed):
         raise ValueError("two methods have the same name; pass a dict keyed by display name")
     return named
-
-
-def _require_tunable(contenders: Iterable[Candidate], rates: Sequence[float]) -> None:
-    if not rates or not all(0 < rate < math.inf for rate in rates):
-        raise ValueError(f"rates are {', '.join(map(str, rates))}; learning rates must be positive")
-    for optimizer in (optimizer_class(each.experiment.optimizer) for each in contenders):
-        try:
-            inspect.signature(optimizer).bind_partial(lr=1.0)
-        except TypeError:
-            raise ValueError(
-                "cannot tune the learning rate, since the optimizer has no argument lr; add one, "
-                "as in `lambda params, lr: Adam(params, lr=lr)`, or set tune to none"
-            ) from None
 
 
 class _ComparisonRunner:
@@ -368,25 +320,12 @@ def _collect_results(
     return [finished[task] for task in tasks]
 
 
-def _resolve_extend(
-    extend: int | None, tune: Tune, rate_grid: Sequence[float], contenders: Mapping[str, Candidate]
-) -> int:
-    """Return the `extend` argument of `compare` or its default, after validating it."""
-    if extend is None:
-        can_extend = tune == "grid" and len(rate_grid) > 1
-        varies_optimizer = any("optimizer" in each.values for each in contenders.values())
-        extend = DEFAULT_EXTRA_RATES if can_extend and varies_optimizer else 0
-    if extend < 0 or (extend and (tune != "grid" or len(rate_grid) < 2)):
-        raise ValueError(
-            f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
-        )
-    return extend
-
-
-def check_goals(target: float | str, seconds: float | None) -> Target:
-    """Return the parsed target. Raises ValueError if it or the common time is invalid."""
+def check_goals(target: float | str | None, seconds: float | None) -> Target:
+    """Return the parsed or default target. Raises ValueError if it or `seconds` is invalid."""
     if seconds is not None and not 0 < seconds < math.inf:
         raise ValueError(f"the common time is {seconds:g} s; it must be positive")
+    if target is None:
+        return replace(Target.parse(DEFAULT_TARGET), is_default=True)
     return Target.parse(target)
 
 

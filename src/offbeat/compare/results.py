@@ -20,14 +20,15 @@ from .entries import Trial as Trial
 from .entries import entry_names, evaluation_at
 from .failures import failure_notes
 from .table import ResultsTable
-from .target import CHOSEN_TARGET_NOTE, Mode, Target, usable_target
+from .target import Mode, Target, usable_target
 from .target import incomplete as incomplete
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from pandas import DataFrame
 
-_RESERVED = ("method", "family", "seed", "rate", "error", "target", "shortfall", "entry", "varied")
+_IDENTITY = ("method", "family", "seed", "rate", "entry", "varied")
+_RESERVED = (*_IDENTITY, "error", "target", "target_given", "shortfall")
 """Columns of comparison.csv. A custom metric with such a name is written as `final_NAME`."""
 
 TuneFor = Literal["final", "time"]
@@ -62,12 +63,16 @@ class Comparison:
     notes: Sequence[str] = ()
     metric: str = "accuracy"
     mode: Mode = "max"
+    _is_default_target: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.table()}\n{self.answer}"
 
     def __repr__(self) -> str:
         parts = [f"methods={len(self.entries)}", f"seeds={self.seeds}"]
-        if self.has_target:
+        if (table := self.summary).has_target:
             parts.append(f"target={str(self.goal)!r}")
-        if self.has_target and any(entry.reached for entry in self.entries):
+        if table.is_target_reached:
             fastest = self._standings().fastest
             parts += [f"fastest={fastest.label!r}"] if fastest else []
         if self.interrupted:
@@ -77,7 +82,8 @@ class Comparison:
     @property
     def goal(self) -> Target:
         """The target with its metric and direction."""
-        return Target(metric=self.metric, value=self.target, mode=self.mode)
+        is_default = self._is_default_target
+        return Target(metric=self.metric, value=self.target, mode=self.mode, is_default=is_default)
 
     @property
     def measure(self) -> str:
@@ -108,6 +114,7 @@ class Comparison:
                 "error": incomplete(run) or "",
                 "target": str(self.goal),
                 "shortfall": run.shortfall.label if run.shortfall else "",
+                "target_given": not self._is_default_target,
             }
             for entry in self.entries
             for run in entry.runs
@@ -125,20 +132,20 @@ class Comparison:
 
     @property
     def ranked(self) -> ResultsTable:
-        """Like `summary`, but if the runs cannot be ranked by the target, it has another one.
+        """Like `summary`, but for the runs' main metric if the target does not suit them.
 
         That is the case if they lack its metric, or if none reached the default target. As in a
-        report, the target is then the best value that every run reaches.
+        report, the columns on the target then refer to the best value that every run reaches.
         """
         runs = [run for entry in self.entries for run in entry.runs]
-        asked, _ = usable_target(self.goal, runs, is_from_user=False)
+        asked = usable_target(self.goal, runs)
         goal = asked.resolve(runs)
         is_undefined = math.isnan(goal.value) or (math.isnan(asked.value) and len(runs) == 1)
         return self._summary(None if is_undefined else goal)
 
     @property
     def answer(self) -> str:
-        """The first method to reach the target and how certain that is, as a report states it."""
+        """The method that reaches the target first, or else ends best, and how certain that is."""
         return self._standings().answer if self.runs else "No method has a result."
 
     def _standings(self) -> Standings:
@@ -173,6 +180,7 @@ class Comparison:
             self.seconds,
             unfinished=unfinished,
             requested=self.goal,
+            methods=[entry.label for entry in self.entries],
         )
 
     def table(self, columns: Sequence[str] | None = None) -> Table:
@@ -181,8 +189,7 @@ class Comparison:
         Args:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
         """
-        table = self.summary if columns else self.ranked
-        return table.table(columns, [] if table.goal == self.goal else [CHOSEN_TARGET_NOTE])
+        return (self.summary if columns else self.ranked).table(columns)
 
     def _repr_html_(self) -> str:
         table = self.table()
@@ -223,7 +230,7 @@ class Comparison:
                 seconds, or to epochs if simulated times ignore the batch size.
             ax: the Matplotlib axes to draw on. Defaults to a new figure.
         """
-        targets = {self.metric: self.target} if self.has_target else {}
+        targets = {self.metric: self.target} if self.summary.has_target else {}
         x = x or progress_axis(run for entry in self.entries for run in entry.runs)
         return plot_curves(self.runs, metric or self.measure, x, ax, targets)
 

@@ -17,7 +17,7 @@ from .kept import saved_entries_of, target_from_tables
 from .methods import check_goals
 from .one_machine import is_one_machine, needs_several_workers
 from .results import Comparison, Entry, common_seconds, incomplete
-from .target import DEFAULT_TARGET, Target
+from .target import Target
 
 FREE_SETTINGS = ("method", "optimizer.lr", "seed")
 """Settings that may always differ between the runs of a comparison."""
@@ -52,7 +52,7 @@ def compare_runs(
 
     Args:
         directories: runs, run directories, directories of runs, or sweep directories.
-        target: as in `compare`. Defaults to the saved comparison's target, or else to 0.93.
+        target: as in `compare`. Defaults to the saved comparison's target, if it has one.
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
         varying: settings that may differ, such as "cluster" or "cluster.workers".
@@ -60,7 +60,7 @@ def compare_runs(
     Raises:
         ValueError: if the runs cannot be read or are not comparable.
     """
-    goal = check_goals(DEFAULT_TARGET if target is None else target, seconds)
+    goal = check_goals(target, seconds)
     if isinstance(directories, (Run, str, Path)):
         directories = [directories]
     loaded = _load(_find_runs(directories))
@@ -112,6 +112,7 @@ def compare_runs(
         target=goal.value,
         metric=goal.metric,
         mode=goal.mode,
+        _is_default_target=goal.is_default,
         judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
         notes=[f"{name} differs between runs" for name in minor_differences] + edits,

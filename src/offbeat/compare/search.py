@@ -5,16 +5,17 @@ A *trial* is one tuning run of a method, with one learning rate and one seed.
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import torch
 
 from ..experiments.description import learning_rate
 from ..experiments.experiment import Experiment
-from ..grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Search
+from ..grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Search, Values
 from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
 from .results import Trial, Tune
@@ -69,8 +70,26 @@ class RateSearch(Search):
         return [name for name in super().edges if name == "rate"]
 
 
+@dataclass(kw_only=True)
 class HalfDecadeSearch(RateSearch):
-    """A grid that starts and ends at half decades, and is extended by more of them."""
+    """A grid that starts and ends at half decades, and is extended by more of them.
+
+    Args:
+        avoids_rising_loss: whether it grows downward while its lowest rate raises the loss.
+        tries_midpoints: whether a last round tries the geometric midpoints around the best rate.
+    """
+
+    avoids_rising_loss: bool = True
+    tries_midpoints: bool = False
+
+    def rounds(self) -> Iterator[list[Values]]:
+        yield from super().rounds()
+        if self.tries_midpoints and best_trial(self.trials):
+            rates, best = self._lists["rate"], self.selected
+            k = rates.index(best["rate"])
+            near = itertools.pairwise(rates[max(0, k - 1) : k + 2])
+            midpoints = (float(f"{math.sqrt(low * high):.2g}") for low, high in near)
+            yield [best | {"rate": rate} for rate in midpoints if rate not in rates]
 
     def extend_lists(self) -> None:
         """Add a rate at each end that may hide a better one, or a lower one if all diverged."""
@@ -78,7 +97,9 @@ class HalfDecadeSearch(RateSearch):
         at_lowest = [trial for trial in self.trials if trial.rate == rates[0]]
         if best and (best.rate == rates[-1] or self._is_flat_at(rates[-1])):
             rates.append(_half_decade(_nearest_half_decade(rates[-1]) + 1))
-        if best.rate == rates[0] if best else any(map(_diverged, at_lowest)):
+        may_hide_better = best.rate == rates[0] if best else any(map(_diverged, at_lowest))
+        rising = sum(trial._has_rising_loss or _diverged(trial) for trial in at_lowest)
+        if may_hide_better or (self.avoids_rising_loss and 2 * rising > len(at_lowest)):
             rates.insert(0, _half_decade(_nearest_half_decade(rates[0]) - 1))
 
     def _is_flat_at(self, rate: float) -> bool:
@@ -111,20 +132,17 @@ def rate_search(
     extend: int,
     seed: int,
     others: Space | None = None,
-    is_default: bool = False,
 ) -> RateSearch:
     """Return the search for one method's learning rate.
 
     A grid tries `rates`, and may grow past its edge `extend` times. Optuna tries `trials` points in
     the range of `rates`, the first third at random from `seed`. `others` are tuned along with it.
-    `is_default` says that the grid comes from `default_rates`.
     """
     others = others or {}
     if tune == "none":
         return RateSearch(label=label, space={})
     if tune == "grid":
-        kind = HalfDecadeSearch if is_default else RateSearch
-        return kind(label=label, space={**others, "rate": list(rates)}, extend=extend)
+        return RateSearch(label=label, space={**others, "rate": list(rates)}, extend=extend)
     return RateSearch(
         label=label,
         space={"rate": Range(float(min(rates)), float(max(rates)), log=True), **others},

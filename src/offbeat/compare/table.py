@@ -12,6 +12,7 @@ from ..experiments.curves import (
     EPOCHS_NOTE,
     PERCENT_METRICS,
     PROGRESS_COLUMNS,
+    UNMEASURED_MODES,
     caveats,
     extra_metric_names,
     failure_label,
@@ -25,14 +26,13 @@ from ..experiments.outcome import barely_trained, shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
 from ..util.errors import Failure, failure_of
+from .baselines import choose_baseline, matching_rows
 from .effects import MIN_SEEDS
 from .entries import Entry, entry_names, evaluation_at, final_metrics
 from .one_machine import ONE_MACHINE
-from .target import DEFAULT_TARGET, Target
+from .target import Target, budget_thresholds
 
 GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
-BASELINES = ("AllReduceSGD", "SGD")
-"""Default baselines, in order of preference. Without either, the first method is used."""
 FORMATS = {"loss_gap": "z.4f"}
 """Fixed formats of metrics. A script's gap to another method is often only rounding error."""
 
@@ -57,11 +57,13 @@ class ResultsTable:
     Args:
         measure: the metric that the entries are compared on.
         split: the data split that they were evaluated on.
-        goal: the target, if the time to it is defined.
+        goal: the target of the columns such as "seconds_to_target", if they are defined.
         seconds: a time at which they are also compared.
         baseline: the label of the entry that speedups refer to.
         unfinished: notes on the sweeps and comparisons that lack some of their runs.
         requested: the target that was asked for, whose metric the runs may lack.
+        methods: the method of each entry. If there are several and no `baseline` is given, each
+            entry refers to the baseline's rows with its own settings.
 
     Attributes:
         columns: every column, by the name that selects it.
@@ -70,6 +72,8 @@ class ResultsTable:
         stopped_at: ["train_loss"] if a budget has a training loss, and otherwise [].
         axis: what progress is measured in: "seconds", or "epoch" if times are not comparable.
         to_target: the name of the column with the seconds or epochs to the target.
+        has_target: whether `goal` was asked for. Otherwise, its columns appear only on request.
+        thresholds: the accuracies and losses at which the budgets stop, if each has one.
     """
 
     def __init__(
@@ -82,6 +86,7 @@ class ResultsTable:
         baseline: str | None = None,
         unfinished: Sequence[str] = (),
         requested: Target | None = None,
+        methods: Sequence[str] = (),
     ) -> None:
         self.unfinished, self._requested = unfinished, requested
         self.entries, self.measure, self.split = entries, measure, split
@@ -91,7 +96,13 @@ class ResultsTable:
         self.to_target = "seconds_to_target" if self.axis == "seconds" else "epochs_to_target"
         self.stopped_at = ["train_loss"] * any(r.description.stops_at_loss for r in self.runs)
         self._summaries = [entry.summaries() for entry in entries]
-        self.baseline = _choose_baseline(entries, baseline)
+        self.baseline = choose_baseline(entries, baseline)
+        self._methods = () if baseline else methods
+        is_requested = goal and requested and requested.metric == goal.metric
+        self.has_target = bool(requested and is_requested and requested.applies_to(self.runs))
+        self.is_target_reached = self.has_target and any(entry.reached for entry in entries)
+        self.thresholds = budget_thresholds(self.runs)
+        self.has_two_clocks = len({run.mode in UNMEASURED_MODES for run in self.runs}) > 1
         last_rows = [final_metrics(run) for run in self.runs if run.metrics]
         self.own = [name for name in extra_metric_names(last_rows, split) if name != measure]
         metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded_columns(last_rows)])
@@ -103,6 +114,22 @@ class ResultsTable:
         for name in self.varying:
             texts = [value_words(name, e.varying.get(name, EMPTY_CELL)) for e in entries]
             self.columns[name] = Column(setting_label(name), [(text, math.nan) for text in texts])
+
+    def baselines_of(self, entry: Entry) -> list[Entry]:
+        """Return the rows that an entry with runs is measured against. The best of them counts."""
+        pairs = [(e, name) for e, name in zip(self.entries, self._methods, strict=False) if e.runs]
+        method = next((name for e, name in pairs if e is self.baseline), None)
+        if others := [e for e, name in pairs if name != method]:
+            return matching_rows(entry, [e for e, name in pairs if name == method], others)
+        return [self.baseline]
+
+    @property
+    def time_columns(self) -> list[str]:
+        """The default columns of times: to the target if it was reached, or else of whole runs."""
+        if not self.is_target_reached:
+            return [self.axis] if self.axis == "seconds" or self.thresholds else []
+        has_speedup = len(self.entries) > 1 and self.axis == "seconds"
+        return [self.to_target, "speedup"] if has_speedup else [self.to_target]
 
     def nonempty_columns(self, *names: str) -> list[str]:
         """Return the given names whose columns exist and are not empty."""
@@ -126,10 +153,7 @@ class ResultsTable:
             raise ValueError(f"unknown column {name!r}; choose from {known}{hint}")
         tuned_on = self._requested.metric if self._requested else self.measure
         main_columns = ["lr", self.measure, tuned_on, "loss", *self.stopped_at, *self.own]
-        if any(entry.reached for entry in self.entries):
-            main_columns.append(self.to_target)
-            if len(self.entries) > 1 and self.axis == "seconds":
-                main_columns.append("speedup")
+        main_columns += self.time_columns
         # The varied settings follow the method's label, and identify a row together with it.
         key_columns = self.varying if self._has_repeated_labels or not columns else []
         names = self.nonempty_columns(*key_columns, *(columns or [*main_columns, "sent"]))
@@ -152,12 +176,20 @@ class ResultsTable:
         if self.axis != "seconds" and self.to_target in names:
             sentences.append(EPOCHS_NOTE.partition(" To ")[0])
         if "speedup" in names:
-            sentences.append(f"Speedups refer to {self.baseline.label}.")
+            sentences.append(self.speedup_note)
         if "*" in cell_text:
             sentences.append(f"{GRID_EDGE_NOTE}.")
         if "†" in cell_text:
             sentences.append(f"{self.ended_note}.")
         return " ".join(filter(None, sentences))
+
+    @property
+    def speedup_note(self) -> str:
+        """The sentence that names the baseline."""
+        if all(self.baselines_of(e) == [self.baseline] for e in self.entries if e.runs):
+            return f"Speedups refer to {self.baseline.label}."
+        method = self._methods[self.entries.index(self.baseline)]
+        return f"Speedups refer to the fastest row of {method} with matching settings."
 
     @property
     def _has_repeated_labels(self) -> bool:
@@ -215,7 +247,7 @@ class ResultsTable:
             if entry.trials:
                 notes += shortfall_note(name, list(map(barely_trained, entry.runs)))
         target = self._requested
-        if target and target != Target.parse(DEFAULT_TARGET) and target.metric != self.measure:
+        if target and not target.is_default and target.metric != self.measure:
             notes.append(
                 f"The target has no effect, since the problem has no {metric_label(target.metric)}"
                 f"; methods are compared on {metric_label(self.measure)}"
@@ -305,6 +337,7 @@ class ResultsTable:
         return {
             "lr": Column("learning rate", list(map(_rate_cell, self.entries))),
             "seconds": column("seconds", "seconds", "{:,.3f}".format),
+            "epoch": column("epochs", "epoch", "{:,.2f}".format),
             "samples": column("samples", "samples", "{:,.0f}".format, has_samples),
             "steps": column(metric_label("steps", self.split), "steps", "{:,.0f}".format),
             "sent": Column("sent (MB)", _number_cells(megabytes, 3)),
@@ -346,8 +379,10 @@ class ResultsTable:
             return _BLANK if math.isnan(summary.mean) else (summary.text(",.0f"), summary.mean)
 
         def speedup(entry: Entry) -> Cell:
-            base, mean = (self.summary(e, "seconds_to_target").mean for e in (self.baseline, entry))
-            is_defined = base > 0 and mean > 0 and entry.is_timed_like(self.baseline)
+            rows = [entry, *filter(entry.is_timed_like, self.baselines_of(entry))]
+            mean, *others = (self.summary(row, "seconds_to_target").mean for row in rows)
+            base = min(filter(math.isfinite, others), default=0)
+            is_defined = base > 0 and mean > 0
             return (f"{base / mean:.2f}\u00d7", base / mean) if is_defined else _BLANK
 
         unit = metric_label("samples", self.split)
@@ -373,14 +408,6 @@ class ResultsTable:
                 cells[k] = (text + "†", value)
         title = f"{metric_label(self.measure)} at {_format_seconds(seconds)} s"
         return {"at": Column(title, cells)}
-
-
-def _choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
-    """Return the entry with this label, else one in `BASELINES`, else preferably one with runs."""
-    with_runs = [entry for entry in entries if entry.runs]
-    preferred = [e for name in BASELINES for e in with_runs if e.runs[0].description.method == name]
-    requested = [entry for entry in entries if entry.label == label]
-    return next(iter([*requested, *preferred, *with_runs, *entries]))
 
 
 def format_duration(duration: Summary, shortest: float) -> str:

@@ -8,9 +8,10 @@ import math
 import re
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
+from ..experiments.config_diff import settings
 from ..experiments.curves import (
     PERCENT_METRICS,
     PROGRESS_COLUMNS,
@@ -19,13 +20,15 @@ from ..experiments.curves import (
     recorded_columns,
 )
 from ..experiments.metrics import higher_is_better
+from ..experiments.outcome import TARGET_STOPS
 from ..experiments.reaching import sustained_scores, time_to_target
 from ..experiments.runs import Metrics, Run
 
 Mode = Literal["min", "max"]
 
 DEFAULT_TARGET = 0.93
-"""The accuracy to reach if no target is given."""
+"""The accuracy that CSV files measure times to if no target is given."""
+_DIGITS = "offbeat.problems.digits.Digits"
 
 LEAST_IMPROVEMENT = 0.1
 """The share of the median run's improvement that a run needs to count for an automatic target."""
@@ -34,8 +37,6 @@ CHOSEN_TARGET_NOTE = (
     "The target is the best value that every run reaches, excluding runs that failed or barely "
     "improved."
 )
-MISSED_TARGET_NOTE = "No run reached the default target"
-"""The start of a note that reports show but exported captions omit."""
 
 METRIC_MODES: dict[str, Mode] = {
     "accuracy": "max",
@@ -67,11 +68,13 @@ class Target:
         metric: a column of metrics.csv.
         value: the threshold, or NaN if `resolve` should choose it.
         mode: "min" if lower values are better, "max" if higher values are.
+        is_default: whether the user neither gave it nor tuned for it.
     """
 
     metric: str
     value: float
     mode: Mode
+    is_default: bool = field(default=False, compare=False)
 
     @classmethod
     def parse(cls, given: float | str) -> Target:
@@ -170,6 +173,13 @@ class Target:
         value = self.sign * float(round_down.create_decimal(str(min(best_scores))))
         return dataclasses.replace(self, value=value)
 
+    def applies_to(self, runs: Sequence[Run]) -> bool:
+        """Return whether this ranks the runs. The default ranks only `Digits`, if it is reached."""
+        if not self.is_default:
+            return True
+        problems = {settings(run.description.config).get("problem") for run in runs}
+        return problems == {_DIGITS} and any(map(self.first, runs))
+
     def require(self, *rows: Metrics) -> None:
         """Raise MissingMetric unless these evaluations include the target's metric."""
         names = [name for name in recorded_columns(rows) if name not in PROGRESS_COLUMNS]
@@ -188,21 +198,27 @@ class Target:
         return rows, [*scores, -math.inf] if run.error else scores
 
 
-def usable_target(
-    target: Target | None, runs: Sequence[Run], *, is_from_user: bool
-) -> tuple[Target, list[str]]:
-    """Return `target` if it suits the runs, or else their main metric, and any notes about that.
+def usable_target(target: Target | None, runs: Sequence[Run]) -> Target:
+    """Return `target` if it suits the runs, or else their main metric.
 
     A target with only a metric lets `Target.resolve` choose a value that every run reaches.
     """
     rows = [row for run in runs for row in run.metrics]
-    if target is None or target.metric not in recorded_columns(rows):
-        return Target.parse(main_metric(rows)), []
-    is_default = not is_from_user and target == Target.parse(DEFAULT_TARGET)
-    if is_default and not any(map(target.first, runs)):
-        note = f"{MISSED_TARGET_NOTE}, {target.describe(runs[0].description.evaluate_on)}."
-        return Target.parse(main_metric(rows)), [note]
-    return target, []
+    is_recorded = target is not None and target.metric in recorded_columns(rows)
+    if target and is_recorded and (not target.is_default or any(map(target.first, runs))):
+        return target
+    return Target.parse(main_metric(rows))
+
+
+def budget_thresholds(runs: Sequence[Run]) -> list[Target]:
+    """Return the accuracies and losses at which the budgets stop, or [] unless each has one."""
+    found: list[Target] = []
+    for run in runs:
+        budget = run.description.config.get("budget") or {}
+        if not (names := [name for name in TARGET_STOPS if budget.get(name)]):
+            return []
+        found += [Target(metric=n, value=budget[n], mode=METRIC_MODES[n]) for n in names]
+    return list(dict.fromkeys(found))
 
 
 def incomplete(run: Run) -> str | None:

@@ -123,8 +123,8 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
     def load(self, folder: Path) -> Trial | None:
         saved = read_result(folder)
         trial_fields = vars(self.blank).keys()
-        # Rerun unless the file has exactly these fields. It may lack `settings`.
-        if not isinstance(saved, dict) or {*saved, "settings"} != trial_fields:
+        # Rerun unless the file has exactly these fields. Earlier releases lack the last two.
+        if not isinstance(saved, dict) or {*saved, "settings", "_has_rising_loss"} != trial_fields:
             return None
         if failure_of(saved["error"]).is_exception:
             return None
@@ -144,6 +144,7 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
             value=None if goal.metric == "accuracy" else last.get(goal.metric),
             mode=goal.mode,
             seconds_to_target=reached.seconds if self.timed and reached else None,
+            _has_rising_loss=last.loss > run.metrics[0].loss,
         )
         if not failure_of(run.error).is_exception:
             write_result(folder, to_config(dataclasses.replace(trial, settings=())))

@@ -19,6 +19,7 @@ from typing import Any, Literal
 
 from ..cluster.description import MAX_WORKERS
 from ..methods import METHODS as METHODS  # Imports the classes for `_builtin`.
+from ..util.fields import Default
 from ..util.labels import label, optimizer_class
 from ..util.moved import current_path
 from .experiment import Experiment
@@ -45,6 +46,7 @@ class Description:
         problem: the name of the problem's class.
         colocated: whether servers run in the workers' processes.
         learning_rate: the base learning rate, or NaN if the optimizer does not expose it.
+        batch_size: the problem's batch size, or None if it is unknown or depends on the data.
     """
 
     config: Config = field(repr=False)
@@ -57,6 +59,7 @@ class Description:
     learning_rate: float
     seed: int
     evaluate_on: Literal["validation", "test", "training"]
+    batch_size: int | None = None
 
     @property
     def method(self) -> str:
@@ -86,7 +89,8 @@ class Description:
     def record(self) -> dict[str, Any]:
         """Return the values that only the experiment's code can provide, for run.json."""
         rate = self.learning_rate if math.isfinite(self.learning_rate) else None
-        return {name: getattr(self, name) for name in _RECORD_TYPES} | {"learning_rate": rate}
+        record = {name: getattr(self, name) for name in _RECORD_TYPES}
+        return record | {"learning_rate": rate, "batch_size": self.batch_size}
 
 
 def has_staleness(family: str, largest: float) -> bool:
@@ -99,7 +103,7 @@ def has_staleness(family: str, largest: float) -> bool:
 
 def describe(experiment: Experiment) -> Description:
     """Describe an experiment that is in memory."""
-    method = experiment.method
+    method, size = experiment.method, experiment.problem.batch_size
     return Description(
         config=to_config(experiment),
         label=label(method),
@@ -111,6 +115,7 @@ def describe(experiment: Experiment) -> Description:
         learning_rate=learning_rate(experiment),
         seed=experiment.seed,
         evaluate_on=experiment.evaluate_on,
+        batch_size=None if isinstance(size, Default) else int(size),
     )
 
 
@@ -141,6 +146,7 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
         seed=int(config["seed"]),
         evaluate_on=config["evaluate_on"],
         learning_rate=math.nan if rate is None else float(rate),
+        batch_size=record.get("batch_size", _arguments(config["problem"]).get("batch_size")),
         **recorded,
     )
 

@@ -81,6 +81,31 @@ def setup_text(
     return " ".join(f"{name.capitalize()}: {text}." for name, text in prose.items() if text)
 
 
+def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> str:
+    """Name the optimizer, batch size and schedule of runs, without the `swept` settings."""
+
+    def class_text(run: Description, name: str) -> str:
+        config = run.config.get(name) or ""
+        if isinstance(config, dict) and "init_args" in config:
+            omitted = {"lr", *(each.removeprefix(f"{name}.").partition(".")[0] for each in swept)}
+            kept = {key: value for key, value in config["init_args"].items() if key not in omitted}
+            config = config | {"init_args": kept}
+        return config_label(config)
+
+    runs = [run for run in runs if not run.is_script]
+    sizes = ["full" if run.config.get("full_batch") else run.batch_size for run in runs]
+    parts = {
+        ("Optimizer", "optimizer"): [class_text(run, "optimizer") for run in runs],
+        ("Batch size per worker", "problem.batch_size"): [str(size) for size in sizes if size],
+        ("Schedule", "schedule"): [class_text(run, "schedule") for run in runs],
+    }
+    return " ".join(
+        f"{title}: {' or '.join(dict.fromkeys(texts))}."
+        for (title, name), texts in parts.items()
+        if any(texts) and name not in swept
+    )
+
+
 def rates_text(runs: Sequence[Description]) -> str:
     """List the learning rate of each optimizer, as in "0.1 for SGD", or return "" if unknown."""
     if not all(math.isfinite(run.learning_rate) for run in runs):

@@ -7,6 +7,7 @@ studies, sweeps and analyses, and `_run_exhibits` for runs.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast, get_args
@@ -18,7 +19,7 @@ from ..charts.images import PRINT_DPI, save_figure
 from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
 from ..charts.model import Chart, Exhibits, Table
-from ..compare.target import CHOSEN_TARGET_NOTE, MISSED_TARGET_NOTE
+from ..compare.target import CHOSEN_TARGET_NOTE
 from ..experiments.setting_text import problem_name
 from ..sweep import Rows
 from ..util.files import write_text
@@ -28,6 +29,7 @@ from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
 from .runs.ranking import Ranking, rankings
 from .runs.sources import Sources
+from .sweep import is_sweep
 
 if TYPE_CHECKING:
     from .ready_made import Measured
@@ -89,6 +91,10 @@ def export_results(
     for_runs = {"x": x, "target": target, "baseline": baseline}
     if exhibits := exhibits_of(results, metrics, kind, for_runs):
         exhibits = _restyle(exhibits, labels, columns)
+        if format == "document" and is_sweep(results) and not labels:
+            with suppress(ValueError):  # A light sweep has no runs to rank.
+                answers = [ranking.answer for ranking in rankings(cast("Sources", results))]
+                exhibits = replace(exhibits, answer="\n".join([*answers, exhibits.answer]))
     else:
         by_problem = rankings(cast("Sources", results), target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x, columns)
@@ -160,12 +166,12 @@ def _run_exhibits(
         for names in requested or default_figures(ranking):
             charts["-".join(names) + suffix] = chart_of(ranking, names, x)
         notes = [CHOSEN_TARGET_NOTE] if ranking.is_chosen else []
-        notes += [note for note in ranking.notes if MISSED_TARGET_NOTE not in note]
-        tables[f"results{suffix}"] = ranking.table.table(columns, notes)
+        table = ranking.table.table(columns, notes)
+        tables[f"results{suffix}"] = replace(table, note=" ".join([table.note, *ranking.notes]))
         curves = [names[0] for names in requested if len(names) == 1]
         finals = final_exhibits(ranking, [name for name in curves if not is_final(ranking, name)])
         charts |= {name + suffix: chart for name, chart in finals.charts.items()}
         tables |= {name + suffix: table for name, table in finals.tables.items() if not columns}
     problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in by_problem)
-    answer = " ".join(ranking.answer for ranking in by_problem)
+    answer = "\n".join(f"{ranking.answer}\n{ranking.training}" for ranking in by_problem)
     return Exhibits(charts, tables, f"Results on {' and '.join(problems)}", answer)

@@ -12,7 +12,7 @@ from ..charts.model import EXHIBITS_FILE, Exhibits
 from ..grid.cell_names import MANIFEST as SWEEP
 from ..sweep import Rows
 from .runs.curves import FINAL_PREFIX
-from .sweep import sweep_exhibits
+from .sweep import is_sweep, sweep_exhibits
 
 if TYPE_CHECKING:
     from ..analysis import Analysis
@@ -40,7 +40,7 @@ def exhibits_of(
             runs, and other results raise ValueError.
     """
     marker = _marker_of(Path(results)) if isinstance(results, Path | str) else None
-    if isinstance(results, Rows) or marker == SWEEP:
+    if is_sweep(results):
         if kind is None and any(value is not None for value in run_options.values()):
             return None
         reject_run_options(run_options)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
 from ..charts.model import Exhibits
-from ..experiments.description import describe_saved
+from ..experiments.description import Description, describe_saved
 from ..experiments.parsing.config_file import read_settings
 from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.manifest import read_flat
@@ -17,6 +18,12 @@ from ..grid.storage import CELLS_FOLDER
 from ..sweep import Row, Rows
 from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields
 from ..textio.csv_output import read_rows
+
+
+def is_sweep(results: object) -> bool:
+    """Return whether this is a sweep's result or its directory."""
+    is_path = isinstance(results, Path | str)
+    return Path(results, MANIFEST).is_file() if is_path else isinstance(results, Rows)
 
 
 def sweep_exhibits(
@@ -32,11 +39,15 @@ def sweep_exhibits(
     )
     rows.split = manifest.get("experiment.evaluate_on", "test")
     # Ignore unreadable cell folders here, since only the captions need them.
-    with suppress(KeyError, TypeError, ValueError):
-        rows.describe(
-            lambda r: describe_saved(read_settings(cells / r.cell / "experiment.yaml"), None)
-        )
+    with suppress(KeyError, OSError, TypeError, ValueError):
+        rows.describe(lambda row: _describe_cell(cells / row.cell))
     return rows.exhibits(metrics, kind)
+
+
+def _describe_cell(folder: Path) -> Description:
+    path = folder / "run.json"  # A cell whose model raised an exception has none.
+    record = json.loads(path.read_bytes()) if path.is_file() else {}
+    return describe_saved(read_settings(folder / "experiment.yaml"), record.get("description"))
 
 
 def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:

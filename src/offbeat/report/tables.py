@@ -25,7 +25,7 @@ _FAILURE_TEXT = re.compile(r"(\d+ of \d+ )?(failed|interrupted|diverged|seeds|no
 
 def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     """Return one row per method, split into as few tables as fit in `width`."""
-    table = comparison.summary
+    table = comparison.ranked
     entries = table.entries
     row_headers = [Column(title="method", cells=[escape(entry.label) for entry in entries])]
     row_headers += [
@@ -35,11 +35,12 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
         )
         for name in table.varying
     ]
-    names = ("lr", table.measure, *table.stopped_at, *_at_column(comparison, table))
-    names += (table.to_target, "samples_to_target", *table.own, *_COST_COLUMNS)
+    names = ["lr", table.measure, comparison.measure, *table.stopped_at]
+    names += _at_column(comparison, table)
+    names += [table.to_target, "samples_to_target"] if table.has_target else []
+    names += [] if table.is_target_reached else table.time_columns
+    names += [*table.own, *_COST_COLUMNS]
     present = [table.columns[name] for name in table.nonempty_columns(*names)]
-    if (ranked := comparison.ranked).goal not in (None, table.goal):  # The answer refers to this.
-        present.append(ranked.columns[ranked.to_target])
     columns = [
         Column(
             title=escape(column.title).replace(" ", "\n", 1),
@@ -62,7 +63,7 @@ def _at_column(comparison: Comparison, table: ResultsTable) -> list[str]:
 def footnotes(comparison: Comparison) -> list[str]:
     """Return notes that explain the table's symbols and missing results."""
     notes: list[str] = []
-    entries, table = comparison.entries, comparison.summary
+    entries, table = comparison.entries, comparison.ranked
     if table.seeds:
         notes.append(
             f"± is the sample standard deviation over {table.seeds}; values are "
@@ -73,7 +74,7 @@ def footnotes(comparison: Comparison) -> list[str]:
         notes.append(EPOCHS_NOTE)
     if _at_column(comparison, table) and any("†" in text for text, _ in table.columns["at"].cells):
         notes.append(table.ended_note)
-    if comparison.has_target:
+    if table.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
         named = list(zip(entry_names(entries), entries, strict=True))
         if never := "; ".join(name for name, e in named if e.runs and not e.reached):
@@ -87,8 +88,6 @@ def footnotes(comparison: Comparison) -> list[str]:
             notes.append(advice)
         if sometimes := "; ".join(name for name, e in named if 0 < e.reached < len(e.runs)):
             notes.append(f"{sometimes} reached {goal}, but not on every seed")
-    if (chosen := comparison.ranked.goal) and chosen != table.goal:
-        notes.append(f"{chosen.describe(table.split)} is the best value that every run reaches")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
     return notes + list(comparison.notes)

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ..charts.summary import Summary, format_alike
+from ..compare.by_value import LEAST_TIME_RATIO
 from ..experiments.curves import PERCENT_METRICS
 from ..util.errors import Failure, failure_of
 from .results import SEED, Group, Row, swept_values
@@ -81,6 +82,13 @@ def pivot(
 def tabulated_metric(results: Sequence[Row]) -> str:
     """Return the metric to tabulate: "accuracy", or "loss" for problems without accuracy."""
     return "loss" if all(math.isnan(row.accuracy) for row in results) else "accuracy"
+
+
+def shows_times(results: Sequence[Row]) -> bool:
+    """Return whether times get a table, because a swept setting of the cluster changes them."""
+    times = [row.seconds for row in results if row.seconds > 0 and not row.error]
+    is_cluster = any(name.startswith("cluster") for name in results[0].values)
+    return is_cluster and max(times, default=0) > LEAST_TIME_RATIO * min(times, default=0)
 
 
 def measuring(results: Sequence[Row], metric: str) -> list[Row]:

@@ -25,9 +25,17 @@ from ..experiments.metrics import ceiling_of
 from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
 from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
-from ..experiments.setting_text import rates_text, setup_text
+from ..experiments.setting_text import rates_text, setup_text, training_text
 from ..util.errors import Failure, failure_of
-from .pivot import Pivot, failure_text, format_groups, measuring, pivot, tabulated_metric
+from .pivot import (
+    Pivot,
+    failure_text,
+    format_groups,
+    measuring,
+    pivot,
+    shows_times,
+    tabulated_metric,
+)
 from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
 
 if TYPE_CHECKING:
@@ -52,6 +60,7 @@ class Rows(list[Row]):
     split = ""
     setup = ""
     rates = ""
+    _training = ""
     stops_at_loss = False
 
     def describe(self, read: Callable[[Row], Description]) -> None:
@@ -68,6 +77,7 @@ class Rows(list[Row]):
         rates = "" if LR_SETTING in swept else rates_text(descriptions)
         self.rates = rates and f"Learning rate: {rates}."
         self.setup = f"{setup_text([(descriptions[0], 'simulated')], swept)} {self.rates}".strip()
+        self._training = training_text(descriptions, swept)
 
     @property
     def shortfall(self) -> str:
@@ -151,8 +161,10 @@ class Rows(list[Row]):
                 tables |= self.tables(name, stem([name]))
         if self.stops_at_loss and "train_loss" in known:
             tables |= self.tables("train_loss", stem(["train_loss"]))
+        if not metrics and shows_times(self):
+            tables |= self.tables("seconds", stem(["seconds"]))
         swept = [setting_label(name) for name in self[0].values if name != SEED]
-        return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}")
+        return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self._training)
 
     @property
     def axis(self) -> str | None:
@@ -175,7 +187,7 @@ class Rows(list[Row]):
     def __str__(self) -> str:
         if not self._is_one_sweep:
             return repr(self)
-        return "\n\n".join(map(str, self.exhibits().tables.values()))
+        return "\n\n".join(f"{table.title}\n{table}" for table in self.exhibits().tables.values())
 
     def _repr_html_(self) -> str | None:
         if not self._is_one_sweep:
@@ -194,7 +206,8 @@ class Rows(list[Row]):
                 + [texts.get((row, v), "").replace(" ±", " ± ") for v in grid.column_values]
                 for row in grid.row_values
             ]
-            title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed_text(grid)]))
+            name = "Simulated seconds" if metric == "seconds" else f"Final {self._quantity(metric)}"
+            title = ", ".join(filter(None, [name, _fixed_text(grid)]))
             table = Table(title, [setting_label(grid.rows), *columns], rows, self._caption(grid))
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables

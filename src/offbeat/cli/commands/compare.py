@@ -20,7 +20,8 @@ from jsonargparse import ArgumentParser, Namespace
 from ...cluster import Cluster
 from ...compare import Comparison, compare_runs
 from ...compare.directory import has_comparison, with_data_version_of
-from ...compare.methods import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES, compare_methods
+from ...compare.grids import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES
+from ...compare.methods import compare_methods
 from ...compare.settings import (
     Variant,
     build_candidates,
@@ -179,7 +180,7 @@ def _parser() -> ArgumentParser:
     parser.add_argument(
         "--extend",
         type=int | None,
-        help="Add up to this many learning rates beyond the grid when the best is at its edge. "
+        help="How many times the grid may grow, by one learning rate at either end or both. "
         f"Defaults to {DEFAULT_EXTENSIONS}. With --rates, defaults to 0, or to "
         f"{DEFAULT_EXTRA_RATES} if the optimizer varies.",
     )
@@ -188,7 +189,8 @@ def _parser() -> ArgumentParser:
         type=float | str | None,
         help="Target to measure the time to: an accuracy (0.9), any recorded metric (loss=0.3, "
         "bleu=20, 'mae<=2'), or a name alone (perplexity) for the best value that every run "
-        f"reaches. Defaults to {DEFAULT_TARGET}, or to the target of a saved comparison.",
+        "reaches. Without one, the final value ranks. Defaults to a saved comparison's target, or "
+        f"to {DEFAULT_TARGET} on Digits or with --tune_for time.",
     )
     parser.add_argument(
         "--tune-for",
@@ -276,7 +278,7 @@ def _compare_methods(
                     tune=parsed.tune,
                     trials=parsed.trials,
                     extend=parsed.extend,
-                    target=DEFAULT_TARGET if parsed.target is None else parsed.target,
+                    target=parsed.target,
                     tune_for=parsed.tune_for,
                     seeds=seeds,
                     seconds=parsed.at,

@@ -19,7 +19,7 @@ def report(options: Sequence[str]) -> int:
         "--target",
         type=float | str | None,
         help="Rank methods by the time to this target, such as 0.9 (accuracy), loss=0.3 or "
-        "'mae<=2'. Defaults to the comparison's target, or the best value that every run reaches.",
+        "'mae<=2'. Defaults to the comparison's target. Without one, the final value ranks.",
     )
     parser.add_argument(
         "--baseline",
@@ -52,7 +52,8 @@ def _write(
         # Imported here: other commands need neither Plotly nor Jinja.
         from ...report.html import find_runs, write_report
 
-        write_report(find_runs(directories), out, target=target, baseline=baseline)
+        runs = find_runs(directories) if len(directories) > 1 else directories[0]
+        write_report(runs, out, target=target, baseline=baseline)
         return
     if len(hogwild) < len(directories):
         raise UsageError(

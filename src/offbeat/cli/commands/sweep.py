@@ -25,7 +25,7 @@ from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, pivot, run_cells, stable_rates
 from ...sweep.directory import is_done
 from ...sweep.execute import with_data_version_of
-from ...sweep.pivot import format_groups, markdown_table, measuring, tabulated_metric
+from ...sweep.pivot import format_groups, markdown_table, measuring, shows_times, tabulated_metric
 from ...sweep.results import SEED, swept_values
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
 from ...util.errors import failure_of
@@ -161,12 +161,14 @@ def _check_experiments(cells: Sequence[Cell], backend: str) -> list[str]:
 
 
 def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
-    """Return the tables of the main metric, of a training loss that ends runs, and of --stable."""
+    """Return the tables of the main metric, a training loss that ends runs, times and --stable."""
     experiment, metric = cells[0].experiment, tabulated_metric(rows)
     title = f"{experiment.evaluate_on} {metric}{', %' if metric == 'accuracy' else ''}"
     tables = _pivot_tables(parsed, rows, metric, title)
     if any(cell.experiment.budget.train_loss for cell in cells):
         tables += _pivot_tables(parsed, measuring(rows, "train_loss"), "loss", "training loss")
+    if shows_times(rows):
+        tables += _pivot_tables(parsed, measuring(rows, "seconds"), "seconds", "simulated seconds")
     if parsed.stable is not None:
         tables += _stable_tables(cells, parsed, rows)
     return tables

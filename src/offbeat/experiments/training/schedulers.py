@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ...schedule import Schedule, TorchSchedule, _Decay
+
+_COMPARED_STEPS = 100
 
 
 class _StandIn(Optimizer):
@@ -85,6 +88,22 @@ def stepped_schedule(
     factors = _Factors(schedule, optimizer, period)
     factors.factor((budget or 1) - 1)
     return factors
+
+
+def overrides_learning_rate(schedule: Schedule) -> bool:
+    """Return whether a scheduler sets the same rates for any optimizer, as `OneCycleLR` does."""
+    if not isinstance(schedule, TorchSchedule):
+        return False
+
+    def rates(base: float) -> list[float]:
+        factors = _Factors(schedule, torch.optim.SGD([torch.zeros(1)], lr=base), period=1)
+        return [base * factors.factor(step) for step in range(_COMPARED_STEPS)]
+
+    try:
+        first, second = rates(0.125), rates(0.25)  # Powers of two cause no rounding error.
+    except Exception:  # It needs the run's own optimizer, or the run will report the error.
+        return False
+    return first == second and any(first)
 
 
 def schedule_length_notes(schedule: Schedule, samples: int) -> list[str]:

@@ -8,6 +8,8 @@ only in their seed, and `NamedRun` is a run with its display name.
 
 from __future__ import annotations
 
+import base64
+import io
 import re
 import shlex
 from collections.abc import Sequence
@@ -16,13 +18,17 @@ from typing import Any
 
 from markupsafe import Markup, escape
 
+from ...charts.drawing import draw
+from ...charts.images import SCREEN_DPI
 from ...charts.palette import style_of
 from ...experiments.runs import versions
 from ...experiments.setting_text import problem_name
+from ...sweep import Rows
 from ...textio import yaml12
 from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import NamedRun, Sources
+from ..sweep import is_sweep, sweep_exhibits
 from ..tables import rate_notes
 from .document import json_in_html, render_template
 from .network import network_data
@@ -48,7 +54,7 @@ def write_report(
             assigns display names.
         path: output file, written atomically.
         target: the target to rank by, as in `offbeat.compare.compare`. Defaults to the
-            comparison's target, or else to the best value that every run reaches.
+            comparison's target. Without one, the final value ranks.
         baseline: the name of the method that speedups refer to. Defaults to AllReduceSGD, then
             SGD, then the first method.
 
@@ -69,11 +75,25 @@ def write_report(
         subtitle=_subtitle(all_runs),
         style_of=style_of,
         groups=list(map(_section_view, by_problem)),
+        sweep=None if by_problem[0].table.unfinished else _sweep_figure(runs),
         scripts=SCRIPTS,
         data=json_in_html(data),
     )
     write_text(Path(path), page)
     return Path(path)
+
+
+def _sweep_figure(sweep: Sources) -> dict[str, str] | None:
+    """Return the figure that `plot` draws for a sweep, or None unless it is whole and finished."""
+    if not is_sweep(sweep) or (isinstance(sweep, Rows) and not sweep._is_one_sweep):
+        return None
+    try:
+        exhibits = sweep.exhibits() if isinstance(sweep, Rows) else sweep_exhibits(Path(str(sweep)))
+    except ValueError:
+        return None
+    chart, image = next(iter(exhibits.charts.values())), io.BytesIO()
+    draw(chart).savefig(image, format="png", dpi=SCREEN_DPI)
+    return {"title": chart.title, "png": base64.b64encode(image.getvalue()).decode()}
 
 
 def breakable(name: str) -> Markup:
@@ -114,7 +134,7 @@ def _section_view(ranking: Ranking) -> dict[str, Any]:
     return {
         "title": f"{problem_name(description)}, {description.evaluate_on} set",
         "answer": opening + ranking.answer,
-        "setup": ranking.table.setup,
+        "setup": f"{ranking.table.setup} {ranking.training}".strip(),
         "ranking": ranking_view(ranking),
         "table": runs_view(ranking),
         **progress_view(ranking),

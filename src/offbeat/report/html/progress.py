@@ -67,7 +67,7 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
 def progress_data(ranking: Ranking) -> dict[str, Any]:
     """Return a Plotly figure for each metric and axis. Traces refer to `arrays` by index."""
     view, goal, groups = progress_view(ranking), ranking.table.goal, ranking.groups
-    targets = {goal.metric: goal.value} if goal else {}
+    targets = {goal.metric: goal.value} if goal and ranking.table.has_target else {}
     arrays: dict[tuple[Any, ...], int] = {}
     figures: dict[str, dict[str, Any]] = {}
     for name in (curve["name"] for curve in view["curves"]):

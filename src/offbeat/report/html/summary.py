@@ -49,26 +49,32 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
     """Return the opening table, with the best method first."""
     table = ranking.table
     is_timed = table.axis == "seconds"
-    to_target = (table.to_target, *(["speedup"] if is_timed else []), "samples_to_target")
+    # What ranks the rows comes first.
+    if table.is_target_reached:
+        first = [*table.time_columns, "samples_to_target"]
+    else:
+        first = table.time_columns if table.thresholds else [table.measure, *table.time_columns]
     metrics = (table.measure, *table.stopped_at, *table.own)
-    names = table.nonempty_columns(*to_target, *metrics, *table.varying, "lr", "sent")
+    names = table.nonempty_columns(*first, *metrics, *table.varying, "lr", "sent")
+    baselines = [row for e in table.entries if e.runs for row in table.baselines_of(e)]
     tuned = [name for entry in ranking.tuned for name in (LR_SETTING, *entry.tuned)]
     shows_all = any(each.group.values.keys() - {"method", *tuned} for each in ranking.named)
     columns = [table.columns[name] for name in names]
-    target_note = (
-        [f"{CHOSEN_TARGET_NOTE} Use --target to choose another."] if ranking.is_chosen else []
-    )
-    axis_note = "" if is_timed else EPOCHS_NOTE
+    notes = [table.seeds_note, "" if is_timed else EPOCHS_NOTE, *ranking.notes]
+    if table.has_target and ranking.is_chosen:
+        notes.append(f"{CHOSEN_TARGET_NOTE} Use --target to choose another.")
+    if "speedup" in names and len(set(map(id, baselines))) > 1:
+        notes.append(table.speedup_note)
     return {
-        "notes": list(filter(None, [table.seeds_note, axis_note, *ranking.notes, *target_note])),
+        "notes": list(filter(None, notes)),
         "columns": ["rank", *(column.title for column in columns)],
         "rows": [
             {
                 "name": entry.label,
                 "series": k,
-                "baseline": entry is table.baseline and len(ranking.groups) > 1 and is_timed,
+                "baseline": entry in baselines and len(ranking.groups) > 1 and is_timed,
                 "unfinished": sum(bool(incomplete(run)) for run in entry.runs),
-                "shown": shows_all or place <= SHOWN_METHODS or entry is table.baseline,
+                "shown": shows_all or place <= SHOWN_METHODS or entry in baselines,
                 "cells": [(str(place), place), *(column.cells[k] for column in columns)],
             }
             for place, k in enumerate(ranking.order, 1)

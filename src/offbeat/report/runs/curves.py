@@ -178,7 +178,7 @@ def chart_of(
         return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics])
     table, target, groups = ranking.table, ranking.target, ranking.groups
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
-    targets = {} if ranking.is_chosen else {target.metric: target.value}
+    targets = {target.metric: target.value} if table.has_target and not ranking.is_chosen else {}
     has_validation = any("validation_" in name for name in metrics)
     has_validation = has_validation and is_one_quantity(metrics, table.runs)
     overlay = overlay or ((is_train_and_test or has_validation) and len(groups) == 1)

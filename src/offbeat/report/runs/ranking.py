@@ -1,7 +1,7 @@
 """Group runs by problem and over seeds, and rank them.
 
 HTML reports, plots and exports all start from `rankings`. Methods are ranked by how soon they reach
-a target value of a metric.
+a target value of a metric, or without a target by their final value.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ...compare.table import ResultsTable
 from ...compare.target import Target, incomplete, usable_target
 from ...experiments.edits import edit_notes
 from ...experiments.runs import Run
+from ...experiments.setting_text import training_text
 from .sources import NamedRun, Sources, named_runs
 from .unfinished import unfinished_notes
 
@@ -39,6 +40,11 @@ class Ranking(Standings):
     tuned: Sequence[Entry]
     is_chosen: bool
     notes: list[str]
+
+    @property
+    def training(self) -> str:
+        """The optimizer, batch size and schedule, in sentences."""
+        return training_text([run.description for run in self.table.runs])
 
     @property
     def groups(self) -> dict[str, list[Run]]:
@@ -103,14 +109,15 @@ def _rank_problem(
 ) -> Ranking:
     """Rank one problem's runs, which `series` holds by the display name of their group.
 
-    If no target is `given`, use the comparison's, or else one that all runs reach.
+    If no target is `given`, use the comparison's. Without any, the final value ranks, and columns
+    such as "seconds_to_target" refer to a value that all runs reach.
     """
     named = [entry for members in series.values() for entry in members]
     runs = [entry.run for entry in named]
     split = runs[0].description.evaluate_on
     directories = [entry.directory for entry in named if entry.directory]
     preferred = given or (comparison.goal if comparison else target_from_tables(directories))
-    asked, notes = usable_target(preferred, runs, is_from_user=given is not None)
+    asked, notes = usable_target(preferred, runs), list[str]()
     target = asked.resolve(runs)
     tuned, tuning_of = _find_tuning(named, directories, comparison)
     entries = [
@@ -132,6 +139,8 @@ def _rank_problem(
     seconds = common_seconds(entries) if all(run.metrics for run in runs) else None
     # Methods that failed without producing a run still get a row.
     failed = [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
+    firsts = (entry.runs[0] for entry in entries)
+    methods = [tuning_of[r].label if r in tuning_of else r.description.method for r in firsts]
     entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
     # Add a note if the runs differ in settings that the table does not show.
     shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
@@ -142,7 +151,7 @@ def _rank_problem(
     # A single run always reaches a target that was chosen from it, so omit the time to that.
     goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
     table = ResultsTable(
-        entries, target.metric, split, goal, seconds, baseline, unfinished, preferred
+        entries, target.metric, split, goal, seconds, baseline, unfinished, preferred, methods
     )
     return Ranking(
         named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes

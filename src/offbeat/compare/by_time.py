@@ -1,0 +1,149 @@
+"""Rank rows by the time to the target, or without one to the loss or accuracy of their budget."""
+
+from __future__ import annotations
+
+import math
+from functools import cached_property
+
+import numpy as np
+
+from ..charts.summary import Summary
+from ..experiments.runs import Run
+from .contest import MAX_NAMED_ROWS, Contest, listed
+from .effects import MIN_SEEDS, estimate
+from .entries import Entry
+from .table import format_duration
+from .target import incomplete
+
+
+class ByTime(Contest):
+    """Orders by success rate, time and final value. Results that can mislead come last."""
+
+    def cost(self, entry: Entry) -> tuple[float, ...]:
+        final_cost = -entry.goal.sign * self.table.summary(entry, self.table.measure).mean
+        costs = (math.inf if math.isnan(c) else c for c in (self._times(entry).mean, final_cost))
+        return entry.can_mislead, -self._reached(entry) / len(entry.runs), *costs
+
+    @property
+    def fastest(self) -> Entry | None:
+        """The entry that is faster than all of its rivals, if the seeds show that."""
+        is_doubtful = self._close or self._faster_sometimes or self._lacks_interval
+        is_doubtful = is_doubtful or self.table.has_two_clocks
+        is_fastest = self._rivals and self._times(self.best).mean > 0 and not is_doubtful
+        return self.best if is_fastest else None
+
+    def sentences(self) -> list[str]:
+        sentences = self._headline()
+        for entry in self._faster_sometimes[:MAX_NAMED_ROWS]:
+            time = self.duration(self._times(entry).finite, entry)
+            count = f"{self._reached(entry)} of {len(entry.runs)} seeds"
+            sentences.append(f"{entry.label} takes {time}, but only on {count}")
+        if unnamed := self._faster_sometimes[MAX_NAMED_ROWS:]:
+            sentences[-1] += f", and {len(unnamed)} more also miss it on some seeds"
+        return sentences
+
+    def _headline(self) -> list[str]:
+        table, best, times = self.table, self.best, self._times(self.best)
+        goals = [table.goal] if table.goal and table.has_target else table.thresholds
+        goal = " or ".join(each.describe(table.split) for each in goals)
+        if math.isnan(times.mean):
+            if not all(math.isnan(self._times(entry).mean) for entry in self.ranked):
+                return [f"Only results that can mislead always reached {goal}"]
+            if len(never := [e for e in self.ranked if not self._reached(e)]) == len(self.ranked):
+                return [f"No run reached {goal}"]
+            text = f"No method reached {goal} in all of its runs"
+            return [text, f"Never reached by: {listed(never)}"] if never else [text]
+        if times.mean == 0:
+            return [f"The initial model already meets {goal}"]
+        rival = self.reference(self._rivals)
+        text = f"{best.label} reaches {goal} in {self.duration(times, best)}"
+        sentences = [text + self._margin(rival) if rival else text]
+        if self._close:
+            names = self.with_best(self._close, rival)
+            sentences.insert(0, f"The time to the target is too close to call for {names}")
+        if self._lacks_interval and not table.few_seeds_note:
+            sentences.append("Too few seeds start short of the target to rank the methods")
+        return sentences
+
+    def _margin(self, rival: Entry) -> str:
+        """Return a clause that sets the best row against `rival`."""
+        times, bounds = self._times(rival), self.speedup_interval(rival)
+        if rival in self._faster_sometimes:  # It has a sentence of its own.
+            return ""
+        if math.isnan(times.mean):
+            return f"; {rival.label} does not {'always ' if self._reached(rival) else ''}reach it"
+        plain = f", and {rival.label} in {format_duration(times, times.mean)}"
+        speedup = times.mean / self._times(self.best).mean
+        if bounds is None:
+            return f"{plain} ({speedup:.2f} times as long)"
+        interval = f"{bounds[0]:.2f} to {bounds[1]:.2f}"
+        if rival in self._close and bounds[0] > 1:
+            return f"{plain}, less than one evaluation later"
+        if rival in self._close or self.table.axis != "seconds":
+            return f"{plain} (90% interval of the ratio: {interval})"
+        return f", {speedup:.2f} times as fast as {rival.label} (90% interval: {interval})"
+
+    @cached_property
+    def _rivals(self) -> list[Entry]:
+        """The entries after the first, without those that can mislead or have another clock."""
+        return [e for e in self.ranked[1:] if e.is_timed_like(self.best) and not e.can_mislead]
+
+    @cached_property
+    def _faster_sometimes(self) -> list[Entry]:
+        """The entries that missed the target on some seeds, but are not slower on the others."""
+        first = self._times(self.best).mean  # It is NaN if no entry always reached it.
+        sometimes = [e for e in self.ranked if 0 < self._reached(e) < len(e.runs)]
+        return [e for e in sometimes if not (e.can_mislead or self._times(e).finite.mean > first)]
+
+    @property
+    def _lacks_interval(self) -> bool:
+        return not all(map(self.speedup_interval, self._rivals))
+
+    @cached_property
+    def _close(self) -> list[Entry]:
+        """The rivals that the seeds or the evaluations cannot tell from the best row."""
+        close: list[Entry] = []
+        for rival in self._rivals:
+            gap = self._times(rival).finite.mean - self._times(self.best).mean
+            spacing = max(map(self._evaluation_spacing, (self.best, rival)))
+            bounds = self.speedup_interval(rival)
+            if gap >= 0 and bounds and (bounds[0] <= 1 or gap < spacing):
+                close.append(rival)
+        return close
+
+    def speedup_interval(self, rival: Entry) -> tuple[float, float] | None:
+        """Return the interval of the best row's speedup, or None with too few shared seeds."""
+        pairs = self.pairs(rival, self._time_or_length)
+        ratios = [theirs / ours for ours, theirs in pairs if ours > 0 and theirs > 0]
+        if len(ratios) < MIN_SEEDS or self.table.few_seeds_note:
+            return None
+        effect = estimate(np.log(ratios))
+        return math.exp(effect.lower), math.exp(effect.upper)
+
+    def _time(self, entry: Entry, run: Run) -> float:
+        """Return a run's time to the target, or NaN if it missed it."""
+        if self.table.has_target:
+            row = entry.goal.first(run)
+            return row.get(self.table.axis) if row else math.nan
+        if incomplete(run) or run.shortfall:
+            return math.nan
+        return run.seconds if self.table.axis == "seconds" else run.metrics[-1].epoch
+
+    def _time_or_length(self, entry: Entry, run: Run) -> float:
+        """Like `_time`, but a run that missed the target counts with its whole length."""
+        if math.isnan(time := self._time(entry, run)):
+            return math.inf if run.error else run.metrics[-1].get(self.table.axis)
+        return time
+
+    def _evaluation_spacing(self, entry: Entry) -> float:
+        """Return the mean time between two evaluations, or 0 if runs also stop between them."""
+        if self.table.stopped_at and not self.table.has_target:
+            return 0
+        evaluated = [run.metrics for run in entry.runs if len(run.metrics) > 1]
+        return Summary(rows[-1].get(self.table.axis) / (len(rows) - 1) for rows in evaluated).mean
+
+    def _times(self, entry: Entry) -> Summary:
+        return Summary(self._time(entry, run) for run in entry.runs)
+
+    def _reached(self, entry: Entry) -> int:
+        return len(self._times(entry).finite.values)

@@ -1,0 +1,117 @@
+"""Rank rows by the final value of their metric."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import cached_property
+
+import numpy as np
+
+from ..charts.summary import Summary
+from ..experiments.curves import PERCENT_METRICS
+from ..experiments.outcome import MISSED_TARGET
+from .contest import Contest
+from .effects import Effect, estimate
+from .entries import Entry, final_metrics
+from .table import format_duration
+
+TIE_TOLERANCE = 1e-5
+"""Final values tie if their relative difference is below this, as rounding errors are."""
+LEAST_TIME_RATIO = 1.05
+"""Among rows that end alike, none is said to finish first unless their times differ this much."""
+
+
+class ByFinalValue(Contest):
+    """Orders by the mean final value. Rows that tie for the best are ordered by their time."""
+
+    def cost(self, entry: Entry) -> tuple[float, ...]:
+        if self._ties(entry):
+            return 0, self._seconds(entry) if self._is_timed else 0
+        shortfall = -entry.goal.sign * self._value(entry)
+        return 1 if self._can_win(entry) else 2, math.inf if math.isnan(shortfall) else shortfall
+
+    def sentences(self) -> list[str]:
+        best = self.best
+        if not self._can_win(best):
+            return ["No method is ranked first, since none has a complete result"]
+        rivals = list(filter(self._can_win, self.ranked[1:]))
+        tied = list(filter(self._ties, rivals))
+        behind = [rival for rival in rivals if rival not in tied]
+        close = list(filter(self._is_close, behind))
+        rival, sentences = self.reference(behind), list[str]()
+        if level := tied + close:
+            verdict = "is too close to call" if close else "ties"
+            sentences = [f"The final {self.metric} {verdict} for {self.with_best(level, rival)}"]
+            sentences += self._first_to_finish([best, *level])
+        text = f"{best.label} ends at {self.metric} {self._value_text}"
+        if rival and not level:
+            text = f"{best.label} ends with the best {self.metric}, {self._value_text}"
+        if self._is_timed:
+            text += f", after {self.duration(Summary([self._seconds(best)]), best)}"
+        return [*sentences, text, *([self._gap_sentence(rival)] if rival else [])]
+
+    def _first_to_finish(self, entries: Sequence[Entry]) -> list[str]:
+        first, *_, last = sorted(entries, key=self._seconds)
+        if not self._is_timed or self._seconds(last) < LEAST_TIME_RATIO * self._seconds(first):
+            return []
+        ratio = f"{self._seconds(last) / self._seconds(first):.2f} times as long"
+        return [f"Of these, {first.label} finishes first, and {last.label} takes {ratio}"]
+
+    def _gap_sentence(self, rival: Entry) -> str:
+        effect, is_percent = self._gap(rival), self.table.measure in PERCENT_METRICS
+        scale = 100 if is_percent else 1
+        gap = scale * abs(self._value(self.best) - self._value(rival))
+        # The gap gets two significant digits, and its bounds as many decimals.
+        form = f"z,.{max(0, 1 - math.floor(math.log10(gap)))}f" if 1e-4 <= gap < 1e6 else ".2g"
+        direction = "lower" if rival.mode == "max" else "higher"
+        text = f"{rival.label} ends {gap:{form}}{' points' if is_percent else ''} {direction}"
+        if not self.table.few_seeds_note:
+            lower, upper = scale * effect.lower, scale * effect.upper
+            text += f" (90% interval: {lower:{form}} to {upper:{form}})"
+        if self._is_timed:
+            seconds = self._seconds(rival)
+            text += f", after {format_duration(Summary([seconds]), seconds)}"
+        return text
+
+    def _gap(self, rival: Entry) -> Effect:
+        """Estimate how far `rival` ends behind the best row."""
+        pairs = self.pairs(rival, lambda _, run: final_metrics(run).get(self.table.measure))
+        return estimate(rival.goal.sign * np.array([ours - theirs for ours, theirs in pairs]))
+
+    def _is_close(self, rival: Entry) -> bool:
+        return not self.table.few_seeds_note and self._gap(rival).lower <= 0
+
+    def _can_win(self, entry: Entry) -> bool:
+        missed = any(run.shortfall and run.shortfall.label == MISSED_TARGET for run in entry.runs)
+        is_complete = math.isfinite(self._value(entry)) and not (entry.error or missed)
+        return is_complete and not entry.can_mislead
+
+    def _ties(self, entry: Entry) -> bool:
+        score = entry.goal.sign * self._value(entry)
+        return self._can_win(entry) and math.isclose(score, self._top, rel_tol=TIE_TOLERANCE)
+
+    @cached_property
+    def _top(self) -> float:
+        """The best final value, with the sign that makes higher values better."""
+        return max(e.goal.sign * self._value(e) for e in self.table.entries if self._can_win(e))
+
+    @cached_property
+    def _is_timed(self) -> bool:
+        """Whether the lengths of the runs are comparable results, and not their budget."""
+        table = self.table
+        has_lengths = all(run.stop != "seconds" for run in table.runs)
+        has_lengths = has_lengths and all(run.seconds > 0 or run.error for run in table.runs)
+        return has_lengths and table.axis == "seconds" and not table.has_two_clocks
+
+    @property
+    def _value_text(self) -> str:
+        """The best row's mean, as the table shows it."""
+        cell, _ = self.table.columns[self.table.measure].cells[self.table.entries.index(self.best)]
+        return cell.partition(" ± ")[0].partition(", ")[0]
+
+    def _value(self, entry: Entry) -> float:
+        return self.table.summary(entry, self.table.measure).mean
+
+    def _seconds(self, entry: Entry) -> float:
+        return self.table.summary(entry, "seconds").mean

@@ -1,0 +1,132 @@
+"""Choose the learning rates that each row of a comparison tries."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ..experiments.description import learning_rate
+from ..experiments.training.schedulers import overrides_learning_rate
+from ..util.labels import optimizer_class
+from .directory import GRID_VERSION, grid_version_of
+from .results import Tune
+from .search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
+from .settings import Candidate, Space, equal_grids
+
+DEFAULT_EXTENSIONS = 8
+"""How many times the default grid may grow."""
+DEFAULT_EXTRA_RATES = 6
+"""How many learning rates may be added to a given grid if the optimizer varies."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Grids:
+    """The starting grids of a comparison's rows, and the rules by which they grow.
+
+    Args:
+        rates_of: each row's starting grid.
+        version: the version of the default grid's rules, or 0 if the rates are given.
+        untunable: the one learning rate of each row whose scheduler overrides it.
+    """
+
+    tune: Tune
+    rates_of: Mapping[str, Sequence[float]]
+    extend: int
+    version: int
+    untunable: Mapping[str, float]
+
+    @property
+    def rates(self) -> tuple[float, ...]:
+        """The union of the starting grids."""
+        return tuple(sorted({rate for grid in self.rates_of.values() for rate in grid}))
+
+    @property
+    def notes(self) -> list[str]:
+        note = (
+            f"the learning rate has no effect and was not tuned for {'; '.join(self.untunable)}, "
+            "since the scheduler sets its own; compare values of the scheduler's max_lr instead"
+        )
+        return [note] if self.untunable else []
+
+    def searches(
+        self, others: Mapping[str, Space], *, trials: int, seed: int, timed: bool
+    ) -> dict[str, RateSearch]:
+        """Return each row's search. `others` has the settings that it tunes with the rate."""
+        grids = equal_grids(self.rates_of, others) if self.tune == "grid" else self.rates_of
+        searches: dict[str, RateSearch] = {}
+        for name, rates in grids.items():
+            if name in self.untunable:
+                rate = self.untunable[name]
+                searches[name] = RateSearch(label=name, space={**others[name], "rate": [rate]})
+            elif self.tune == "grid" and self.version:
+                searches[name] = HalfDecadeSearch(
+                    label=name,
+                    space={**others[name], "rate": list(rates)},
+                    extend=self.extend,
+                    avoids_rising_loss=self.version > 1,
+                    tries_midpoints=self.version > 1 and timed,
+                )
+            else:
+                searches[name] = rate_search(
+                    name,
+                    self.tune,
+                    rates,
+                    trials=trials,
+                    extend=self.extend,
+                    seed=seed,
+                    others=others[name],
+                )
+        return searches
+
+
+def choose_grids(
+    rows: Mapping[str, Candidate],
+    tune: Tune,
+    rates: Iterable[float] | None,
+    extend: int | None,
+    directory: Path | str | None,
+) -> Grids:
+    """Return the grids for the arguments of `compare_methods`. A directory keeps its own rules.
+
+    Raises:
+        ValueError: if the learning rates cannot be tuned, or `rates` or `extend` is invalid.
+    """
+    version = grid_version_of(directory) if rates is None and tune != "none" else 0
+    given = HALF_DECADES if rates is None else sorted(set(rates))
+    rates_of = {
+        name: default_rates(row.experiment, tune) if version else given
+        for name, row in rows.items()
+    }
+    if tune != "none":
+        _require_tunable(rows.values(), given)
+    can_extend = tune == "grid" and len(given) > 1
+    if extend is None:
+        varies_optimizer = any("optimizer" in row.values for row in rows.values())
+        most = DEFAULT_EXTENSIONS if version else DEFAULT_EXTRA_RATES if varies_optimizer else 0
+        extend = most if can_extend else 0
+    if extend < 0 or (extend and not can_extend):
+        raise ValueError(
+            f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
+        )
+    untunable = {
+        name: rate if (rate := learning_rate(row.experiment)) > 0 else rates_of[name][0]
+        for name, row in rows.items()
+        if version == GRID_VERSION and overrides_learning_rate(row.experiment.schedule)
+    }
+    return Grids(tune=tune, rates_of=rates_of, extend=extend, version=version, untunable=untunable)
+
+
+def _require_tunable(rows: Iterable[Candidate], rates: Sequence[float]) -> None:
+    if not rates or not all(0 < rate < math.inf for rate in rates):
+        raise ValueError(f"rates are {', '.join(map(str, rates))}; learning rates must be positive")
+    for optimizer in (optimizer_class(row.experiment.optimizer) for row in rows):
+        try:
+            inspect.signature(optimizer).bind_partial(lr=1.0)
+        except TypeError:
+            raise ValueError(
+                "cannot tune the learning rate, since the optimizer has no argument lr; add one, "
+                "as in `lambda params, lr: Adam(params, lr=lr)`, or set tune to none"
+            ) from None
