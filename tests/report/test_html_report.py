@@ -367,11 +367,12 @@ def test_report_opens_with_a_sortable_ranking(opened, ranked):
     assert answer.endswith("Two seeds are too few to rank the methods. SGD: never communicated.")
     assert answer.startswith(
         "LocalSGD(local_steps=2) reaches test loss 1 in 1.50 ± 0.71 simulated seconds, "
-        "10.00 times as fast as AllReduceSGD."
+        "and AllReduceSGD in 15.00 ± 7.07 (10.00 times as long)."
     )
     assert page.locator(".setup").inner_text() == (
         "Problem: LeastSquares. Cluster: 4 simulated workers (1 of them 4 times slower), "
-        "10 ms per gradient, 1 Gbit/s links. Partition: IID. Budget: 1,600 samples."
+        "10 ms per gradient, 1 Gbit/s links. Partition: IID. Budget: 1,600 samples. "
+        "Optimizer: SGD. Batch size per worker: 8. Schedule: Constant."
     )
     first, *_, last = (
         r.locator("td").all_inner_texts() for r in page.locator(".ranking tbody tr").all()
