@@ -191,6 +191,16 @@ def test_file_missing_from_the_archive_is_reported(tmp_path):
         read(published, tmp_path)
 
 
+def test_an_archive_is_read_in_one_pass_in_its_own_order(tmp_path):
+    with tarfile.open(tmp_path / "a.tar.gz", "w:gz") as tar:
+        for name in "cab":
+            member = tarfile.TarInfo(name)
+            member.size = 1
+            tar.addfile(member, io.BytesIO(name.encode()))
+    found = cifar.read_members(tmp_path / "a.tar.gz", {"a": "first", "c": "last"})
+    assert list(found) == [("last", b"c"), ("first", b"a")]
+
+
 def test_symlinks_in_an_archive_are_not_followed(tmp_path):
     path = tmp_path / "a.tar"
     with tarfile.open(path, "w") as tar:

@@ -42,6 +42,14 @@ def test_nothing_is_downloaded_if_data_dir_is_given(tmp_path, site):
         obtain_files("tiny", [file], data_dir=str(tmp_path / "none"))
 
 
+def test_a_download_names_its_file(tmp_path, site, capsys):
+    folder, base = site
+    file, packed = published("labels.gz", idx([1]), base)
+    (folder / file.name).write_bytes(packed)
+    assert download(file, tmp_path / "new").read_bytes() == packed
+    assert "downloading labels.gz into" in capsys.readouterr().err
+
+
 def test_error_lists_every_missing_file(tmp_path):
     files = [published(name, idx([1]))[0] for name in ("a.gz", "b.gz")]
     with pytest.raises(DataError) as caught:

@@ -11,6 +11,7 @@ works. These have no published checksums, so their sizes and labels are checked 
 """
 
 import tarfile
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
@@ -232,19 +233,17 @@ class CIFARFiles(ImageFiles):
 
     def read(self) -> tuple[Split, Split]:
         extracted_folder = self._extracted_folder()
-        if extracted_folder is not None:
-            self._require_all(extracted_folder)
-        archive = None if extracted_folder is not None else self._obtain_archive()
-        parts: list[Split] = []
-        for name, records in (*self._train_files, self.published.test):
-            if extracted_folder is not None:
-                path = extracted_folder / name
-                content = path.read_bytes()
-            else:
-                assert archive is not None
-                path = archive / self.published.folder / name
-                content = read_member(archive, f"{self.published.folder}/{name}")
-            parts.append(parse(content, records, self.published.labels, path))
+        files = dict([*self._train_files, self.published.test])
+        if (folder := extracted_folder) is not None:
+            self._require_all(folder)
+            contents = ((name, (folder / name).read_bytes()) for name in files)
+        else:
+            archive = self._obtain_archive()
+            folder = archive / self.published.folder
+            contents = read_members(archive, {f"{self.published.folder}/{n}": n for n in files})
+        classes = self.published.labels
+        parsed = {name: parse(data, files[name], classes, folder / name) for name, data in contents}
+        parts = [parsed[name] for name in files]
         *batches, test = parts
         images = torch.cat([batch.inputs for batch in batches])
         labels = torch.cat([batch.targets for batch in batches])
@@ -346,19 +345,25 @@ def parse(content: bytes, records: int, labels: tuple[int, ...], path: Path) -> 
 
 
 def read_member(archive: Path, name: str) -> bytes:
-    """Return the contents of one regular file in a tar archive.
+    """Return the contents of one regular file in a tar archive; see `read_members`."""
+    return dict(read_members(archive, {name: name}))[name]
+
+
+def read_members(archive: Path, keys: Mapping[str, str]) -> Iterator[tuple[str, bytes]]:
+    """Yield the key and contents of each file in `keys`, from one pass over a tar archive.
 
     Raises:
-        DataError: if the archive is damaged or has no such file.
+        DataError: if the archive is damaged, or one of them is not a regular file in it.
     """
+    missing = dict(keys)
     try:
         with tarfile.open(archive) as tar:
-            member = tar.getmember(name)
-            content = tar.extractfile(member) if member.isreg() else None
-            if content is None:
-                raise DataError(f"{archive}: {name} is not a regular file")
-            return content.read()
-    except KeyError:
-        raise DataError(f"{archive} does not contain {name}") from None
+            for member in (member for member in tar if member.name in missing):
+                content = tar.extractfile(member) if member.isreg() else None
+                if content is None:
+                    raise DataError(f"{archive}: {member.name} is not a regular file")
+                yield missing.pop(member.name), content.read()
     except (tarfile.TarError, OSError, EOFError) as error:
         raise DataError(f"{archive} cannot be read: {error}") from error
+    if missing:
+        raise DataError(f"{archive} does not contain {next(iter(missing))}")

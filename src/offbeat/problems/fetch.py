@@ -8,6 +8,7 @@ next to the file, with a warning, and later reads verify it.
 
 import hashlib
 import http.client
+import math
 import os
 import tempfile
 import urllib.error
@@ -18,6 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.problems.problem import DataError
+from offbeat.util.notices import Routine, say
+from offbeat.util.progress import progress_bar
 
 DATA_VARIABLE = "OFFBEAT_DATA"
 CHECKSUM_SUFFIX = ".sha256"
@@ -118,6 +121,7 @@ def download(file: PublishedFile, folder: Path) -> Path:
     Raises:
         DataError: if no URL provides the published file, or it cannot be written.
     """
+    say(Routine(f"downloading {file.name} into {folder}"))
     failures: list[str] = []
     for url in file.urls:
         try:
@@ -151,12 +155,15 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
         with (
             urllib.request.urlopen(url, timeout=_TIMEOUT_SECONDS) as response,
             part.open("wb") as out,
+            progress_bar(file.name, automatic=True) as show,
         ):
             content_length = response.length
             while chunk := response.read(_CHUNK_BYTES):
                 digest.update(chunk)
                 size += len(chunk)
                 out.write(chunk)
+                if show:
+                    show(size / (content_length or math.inf), f"{size / 1e6:.0f} MB")
         if content_length is not None and size != content_length:
             raise DataError(f"received {size} of {content_length} bytes")
         if file.sha256 is None:
