@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from threadpoolctl import ThreadpoolController
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -142,6 +143,19 @@ def test_ball_spread_detects_an_anisotropic_valley():
     ball = ball_sharpness(*quadratic([1.0, 0.0]), 1.0, directions=300)
     assert ball.spread == pytest.approx([math.sqrt(math.pi**2 / 8 - 1)], rel=0.1)
     assert ball.verdict == "anisotropic"
+
+
+def test_lanczos_limits_only_the_threads_of_scipys_blas():
+    blas, seen = ThreadpoolController().select(prefix="libscipy_openblas"), set()
+
+    def loss(outputs, targets):
+        seen.update((each["num_threads"], torch.get_num_threads()) for each in blas.info())
+        return F.mse_loss(outputs, targets)
+
+    with blas.limit(limits=2):
+        hessian_eigenvalues(nn.Linear(30, 1), loss, [(torch.randn(40, 30), torch.randn(40, 1))])
+        assert {each["num_threads"] for each in blas.info()} <= {2}
+    assert not blas.info() or (1, torch.get_num_threads()) in seen
 
 
 def test_sensitivity_of_least_squares_matches_the_closed_form():

@@ -92,6 +92,7 @@ def top_eigenpairs(f: Objective, k: int, tolerance: float = 1e-3) -> tuple[Array
 def _lanczos(multiply: Operator, size: int, k: int, tolerance: float) -> tuple[Array, Array]:
     """Return `k` large eigenvalues (k,) of a symmetric operator, and their vectors (size, k)."""
     from scipy.sparse import linalg
+    from threadpoolctl import ThreadpoolController
 
     start = F.normalize(torch.randn(size, dtype=torch.float64), dim=0).numpy()
     # A relative tolerance cannot be met at an eigenvalue of zero, so shift the spectrum.
@@ -100,7 +101,12 @@ def _lanczos(multiply: Operator, size: int, k: int, tolerance: float) -> tuple[A
     shifted = arpack.LinearOperator(
         (size, size), matvec=lambda x: multiply(x.ravel()) + shift * x.ravel(), dtype=np.float64
     )
-    values, vectors = arpack.eigsh(shifted, k, which="LA", v0=start, ncv=2 * k + 8, tol=tolerance)
+    # The BLAS threads of SciPy and NumPy spin while PyTorch's compute. Only their wheels have a
+    # library of this name, so PyTorch keeps its threads even if it also uses OpenBLAS.
+    with ThreadpoolController().select(prefix="libscipy_openblas").limit(limits=1):
+        values, vectors = arpack.eigsh(
+            shifted, k, which="LA", v0=start, ncv=2 * k + 8, tol=tolerance
+        )
     return values - shift, vectors
 
 
