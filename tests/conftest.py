@@ -9,6 +9,7 @@ import contextlib
 import gc
 import http.server
 import importlib
+import math
 import signal
 import socket
 import sys
@@ -21,9 +22,11 @@ from typing import Any
 import hypothesis
 import pytest
 
+from offbeat.analysis import runs as analysis_runs
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator import speed_advice
 from offbeat.experiments.simulator.gradient_time import dismiss_gradient_time
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
@@ -89,6 +92,8 @@ def forks():
 def no_gradient_notice():
     """The notice appears once per process, so it would reach whichever test runs first."""
     dismiss_gradient_time()
+    # These notices depend on the machine's speed.
+    speed_advice.LONG_SECONDS = analysis_runs.LONG_SECONDS = math.inf
 
 
 @pytest.fixture(autouse=True)

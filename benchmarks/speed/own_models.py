@@ -5,6 +5,10 @@
 The simulation has eight workers, a `TensorDataset` and 30 evaluations. The loop computes as many
 gradients, and evaluates as often on as many samples. It reads its batches either with a
 `DataLoader`, as most scripts do, or by indexing the tensors, which is faster.
+
+With `--tutorial`, the measure is wall time on all cores with default threads and options, against a
+loop that tests after each epoch. Its `Dataset` converts each image when it is read, as those of
+torchvision do.
 """
 
 from __future__ import annotations
@@ -17,10 +21,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import numpy as np
 import torch
 import torch.nn.functional as F
+from PIL import Image
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import offbeat
 from benchmarks.common import mnist, options
@@ -69,6 +75,27 @@ class Transformer(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         return self.out(self.encoder(self.embed(x[:, 0])).mean(1))
+
+
+def batch_norm_cnn() -> nn.Module:
+    first = nn.Conv2d(1, 16, 3, 2), nn.BatchNorm2d(16), nn.ReLU()
+    second = nn.Conv2d(16, 32, 3, 2), nn.BatchNorm2d(32), nn.ReLU()
+    return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(32 * 6 * 6, 10))
+
+
+class Pictures(Dataset[tuple[Tensor, int]]):
+    """Converts and normalizes a PIL image on each access."""
+
+    def __init__(self, images: Tensor, targets: Tensor) -> None:
+        self.data, self.targets = (255 * images[:, 0]).round().byte().numpy(), targets
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        pixels = torch.from_numpy(np.array(Image.fromarray(self.data[index])))
+        mean, deviation = torch.tensor([[[0.13]]]), torch.tensor([[[0.31]]])
+        return (pixels[None].float().div(255) - mean) / deviation, int(self.targets[index])
 
 
 @dataclass(frozen=True)
@@ -154,6 +181,74 @@ def measure(case: Case, folder: Path, rounds: int) -> dict[str, list[float]]:
     return times
 
 
+TUTORIAL_MODELS = {"mlp": MLP, "lenet": LeNet, "cnn": batch_norm_cnn, "transformer": Transformer}
+TUTORIAL_EPOCHS = 2
+
+
+def tutorial_loop(model: Callable[[], nn.Module], train: Dataset, test: Dataset) -> None:
+    network = model()
+    optimizer = OPTIMIZER(network.parameters())
+    for _ in range(TUTORIAL_EPOCHS):
+        network.train()
+        for inputs, targets in DataLoader(train, BATCH_SIZE, shuffle=True):
+            optimizer.zero_grad()
+            F.cross_entropy(network(inputs), targets).backward()
+            optimizer.step()
+        network.eval()
+        with torch.no_grad():
+            for inputs, targets in DataLoader(test, 500):
+                (network(inputs).argmax(1) == targets).sum().item()
+
+
+def tutorial_run(
+    model: Callable[[], nn.Module], train: Dataset, test: Dataset, *, preload: bool = False
+) -> None:
+    problem = Supervised(
+        model_factory=model,
+        train=train,
+        test=test,
+        loss_function=F.cross_entropy,
+        batch_size=BATCH_SIZE,
+        preload=preload,
+    )
+    cluster = offbeat.Cluster(workers=8)
+    budget = offbeat.Budget(samples=TUTORIAL_EPOCHS * len(train))  # As many as the loop's.
+    run = offbeat.simulate(AsyncSGD(), problem, cluster=cluster, optimizer=OPTIMIZER, budget=budget)
+    assert run.error is None
+
+
+def measure_tutorial(name: str, folder: Path, rounds: int, size: int) -> dict[str, list[float]]:
+    """Return each contestant's wall-clock seconds in each round, including any preloading."""
+    parts = mnist.read(folder, "train", size), mnist.read(folder, "t10k", size // 6)
+    tensors, pictures = ([kind(*part) for part in parts] for kind in (TensorDataset, Pictures))
+    contestants = {
+        "loop, tensors": (tutorial_loop, tensors),
+        "run, tensors": (tutorial_run, tensors),
+        "loop, pictures": (tutorial_loop, pictures),
+        "run, pictures": (tutorial_run, pictures),
+        "run, preloaded": (functools.partial(tutorial_run, preload=True), pictures),
+    }
+    tutorial_run(TUTORIAL_MODELS[name], *[TensorDataset(*tensors[0][:300])] * 2)  # Warm up.
+    times: dict[str, list[float]] = {key: [] for key in contestants}
+    for _ in range(rounds):
+        for key, (run, data) in contestants.items():
+            began = time.perf_counter()
+            run(TUTORIAL_MODELS[name], *data)
+            times[key].append(time.perf_counter() - began)
+    return times
+
+
+def print_tutorial(folder: Path, rounds: int, size: int) -> dict[str, dict[str, list[float]]]:
+    figures = {}
+    print("| Model | Time relative to the loop: tensors | Pictures | Preloaded pictures |")
+    for name in TUTORIAL_MODELS:
+        times = figures[name] = measure_tutorial(name, folder, rounds, size)
+        pairs = ("tensors", "tensors"), ("pictures", "pictures"), ("preloaded", "pictures")
+        cells = [speedup(times[f"run, {ours}"], times[f"loop, {loop}"]) for ours, loop in pairs]
+        print(f"| {' | '.join([name, *cells])} |", flush=True)
+    return figures
+
+
 def speedup(baseline: Sequence[float], own: Sequence[float]) -> str:
     ratios = [theirs / ours for theirs, ours in zip(baseline, own, strict=True)]
     return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
@@ -164,7 +259,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--data-dir", type=Path, required=True, help=mnist.HELP)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=options.rounds, default=5)
+    parser.add_argument("--tutorial", action="store_true", help="measure wall time on a Dataset")
     asked = parser.parse_args(arguments)
+    if asked.tutorial:
+        rounds, size = (1, 300) if asked.quick else (asked.rounds, 12_000)
+        options.write(print_tutorial(asked.data_dir, rounds, size), asked.out)
+        return
     cores = os.sched_getaffinity(0)
     torch.set_num_threads(1)
     os.sched_setaffinity(0, {max(cores)})

@@ -153,7 +153,7 @@ def compare_methods(
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
     searches = grids.searches(other_spaces, trials=trials, seed=seeds[0], timed=timed)
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
-    runner, interrupted = _ComparisonRunner(plan, searches), False
+    runner, interrupted, executor = _ComparisonRunner(plan, searches), False, None
     try:
         with (
             open_comparison_directory(plan, tune, rate_grid, trials, over, grids.version) as saved,
@@ -184,8 +184,9 @@ def compare_methods(
     )
     if directory is not None and (not interrupted or comparison.runs):
         write_csv(comparison, directory)
-    if comparison.runs and not interrupted:
+    if executor and comparison.runs and not interrupted:
         note_gradient_time([each.experiment for each in contenders.values()])
+        executor.advise_on_speed(experiment)
     print_summary(comparison.remarks)
     return comparison
 

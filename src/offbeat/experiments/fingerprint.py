@@ -5,17 +5,16 @@ from __future__ import annotations
 import copy
 import logging
 import math
-import random
 import warnings
 from collections.abc import Sequence
-from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from ..problems import Problem
 from ..problems.batch import call_model, leaves
+from ..problems.datasets import private_copy
+from ..problems.preloading import Preloaded
 from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
 from ..util.devices import using_threads
@@ -28,7 +27,6 @@ MAX_HASHED_BYTES = 16 << 20
 TOLERANCE = 1e-3
 """The relative difference that another processor's rounding may cause."""
 
-_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _log = logging.getLogger(__name__)
 
 
@@ -38,7 +36,7 @@ def fingerprint(problem: Problem) -> list[float]:
         with using_threads(1), warnings.catch_warnings(action="ignore"), torch.no_grad():
             with GlobalRandomState(0).active():
                 data = problem.data()
-            train = _private_copy(data.train)
+            train = private_copy(data.train)
             numbers = _measure_model(problem, train)
             if not are_close(numbers, _measure_model(problem, train)):
                 return []
@@ -54,20 +52,6 @@ def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
         a == b if isinstance(a, int) else math.isclose(a, b, rel_tol=TOLERANCE, abs_tol=1e-7)
         for a, b in zip(one, other, strict=True)
     )
-
-
-def _private_copy(source: Any) -> Any:
-    """Copy a split or dataset, so that reading it opens no file and draws no number in `source`."""
-    if hasattr(source, "__del__"):  # A copy would close the files that both share.
-        return source
-    source = copy.copy(source)
-    attributes: dict[str, Any] = getattr(source, "__dict__", {})
-    for name, value in attributes.items():
-        if name == "dataset":
-            attributes[name] = _private_copy(value)
-        elif isinstance(value, _GENERATORS):
-            attributes[name] = copy.deepcopy(value)
-    return source
 
 
 def _measure_model(problem: Problem, train: Samples) -> list[float]:
@@ -98,8 +82,9 @@ def _norm(value: object) -> float:
 
 
 def _checksum(split: Samples) -> int:
-    """Return a checksum of a split that is in memory, and the length of any other."""
-    if not (split.is_one_tensor and len(split)):
+    """Return a checksum of a split that the user has in memory, and the length of any other."""
+    is_copy = isinstance(getattr(split, "dataset", None), Preloaded)
+    if is_copy or not (split.is_one_tensor and len(split)):
         return len(split)
     size = len(split) * sum(tensor.nbytes for tensor in split.batch(torch.arange(1)))
     rows = torch.arange(0, len(split), 1 + size // MAX_HASHED_BYTES)

@@ -6,6 +6,7 @@ which share one simulation. Each such group goes to a process pool or to Ray as 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -13,7 +14,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
+from ..experiments.experiment import Experiment
 from ..experiments.inputs import paths_of
+from ..experiments.simulator.speed_advice import advise_on_speed
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
 from ..util.file_cache import checksum
@@ -74,6 +77,7 @@ class Executor:
         """The folders that hold cells. Half-saved cells are deleted on first use and on exit."""
         self._data_checksums: dict[str, int] = {}
         self._stack = ExitStack()
+        self._began, self._most_batches = time.monotonic(), 0
 
     def __enter__(self) -> Self:
         return self
@@ -96,6 +100,13 @@ class Executor:
         if not self.execution.early_stopping:
             return self.run(tasks)
         return self._with_progress(self._early_stopping.run(tasks, self._run))
+
+    def advise_on_speed(self, experiment: Experiment) -> None:
+        """Name the argument that would speed up a long grid of such experiments, if any."""
+        jobs = self.execution.jobs
+        could_use_more = self.execution.backend == "local" and jobs < self._most_batches
+        if self.computed:
+            advise_on_speed(experiment, self._began, jobs if could_use_more else 0)
 
     def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
@@ -135,6 +146,7 @@ class Executor:
             for group in self._groups(tasks)
             if not missing.isdisjoint(group)
         ]
+        self._most_batches = max(self._most_batches, len(batches))
         submit = run_here if any(task.exclusive for task in missing) else self._submit
         for batch, results in submit(batches):
             self.computed += len(results)

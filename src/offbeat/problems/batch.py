@@ -106,6 +106,19 @@ def leaves(value: Any) -> list[Any]:
     return [value]
 
 
+def are_identical(one: Any, other: Any) -> bool:
+    """Return whether two nested values are equal, counting NaNs as equal."""
+
+    def is_same(a: Any, b: Any) -> bool:
+        if not isinstance(a, Tensor) or not isinstance(b, Tensor):
+            return type(a) is type(b) and a == b
+        is_alike = (a.shape, a.dtype) == (b.shape, b.dtype)
+        return is_alike and (torch.equal(a, b) or torch.allclose(a, b, 0, 0, equal_nan=True))
+
+    ours, theirs = leaves(one), leaves(other)
+    return len(ours) == len(theirs) and all(map(is_same, ours, theirs))
+
+
 def map_tensors(function: Callable[[Any], Any], value: Any) -> Any:
     """Apply `function` to tensors, and other objects with a `to` method, in nested containers."""
     if isinstance(value, Mapping):

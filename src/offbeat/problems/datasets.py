@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import copy
 import operator
+import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from itertools import islice
 from os import PathLike
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeGuard
 
 import numpy as np
 import torch
@@ -31,6 +32,7 @@ MAX_CHECKED_LABELS = 1 << 24
 """The most labels that are copied in order to check them."""
 _BAD_INDEX = (LookupError, TypeError, ValueError)
 """Errors of indexing a dataset as a whole. Reading each sample then locates the cause."""
+_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _SIGNED = {torch.uint16: torch.int16, torch.uint32: torch.int32, torch.uint64: torch.int64}
 
 
@@ -60,6 +62,8 @@ class _LazySplit(Samples):
             collated = (self.collate_fn or default_collate)(samples)
         except Exception as error:
             advice = "" if self.collate_fn else "; pass a collate_fn that pads or converts them"
+            if "PIL." in str(error):
+                advice = "; convert the images to tensors, as with the transform ToTensor()"
             raise self._error("collate samples", error, advice) from error
         return as_batch(to_device(collated, self._device))
 
@@ -179,6 +183,25 @@ class DatasetSplit(_LazySplit):
 
     def _dataset_indices(self, indices: Tensor) -> Tensor:
         return indices if self._subset is None else self._subset[indices]
+
+
+def is_lazy_dataset(split: Samples) -> TypeGuard[DatasetSplit]:
+    """Return whether a split is a plain `DatasetSplit` whose dataset computes its samples."""
+    return type(split) is DatasetSplit and not split.is_one_tensor
+
+
+def private_copy(source: Any) -> Any:
+    """Copy a split or dataset, so that reading it opens no file and draws no number in `source`."""
+    if hasattr(source, "__del__"):  # A copy would close the files that both share.
+        return source
+    source = copy.copy(source)
+    attributes: dict[str, Any] = getattr(source, "__dict__", {})
+    for name, value in attributes.items():
+        if name == "dataset":
+            attributes[name] = private_copy(value)
+        elif isinstance(value, _GENERATORS):
+            attributes[name] = copy.deepcopy(value)
+    return source
 
 
 def _reads_like(dataset: object, kind: type) -> bool:

@@ -4,7 +4,7 @@ import copy
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from numbers import Real
 from typing import Any
 
@@ -20,6 +20,7 @@ from offbeat.problems.holdout import are_class_indices, check_fraction, hold_out
 from offbeat.problems.means import LossObserver
 from offbeat.problems.optimum import as_finite_tensor
 from offbeat.problems.partition import group_numbers
+from offbeat.problems.preloading import preloaded
 from offbeat.problems.problem import Accumulator, Data, Problem, have_equal_fields
 from offbeat.problems.samples import Samples, Split
 from offbeat.util.errors import user_code_location
@@ -62,6 +63,8 @@ class Supervised(Problem):
         optimum: the parameters that minimize the training loss, as a flat tensor, an array or a
             state dict. Runs then record `suboptimality` and `distance_to_optimum`.
         penalty: maps the model to a scalar tensor that is added to the training loss.
+        preload: read each dataset into memory once, so that it trains as fast as tensors do. One
+            with a random transform or a `collate_fn`, or above 2 GiB, is still read on demand.
 
     Raises:
         ValueError: if an argument is out of range or has an unsupported type.
@@ -80,13 +83,19 @@ class Supervised(Problem):
     groups: Tensor | Sequence[Any] | None = field(default=None, metadata=OMIT_DEFAULT)
     optimum: Any = field(default=None, metadata=OVERRIDABLE)
     penalty: Penalty | None = field(default=None, metadata=OVERRIDABLE)
+    preload: bool = field(default=False, metadata=OVERRIDABLE)
 
     __eq__ = have_equal_fields
+
+    def __getstate__(self) -> dict[str, Any]:
+        if overridable_argument(self, "preload"):
+            self.data()  # Otherwise, each run in another process would read the data again.
+        return vars(self)
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         # `__init__` assigns every field, which a subclass's read-only property would reject.
-        for name in ("optimum", "penalty"):
+        for name in ("optimum", "penalty", "preload"):
             if isinstance(own := getattr(cls, name), property):
                 setattr(cls, name, own.setter(lambda self, value: None))
 
@@ -120,11 +129,11 @@ class Supervised(Problem):
                 )
 
     def _check_overridable(self) -> None:
-        """Check the arguments `optimum` and `penalty`, or uncover a subclass's own attributes."""
+        """Check the arguments that are `OVERRIDABLE`, or uncover a subclass's own attributes."""
         for name in (each.name for each in fields(self) if is_overridden(self, each)):
-            given = vars(self).pop(name, None)
+            given = vars(self).pop(name, getattr(Supervised, name))
             # `dataclasses.replace` passes the original's bound method.
-            is_argument = given is not None and not inspect.ismethod(given)
+            is_argument = given is not getattr(Supervised, name) and not inspect.ismethod(given)
             if is_argument and inspect.isfunction(inspect.getattr_static(self, name)):
                 raise ValueError(
                     f"{type(self).__name__} defines {name}(); rename it or omit the argument {name}"
@@ -147,10 +156,16 @@ class Supervised(Problem):
 
     def data(self) -> Data:
         sources: list[Any] = [self.train, self.test, self.validation]
-        data = _make_splits(*sources)
+        data = self._preloaded if overridable_argument(self, "preload") else _make_splits(*sources)
         if isinstance(groups := self.groups, Tensor):  # Omit the groups of held-out samples.
             data = replace(data, groups=groups if data.indices is None else groups[data.indices])
         return data if self.augment is None else replace(data, augment=self.augment)
+
+    @cached_property
+    def _preloaded(self) -> Data:
+        sources = {name: getattr(self, name) for name in ("train", "test", "validation")}
+        splits = (preloaded(n, s) if isinstance(s, Samples) else s for n, s in sources.items())
+        return _make_splits.__wrapped__(*splits)  # Its cache would outlive the problem.
 
     def loss(self, outputs: Any, targets: Any) -> Tensor:
         if self.loss_function is not None:

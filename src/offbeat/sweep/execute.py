@@ -169,6 +169,7 @@ def run_cells(
     rows.describe(lambda row: describe(by_name[row.cell].experiment))
     if not all(row.error for row in rows):
         note_gradient_time([cell.experiment for cell in cells])
+        executor.advise_on_speed(cells[0].experiment)
     return rows
 
 

@@ -13,14 +13,15 @@ Use it for new fields, so that existing checkpoints and sweeps still match their
 DERIVED = {"derived": True}
 """Leaves a field out of input checksums, because the other inputs determine it."""
 OVERRIDABLE = OMIT_DEFAULT | {"overridable": True}
-"""Marks a field with default None whose name a subclass may use for something of its own."""
+"""Marks a field whose name a subclass may use for something of its own."""
 
 
 def is_overridden(value: Any, field: dataclasses.Field[Any]) -> bool:
     """Return whether a subclass's own attribute or method hides an `OVERRIDABLE` field."""
     if "overridable" not in field.metadata:
         return False
-    return field.name in assigned_attributes(value) or getattr(type(value), field.name) is not None
+    is_redefined = getattr(type(value), field.name) is not field.default
+    return field.name in assigned_attributes(value) or is_redefined
 
 
 def allow_assignment(cls: type[T]) -> type[T]:

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.utils import parametrizations
-from torch.utils.data import TensorDataset
+from torch.utils.data import Dataset, TensorDataset
 
 import offbeat
 from offbeat.experiments.experiment import Experiment
@@ -253,6 +253,32 @@ def test_one_worker_equals_a_plain_loop(model, loss, backend):
     else:
         for run, experiment in runs_on(backend, MODELS[model], LOSSES[loss]):
             assert_equals_plain_loop(run, experiment)
+
+
+class Computed(Dataset):
+    def __init__(self, inputs):
+        self.inputs = inputs
+
+    def __len__(self):
+        return len(CLASSES)
+
+    def __getitem__(self, index):
+        return self.inputs[index], int(CLASSES[index])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("index", "model"), list(enumerate(MODELS)))
+def test_a_dataset_that_is_kept_or_preloaded_equals_a_plain_loop(index, model):
+    tensors = experiment_of(MODELS[model], [*LOSSES.values()][index % len(LOSSES)])
+    data = Computed(tensors.problem.train.inputs)
+    # One batch is the whole set, so that batch norm sees the samples that the loop's does.
+    size = len(CLASSES) if "norm" in model or "by train" in model or "eval" in model else BATCH
+    problem = dataclasses.replace(tensors.problem, train=data, test=data, batch_size=size)
+    budget = offbeat.Budget(samples=STEPS * size)
+    for preload in (False, True):
+        problem = dataclasses.replace(problem, preload=preload)
+        experiment = dataclasses.replace(tensors, problem=problem, budget=budget)
+        assert_equals_plain_loop(Simulation(experiment).run(), experiment)
 
 
 def test_real_run_equals_a_plain_loop_and_legacy_journals_replay_with_legacy_behavior(tmp_path):

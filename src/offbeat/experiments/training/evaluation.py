@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cached_property
@@ -31,6 +32,7 @@ from ..metrics import COLUMNS
 from .determinism import fork_generators, seeded
 from .forward_cost import ForwardCost, uncompiled
 from .gradient_backends import EvaluationBuffer
+from .kept_batches import KeptBatches, batches_at
 from .models import Models
 from .policy import Policy
 from .validation import require_evaluable
@@ -74,6 +76,11 @@ class Evaluation:
         self._penalty = penalty_of(problem)
         self._seed = experiment.seed
         self._initial = initial
+        self._data, self._kept = data, KeptBatches()
+        if not experiment.plain and _evaluates_repeatedly(experiment):
+            data = self._kept.wrap(data)
+        self._estimated: tuple[weakref.ref[Tensor], int] | None = None
+        """The vector that the batch norm statistics belong to, and its version at that time."""
         self._train, self._validation = data.train, data.validation
         self._split: Samples = getattr(data, experiment.evaluate_on)
         if not len(self._split):
@@ -125,7 +132,7 @@ class Evaluation:
         with self._seeded_without_grad():
             module = self._models.make(plain=True)
             with _eval_mode(module):
-                return ForwardCost(module, self._train, self._problem.batch_size)
+                return ForwardCost(module, self._data.train, self._problem.batch_size)
 
     def held_out(self, vector: Tensor) -> dict[str, float]:
         """Return the problem's metrics on the evaluated split."""
@@ -204,6 +211,7 @@ class Evaluation:
         if size < MIN_ROUGH_BATCH_SIZE or self._batch_size_for(sample) == self._problem.batch_size:
             return None
         self._buffer.load(vector)
+        self._estimated = None
         with self._seeded_without_grad(), _eval_mode(module), uncompiled(module):
             for layer in layers:
                 layer.train()
@@ -280,8 +288,14 @@ class Evaluation:
         return without_single_sample(size, self._problem, sample) if adapts else size
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
-        """Return the state_dict entries other than the trainable parameters."""
-        with self._model_with(vector) as module:
+        """Return the state_dict entries other than the trainable parameters.
+
+        A run needs them when it ends, so this also frees the batches that it has kept.
+        """
+        held, version = self._estimated or (None, 0)
+        is_estimated = held is not None and held() is vector and version == vector._version
+        with self._model_with(vector, estimate=not is_estimated) as module:
+            self._kept.clear()
             state, trained = module.state_dict(), self._buffer.layout.names
             return {name: state[name].clone() for name in state if name not in trained}
 
@@ -301,17 +315,19 @@ class Evaluation:
             yield
 
     @contextmanager
-    def _model_with(self, vector: Tensor) -> Generator[nn.Module]:
+    def _model_with(self, vector: Tensor, *, estimate: bool = True) -> Generator[nn.Module]:
         """Yield the model in training mode with these parameters and re-estimated batch norm."""
         module = self._buffer.module
         self._buffer.load(vector)
         with self._seeded_without_grad():
-            if layers := updated_layers(module):
+            if estimate and (layers := updated_layers(module)):
+                self._estimated = None
                 # Averaging would break a compiled graph at every layer.
                 eagerly = uncompiled(module) if self.policy.adapts_evaluation else nullcontext()
                 with eagerly, average_statistics(layers):
                     for inputs, _ in self._statistics_batches():
                         call_model(module, inputs)
+                self._estimated = weakref.ref(vector), vector._version
             yield module
         self._buffer.release()
 
@@ -332,7 +348,13 @@ class Evaluation:
         count = max(1, min(MAX_ESTIMATION_SAMPLES, len(train)) // size)
         if train.sequential:
             return islice(train.batches(size), count)
-        return map(train.batch, torch.randperm(len(train))[: count * size].split(size))
+        return batches_at(train, torch.randperm(len(train))[: count * size].split(size))
+
+
+def _evaluates_repeatedly(experiment: Experiment) -> bool:
+    """Return whether a run may evaluate between its start and its end."""
+    is_due = experiment.evaluation_interval < (experiment.sample_budget or 1 << 60)
+    return is_due or experiment.budget.train_loss is not None
 
 
 def training_sample(experiment: Experiment, data: Data) -> Samples | None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Any
 
 from ... import analysis
 from ...analysis.objective import collect_warnings
+from ...analysis.runs import note_duration
 from ...experiments.curves import budget_miss
 from ...experiments.edits import comparable_settings
 from ...experiments.naming import problem_key
@@ -86,6 +88,7 @@ def _measure(named: Sequence[NamedRun], results: Results, progress: bool | None)
     settings, runs = results.settings, {each.name: each.run for each in named}
     problems = map(problem_key, runs.values(), comparable_settings([*runs.values()]))
     first_by_problem, first_by_seed = dict[str, str](), dict[object, str]()
+    began = time.monotonic()
     opened = progress_bar("analyze", transient=True, automatic=progress is None)
     with nullcontext() if progress is False else opened as bar:
 
@@ -94,6 +97,8 @@ def _measure(named: Sequence[NamedRun], results: Results, progress: bool | None)
                 bar(len(results.analyses) / len(runs), measure)
 
         for (name, run), problem in zip(runs.items(), problems, strict=True):
+            if done := len(results.analyses):
+                note_duration((time.monotonic() - began) / done * (len(runs) - done))
             changes: list[str] = []
             place = results.directories.get(name, name)
             try:

@@ -1,0 +1,109 @@
+"""Read a dataset into two tensors, for `Supervised(preload=True)`."""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.utils.data import TensorDataset
+
+from offbeat.problems.batch import Batch, are_identical
+from offbeat.problems.datasets import DatasetSplit, is_lazy_dataset, private_copy
+from offbeat.problems.problem import DataError
+from offbeat.problems.samples import Samples, Split
+from offbeat.util.notices import say
+from offbeat.util.random_state import comparable_random_state, keeping_random_state
+
+MAX_BYTES = 2 << 30
+"""The largest split that is preloaded."""
+CHUNK_SIZE = 256
+"""The number of samples that are read at a time, and that are read twice to detect randomness."""
+
+_copies = WeakKeyDictionary[Samples, DatasetSplit | None]()
+"""The copy of each split, or None if it has none. Problems with the same splits share them."""
+
+
+class NotPreloadable(Exception):
+    """Its message says why a split is read on demand, and what to do."""
+
+
+class Preloaded(TensorDataset):
+    """The samples of a split. Its checksum covers only the public attributes, not the copy."""
+
+    def __init__(self, split: DatasetSplit, inputs: Tensor, targets: Tensor) -> None:
+        self.source = split.to("cpu")  # A new object, so that `_copies` does not hold its own key.
+        self.targets = split.known_labels()  # They decide which samples are held out.
+        self._tensors = inputs, targets
+
+    @property
+    def tensors(self) -> tuple[Tensor, ...]:  # pyright: ignore[reportIncompatibleVariableOverride]
+        return self._tensors
+
+
+def preloaded(name: str, split: Samples) -> Samples:
+    """Return a split in memory with the same samples, or else print why not and return `split`."""
+    if isinstance(split, Split) or split.is_one_tensor or not len(split):
+        return split
+    if split not in _copies:
+        try:
+            _copies[split] = _read_all(split)
+        except NotPreloadable as error:
+            _copies[split] = None
+            say(f"preload: the {name} set is read on demand, because {error}")
+    return _copies[split] or split
+
+
+def first_chunk(split: Samples) -> Batch:
+    """Return a chunk of samples after checking that the split can be preloaded.
+
+    Raises:
+        NotPreloadable: if it cannot.
+    """
+    if not is_lazy_dataset(split):
+        raise NotPreloadable("it is a stream or a custom split; pass a map-style Dataset")
+    if split.collate_fn is not None:
+        raise NotPreloadable("it has a collate_fn; pad the samples in the dataset instead")
+    chunk = private_copy(split).sample(CHUNK_SIZE)
+    with keeping_random_state():
+        first, second = (_read(chunk, torch.arange(len(chunk))) for _ in range(2))
+    if not are_identical(first, second):
+        raise _random_error()
+    if (size := len(split) * sum(part.nbytes for part in first) / len(chunk)) > MAX_BYTES:
+        raise NotPreloadable(
+            f"it would take {size / 2**30:.1f} GiB, and the limit is 2; use a subset, or return "
+            "uint8 images and convert them in the model"
+        )
+    return first
+
+
+def _read_all(split: Samples) -> DatasetSplit:
+    wholes = [part.new_empty(len(split), *part.shape[1:]) for part in first_chunk(split)]
+    assert isinstance(split, DatasetSplit)
+    source = private_copy(split)
+    with keeping_random_state():
+        for indices in torch.arange(len(split)).split(CHUNK_SIZE):
+            for whole, part in zip(wholes, _read(source, indices), strict=True):
+                if (part.shape[1:], part.dtype) != (whole.shape[1:], whole.dtype):
+                    raise NotPreloadable("its samples differ in shape or dtype; make them equal")
+                whole[indices] = part
+    return DatasetSplit(Preloaded(split, *wholes))
+
+
+def _read(split: Samples, indices: Tensor) -> Batch:
+    state = comparable_random_state()
+    try:
+        batch = split.batch(indices)
+    except DataError as error:
+        raise NotPreloadable(f"its samples cannot be stacked: {error}") from error
+    if comparable_random_state() != state:
+        raise _random_error()
+    if not all(type(part) is Tensor and part.layout == torch.strided for part in batch):
+        raise NotPreloadable("its batches are not two tensors; return (input, target) pairs")
+    return batch
+
+
+def _random_error() -> NotPreloadable:
+    return NotPreloadable(
+        "it has a random transform; to preload it, apply that transform in `augment` instead"
+    )

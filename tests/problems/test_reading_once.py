@@ -1,0 +1,274 @@
+"""Evaluations keep the batches of a `Dataset`, and `preload` reads it once."""
+
+import gc
+import pickle
+import time
+import weakref
+from dataclasses import dataclass, replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from PIL import Image
+from torch import nn
+from torch.utils.data import Dataset, IterableDataset, default_collate
+
+import offbeat
+from offbeat.experiments.input_record import record_inputs
+from offbeat.experiments.simulator import speed_advice
+from offbeat.experiments.training import kept_batches
+from offbeat.methods import AsyncSGD
+from offbeat.problems import Dirichlet, Supervised, preloading
+from offbeat.testing import small_experiment
+from offbeat.util.notices import say_once
+from offbeat.util.random_state import comparable_random_state
+
+X = torch.randn(120, 4, generator=torch.Generator().manual_seed(0))
+SETTINGS = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=96)}
+
+
+class Points(Dataset):
+    targets = X.argmax(1).tolist()
+
+    def __init__(self, transform=torch.clone):
+        self.transform, self.cache_of_reads = transform, []
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, index):
+        self.cache_of_reads.append(index)
+        return self.transform(X[index]), self.targets[index]
+
+
+class Centered(Points):
+    def __getitems__(self, indices):
+        mean = X[indices].mean(0)
+        return [(x - mean, y) for x, y in map(self.__getitem__, indices)]
+
+
+class Shifting(nn.Sequential):
+    def forward(self, inputs):
+        return super().forward(inputs.sub_(0.5))
+
+
+def model():
+    return Shifting(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))
+
+
+def problem_of(make=Points, **options):
+    data = {"train": make(), "test": make()}
+    return Supervised(
+        model_factory=model, loss_function=F.cross_entropy, batch_size=8, **data | options
+    )
+
+
+def simulate(problem, **settings):
+    run = offbeat.simulate(AsyncSGD(), problem, **{"evaluate_every": 32, **SETTINGS} | settings)
+    assert run.error is None
+    return run
+
+
+def with_own_generator():
+    generator = torch.Generator().manual_seed(0)
+    return Points(lambda x: x + torch.randn(4, generator=generator))
+
+
+def with_global_generator():
+    return Points(lambda x: x + torch.randn(4))
+
+
+def with_noisy_collation():
+    generator = torch.Generator().manual_seed(0)
+
+    def collate(samples):
+        inputs, targets = default_collate(samples)
+        return inputs + torch.randn(1, generator=generator), targets
+
+    return problem_of(collate_fn=collate)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        problem_of,
+        partial(problem_of, Centered),
+        partial(problem_of, with_own_generator),
+        partial(problem_of, with_global_generator),
+        with_noisy_collation,
+    ],
+    ids=["fixed", "whole batches", "own generator", "global generator", "collate_fn"],
+)
+def test_keeping_batches_changes_no_result(make, monkeypatch):
+    kept = simulate(make(), track=["validation"])
+    monkeypatch.setattr(kept_batches.KeptBatches, "wrap", lambda self, data: data)
+    read = simulate(make(), track=["validation"])
+    assert repr(kept.metrics) == repr(read.metrics)
+    torch.testing.assert_close(kept.state_dict, read.state_dict, rtol=0, atol=0)
+
+
+def test_later_evaluations_read_sixteen_samples_of_each_set_until_it_changes():
+    problem, reads = problem_of(), []
+    test = problem.test.dataset
+
+    def count(row):
+        reads.append(len(test.cache_of_reads))
+        test.cache_of_reads.clear()
+        if len(reads) == 4:
+            test.transform = torch.neg
+
+    run = simulate(problem, evaluate_every=16, progress=count)
+    assert reads[2:5] == [16, 16, len(X)]
+    expected = F.cross_entropy(run.model()(-X), torch.tensor(Points.targets)).item()
+    assert run.metrics[-1].loss == pytest.approx(expected, rel=1e-5)
+    assert not any(each.entries for each in kept_batches.KeptBatches._all)
+
+
+@pytest.mark.parametrize(
+    ("settings", "limit"), [({"plain": True}, 1e9), ({"evaluate_every": 96}, 1e9), ({}, 100)]
+)
+def test_nothing_is_kept_if_plain_or_evaluated_twice_or_too_large(settings, limit, monkeypatch):
+    monkeypatch.setattr(kept_batches, "MAX_BYTES", limit)
+    kept = []
+
+    def look(row):
+        kept.append(any(each.entries for each in kept_batches.KeptBatches._all))
+
+    gc.collect()
+    simulate(problem_of(), progress=look, **settings)
+    assert set(kept) == {False}
+
+
+def test_the_final_batch_norm_statistics_are_estimated_once():
+    seen = []
+
+    class Counting(Shifting):
+        def forward(self, inputs):
+            if self.training and not torch.is_grad_enabled():
+                seen.append((self[0].weight.sum().item(), len(inputs)))
+            return super().forward(inputs)
+
+    problem = replace(problem_of(validation=0), model_factory=lambda: Counting(*model()))
+    final = simulate(problem, evaluate_every=1000).state_dict["0.weight"].sum().item()
+    assert sum(size for weights, size in seen if weights == final) == len(X)
+
+
+def test_preloading_gives_the_same_run_and_reads_no_more():
+    settings = {"partition": Dirichlet(alpha=1.0), "optimizer": partial(torch.optim.SGD, lr=0.01)}
+    lazy, problem = simulate(problem_of(), **settings), problem_of(preload=True)
+    state = comparable_random_state()
+    before = record_inputs([replace(lazy.experiment, problem=problem)])
+    assert problem.data().train.is_one_tensor
+    assert comparable_random_state() == state
+    reads = len(problem.train.dataset.cache_of_reads)
+    run = simulate(problem, **settings)
+    torch.testing.assert_close(run.state_dict, lazy.state_dict)
+    assert torch.equal(problem.data().indices, lazy.experiment.problem.data().indices)
+    # Problems that share the dataset, and other processes, share the copy.
+    replace(problem, batch_size=4).data()
+    assert len(problem.train.dataset.cache_of_reads) == reads
+    assert "_preloaded" in vars(pickle.loads(pickle.dumps(problem_of(preload=True))))
+    assert record_inputs([run.experiment]) == before
+
+
+def test_the_copy_is_freed_with_its_problem():
+    problem = problem_of(preload=True)
+    copy = weakref.ref(problem.data().test.dataset.tensors[0])
+    del problem
+    gc.collect()
+    assert copy() is None
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return zip(X, Points.targets, strict=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"train": with_global_generator()}, "a random transform"),
+        ({"train": with_own_generator()}, "a random transform"),
+        ({"train": Points(lambda x: -x if torch.rand(1) < 1e-9 else x)}, "a random transform"),
+        ({"train": Stream()}, "a stream"),
+        ({"collate_fn": default_collate}, "a collate_fn"),
+        ({"train": Points(lambda x: x[: 1 + int(x[0] > 0)])}, "cannot be stacked"),
+        ({"train": Points(lambda x: {"x": x})}, "not two tensors"),
+        ({"train": Points(lambda x: x.repeat(100))}, "the limit is 2"),
+    ],
+)
+def test_what_cannot_be_preloaded_gets_one_notice(options, reason, capsys, monkeypatch):
+    monkeypatch.setattr(preloading, "MAX_BYTES", 10_000)
+    problem = problem_of(preload=True, **options)
+    assert not problem.data().train.is_one_tensor
+    replace(problem, batch_size=4).data()
+    (notice,) = [line for line in capsys.readouterr().err.splitlines() if "train set" in line]
+    assert reason in notice
+
+
+def test_a_subclass_keeps_its_own_preload():
+    @dataclass(frozen=True, kw_only=True)
+    class WithField(Supervised):
+        preload: int = 3
+
+    class WithMethod(Supervised):
+        def preload(self):
+            return "own"
+
+    arguments = {"model_factory": model, "train": Points(), "test": Points(), "batch_size": 8}
+    assert (WithField(**arguments).preload, WithMethod(**arguments).preload()) == (3, "own")
+    assert not WithField(**arguments).data().train.is_one_tensor
+
+
+def test_the_error_for_a_pil_image_names_to_tensor():
+    with pytest.raises(ValueError, match="ToTensor"):
+        simulate(problem_of(lambda: Points(lambda x: Image.new("L", (2, 2)))))
+
+
+@pytest.mark.parametrize(
+    ("make", "read_seconds", "seconds", "jobs", "advice"),
+    [
+        (problem_of, 2, 11, 1, ["preload=True"]),
+        (problem_of, 2, 1, 1, []),
+        (problem_of, 0.5, 11, 1, ["--jobs"]),
+        (problem_of, 0.5, 11, 2, []),
+        (partial(problem_of, with_global_generator), 2, 11, 0, []),
+        (partial(problem_of, preload=True), 2, 11, 1, ["--jobs"]),
+    ],
+)
+def test_long_work_is_told_the_one_argument_that_helps(
+    make, read_seconds, seconds, jobs, advice, capsys, monkeypatch
+):
+    monkeypatch.setattr(speed_advice, "LONG_SECONDS", 10)
+    monkeypatch.setattr(speed_advice, "measure_batch", lambda _: (1, read_seconds))
+    monkeypatch.setattr(speed_advice, "available_cores", lambda: 2)
+    say_once.cache_clear()
+    experiment = small_experiment(AsyncSGD(), problem=make())
+    for _ in range(2):
+        speed_advice.advise_on_speed(experiment, time.monotonic() - seconds, jobs)
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == len(advice)
+    assert all(text in line for text, line in zip(advice, lines, strict=True))
+
+
+@pytest.mark.slow
+def test_a_long_analysis_names_samples_and_measures(capsys, monkeypatch):
+    monkeypatch.setattr("offbeat.analysis.runs.LONG_SECONDS", 0)
+    say_once.cache_clear()
+    run = simulate(replace(problem_of(), model_factory=partial(nn.Linear, 4, 4)))
+    offbeat.analyze(run, measures=["trace"])
+    assert capsys.readouterr().err.count("lower `samples` (--samples), or choose fewer") == 1
+
+
+@pytest.mark.slow
+def test_preloading_works_with_jobs_real_runs_and_resuming(tmp_path):
+    problem = problem_of(preload=True)
+    sweep = partial(offbeat.run_sweep, AsyncSGD(), over={"seed": [0, 1]}, **SETTINGS)
+    rows = sweep(problem, jobs=2, directory=tmp_path)
+    expected = [row.loss for row in sweep(problem_of())]
+    assert [row.loss for row in rows] == pytest.approx(expected, rel=1e-4)
+    assert [row.loss for row in sweep(problem_of(preload=True), directory=tmp_path)] == [
+        row.loss for row in rows
+    ]
+    assert offbeat.run(AsyncSGD(), problem, **SETTINGS).error is None
