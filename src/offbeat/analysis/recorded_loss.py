@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from ..experiments.runs import Run
+from ..experiments.saved import experiment_for_model
 from ..experiments.training.evaluation import training_sample
 from ..problems.evaluation import SeparateBatches, evaluation_batch_size, mean_metrics
 from ..problems.problem import Problem
@@ -52,7 +53,8 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
     """Return a warning if the run's final `model`, in eval mode, misses a recorded loss."""
     if run.error or not run.metrics:  # A failed run may not have evaluated its last model.
         return None
-    experiment, data = run.experiment, run.experiment.problem.data()
+    experiment = experiment_for_model(run)
+    data = experiment.problem.data()
     is_on_cpu = all(torch.device(each).type == "cpu" for each in (device, experiment.device))
     is_precise = is_on_cpu and all(parameter.itemsize >= 4 for parameter in model.parameters())
     tolerance = TOLERANCE if is_precise else COARSE_TOLERANCE

@@ -16,6 +16,7 @@ from torch import nn
 
 from ..charts.model import Table
 from ..experiments.runs import Run
+from ..experiments.saved import experiment_for_model
 from ..experiments.training.models import Models
 from ..experiments.training.thread_checks import saved_sizes
 from ..problems.batch import Batch, call_model
@@ -193,7 +194,7 @@ def analyze(
         ValueError: if the run diverged, or its parameters no longer fit its problem's model.
     """
     settings = settings or Settings()
-    problem, seed = run.experiment.problem, settings.seed
+    problem, seed = experiment_for_model(run).problem, settings.seed
     model, samples, batch_size = load_model_and_samples(run, settings)
     notes: list[str] = []
     if change := describe_change(run, model, settings.device):
@@ -276,7 +277,7 @@ def path_between(first: Run, second: Run, settings: Settings | None = None) -> L
     settings = settings or Settings()
     model, samples, batch_size = load_model_and_samples(first, settings)
     batches = _to_float32(model, seeded_batches(samples, batch_size, settings.seed))
-    loss_function = loss_function_of(first.experiment.problem, settings.split)
+    loss_function = loss_function_of(experiment_for_model(first).problem, settings.split)
     return loss_path(model, loss_function, batches, second.state_dict)
 
 
@@ -289,9 +290,9 @@ def loss_function_of(problem: Problem, split: SplitName = "train") -> LossFuncti
 def load_model_and_samples(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
     """Return the final model, a shuffled sample of the data and the batch size."""
     require_cpu_as_default()
-    problem = run.experiment.problem
+    problem = experiment_for_model(run).problem
     with GlobalRandomState(settings.seed).active():
-        models = Models(problem, run.experiment.seed, torch.device(settings.device))
+        models = Models(problem, run.description.seed, torch.device(settings.device))
         model = models.trained(run.state_dict)
         samples: Samples = getattr(problem.data(), settings.split).sample(settings.samples)
         if not len(samples):
@@ -354,14 +355,14 @@ def sharpness(run: Run) -> dict[str, float]:
         "top_ratio",
         "max_sensitivity",
     ]
-    if run.experiment.budget.train_loss is not None and run.stop != "train_loss":
+    if run.description.stops_at_loss and run.stop != "train_loss":
         return dict.fromkeys([*names, "normalized"], math.nan)
     analysis = analyze(run, settings)
     summary = analysis.summary()
     model, samples, batch_size = load_model_and_samples(run, settings)
     arguments = (
         model,
-        loss_function_of(run.experiment.problem),
+        loss_function_of(experiment_for_model(run).problem),
         seeded_batches(samples, batch_size, settings.seed),
     )
     with collect_warnings(analysis.notes):

@@ -51,10 +51,13 @@ class _Part(TypedDict):
     """Checksums of everything that the part refers to."""
 
 
-def record_code(experiment: Experiment) -> InputRecord:
-    """Return the record that every run has. Its code is keyed by the version of the bytecode."""
+def record_code(experiment: Experiment, model: Mapping[str, int] = {}) -> InputRecord:
+    """Return the record that every run has. Its code is keyed by the version of the bytecode.
+
+    `model` is `Models.checksum`. Only `Run.model` reads it.
+    """
     code = {sys.implementation.cache_tag: definitions_of(experiment)}
-    return {"version": VERSION, "parts": [], "code": code}
+    return {"version": VERSION, "parts": [], "code": code, "model": dict(model)}
 
 
 def code_change(before: InputRecord | None, after: InputRecord | None) -> str | None:

@@ -32,6 +32,7 @@ from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
 from ..util.files import PARTIAL_PREFIX, atomic_write, write_text
 from ..util.formats import format_entry, pop_format_version
+from ..util.notices import say
 from ..util.version import __version__
 from .curves import (
     PROGRESS_COLUMNS,
@@ -43,7 +44,7 @@ from .curves import (
 )
 from .description import Description, describe, describe_saved
 from .experiment import Experiment
-from .input_record import InputRecord, is_record, record_code
+from .input_record import InputRecord, code_change, is_record, record_code
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
 from .outcome import (
@@ -57,7 +58,13 @@ from .outcome import (
 from .outcome import UNFINISHED as UNFINISHED
 from .parsing.config_file import read_settings
 from .reaching import time_to_target
-from .saved import NO_MODEL_MESSAGE, LazyExperiment, SavedExperiment, held_experiment
+from .saved import (
+    NO_MODEL_MESSAGE,
+    LazyExperiment,
+    SavedExperiment,
+    experiment_for_model,
+    held_experiment,
+)
 from .setting_text import problem_name, setup_text
 
 if TYPE_CHECKING:
@@ -159,15 +166,23 @@ class Run:
         """Return a new instance of the problem's model with the final state, in eval mode.
 
         It is on the device of `vector`. For a loaded run, this imports the code that the run names.
+        A warning is printed if that code or the model's `repr` has changed since the run.
 
         Raises:
             ValueError: if the run has no model, or its problem cannot be rebuilt.
         """
         from .training.models import Models  # That package imports this module.
 
-        state, experiment = self.state_dict, self.experiment
+        state, experiment = self.state_dict, experiment_for_model(self)
         models = Models(experiment.problem, experiment.seed, self.vector.device)
-        return models.trained(state, plain=True)
+        module = models.trained(state, plain=True)
+        change = code_change(self.inputs, record_code(experiment))
+        recorded = (self.inputs or {}).get("model", {})
+        if any(recorded.get(key, value) != value for key, value in models.checksum.items()):
+            change = change or "the factory's layers were changed"
+        if change:
+            say(f"this may not be the trained model, since {change}; undo that and call it again")
+        return module
 
     @property
     def staleness(self) -> NDArray[np.int64]:

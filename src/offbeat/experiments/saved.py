@@ -29,6 +29,15 @@ NO_MODEL_MESSAGE = (
     "{} was recorded from a script, so it has no model, data or journals; use it with offbeat "
     "report, compare, export or calibrate"
 )
+_MODEL_SETTINGS = [
+    "problem",
+    "data_version",
+    "seed",
+    "device",
+    "budget",
+    "evaluate_on",
+    "evaluate_train",
+]
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,6 +50,14 @@ class SavedExperiment:
     @cached_property
     def experiment(self) -> Experiment:
         return import_experiment(self.path, self.description.config)
+
+    @cached_property
+    def for_model(self) -> Experiment:
+        """`experiment`, or if a part such as a lambda cannot be imported, what the model needs."""
+        with suppress(ValueError):
+            return self.experiment
+        needed = {k: v for k, v in self.description.config.items() if k in _MODEL_SETTINGS}
+        return import_experiment(self.path, needed | {"method": "SGD", "cluster": {"workers": 1}})
 
 
 class LazyExperiment:
@@ -59,6 +76,12 @@ class LazyExperiment:
 def held_experiment(instance: object) -> Experiment | SavedExperiment:
     """Return the value of a `LazyExperiment` field without importing it."""
     return vars(instance)["experiment"]
+
+
+def experiment_for_model(run: object) -> Experiment:
+    """Return a run's experiment, of which only the problem and its evaluation are to be used."""
+    held = held_experiment(run)
+    return held.for_model if isinstance(held, SavedExperiment) else held
 
 
 def import_experiment(path: Path, settings: Config | None = None) -> Experiment:

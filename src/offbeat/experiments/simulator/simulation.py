@@ -34,6 +34,7 @@ from ...tensors.vectors import LARGE
 from ...util.devices import using_threads
 from ...util.errors import RunError, user_traceback
 from ..experiment import Experiment
+from ..input_record import record_code
 from ..outcome import TARGET_STOPS
 from ..runs import Metrics, Run
 from ..training.determinism import deterministic_kernels, seeded
@@ -451,6 +452,7 @@ class Simulation(Executor):
             notes=self._notes(self.stop, self.metrics),
             resolved={"evaluator": self.gradients.evaluator},
             fused_conv=self.setup.fused_conv,
+            inputs=record_code(self.experiment, self.setup.models.checksum),
         )
 
     def _notes(self, stop: str | None, rows: list[Metrics]) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,8 @@ from ...tensors.fused_model import defer, deferrable, stop_deferring, worth_defe
 from ...tensors.parameters import trained_parameters
 from ...util.patches import replace
 from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
+from ..config_diff import without_addresses
+from ..digest import crc
 from .determinism import seeded
 from .thread_checks import is_compiled
 from .validation import require_trainable
@@ -58,6 +61,8 @@ class Models:
         """The names of the convolutions that are fused inside the model's own `forward`."""
         # Build the model twice, to find out whether the problem reuses any layers or tensors.
         pair = [self._from_problem(), self._from_problem()]
+        self.checksum = _checksum_of(*pair)
+        """A checksum of the model's `repr` by the version of PyTorch, on which that depends."""
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
         self._prebuilt = [] if self.are_copies else pair
         first, second = ({t.data_ptr() for t in _mutable_tensors(module)} for module in pair)
@@ -153,6 +158,13 @@ class Models:
     def _from_problem(self) -> nn.Module:
         with seeded(self._seed, self._device):
             return self._problem.model()
+
+
+def _checksum_of(first: nn.Module, second: nn.Module) -> dict[str, int]:
+    with suppress(Exception):  # A model need not have a working `repr`.
+        if (text := without_addresses(first)) == without_addresses(second):
+            return {str(torch.__version__): crc(text)}
+    return {}
 
 
 def _mutable_object_ids(module: nn.Module) -> set[int]:

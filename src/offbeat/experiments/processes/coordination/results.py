@@ -8,6 +8,7 @@ from ....core.method import ModelLost
 from ....core.trace import Trace
 from ....runtime.engine.status import Status
 from ...experiment import Experiment
+from ...input_record import record_code
 from ...runs import Run
 from ...training.divergence import divergence_error, rising_loss_notes
 from ...training.schedulers import schedule_length_notes
@@ -60,6 +61,7 @@ def build_run(
         layout=setup.layout,
         buffers=setup.buffers(vector),
         fused_conv=setup.fused_conv,
+        inputs=record_code(setup.experiment, setup.models.checksum),
         seconds=seconds,
         stop=stop,
         error=error,

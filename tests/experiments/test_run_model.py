@@ -1,0 +1,73 @@
+"""`Run.model` returns the trained model, or says that it may not."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import TensorDataset
+
+import offbeat
+from offbeat.experiments.input_record import code_change
+from offbeat.methods import AsyncSGD
+from offbeat.problems import Digits, Supervised
+from offbeat.schedule import TorchSchedule
+
+SMALL = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
+
+
+def simulate(factory):
+    data = TensorDataset(torch.ones(20, 2), torch.ones(20, 2))
+    problem = Supervised(
+        model_factory=factory, train=data, test=data, loss_function=nn.MSELoss(), batch_size=8
+    )
+    return offbeat.simulate(AsyncSGD(), problem, evaluate_every=64, **SMALL)
+
+
+def test_a_changed_variable_of_the_factory_gets_a_warning_but_is_no_edit(capsys):
+    def factory():
+        return nn.Sequential(nn.Linear(2, 2), activation())
+
+    activation = nn.ReLU
+    first = simulate(factory)
+    first.model()
+    assert "trained model" not in capsys.readouterr().err
+    activation = nn.Tanh
+    first.model()
+    assert "the factory's layers were changed" in capsys.readouterr().err
+    assert code_change(first.inputs, simulate(factory).inputs) is None
+    del first.inputs["model"]  # As in offbeat 0.9.0.
+    first.model()
+    assert "trained model" not in capsys.readouterr().err
+
+
+def test_a_changed_function_gets_a_warning_even_if_the_repr_fails(capsys):
+    class Net(nn.Linear):
+        def extra_repr(self):
+            raise KeyError
+
+        def forward(self, x):
+            return super().forward(x)
+
+    run = simulate(partial(Net, 2, 2))
+    Net.forward.__code__ = (lambda self, x: Net and x).__code__
+    run.model()
+    assert "Net.forward was changed" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"schedule": TorchSchedule(partial(LambdaLR, lr_lambda=lambda k: 0.9**k), every="step")},
+        {"optimizer": lambda params: torch.optim.Adam(params)},
+    ],
+    ids=["schedule", "optimizer"],
+)
+def test_a_saved_run_with_a_lambda_gives_its_model_but_no_experiment(settings, tmp_path):
+    run = offbeat.simulate(AsyncSGD(), Digits(hidden=4), directory=tmp_path, **SMALL, **settings)
+    loaded = offbeat.load_run(tmp_path)
+    torch.testing.assert_close(loaded.model().state_dict(), run.state_dict)
+    assert offbeat.analyze(tmp_path, measures=["noise"], samples=64).notes == []
+    with pytest.raises(ValueError, match="not a valid experiment"):
+        _ = loaded.experiment
