@@ -15,7 +15,7 @@ from offbeat.cli import main
 from offbeat.experiments.config import load_experiment
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
+from offbeat.methods import AllReduceSGD, AsyncSGD, FedAvg, LocalSGD
 from offbeat.schedule import Cosine, Steps, TorchSchedule
 from offbeat.testing import simulated, small_experiment
 from offbeat.testing.resumption import is_same_run, run_with_resumptions
@@ -213,3 +213,42 @@ def test_a_decay_that_ends_well_before_the_run_gets_a_note(budget):
         settings = {"cluster": Cluster(workers=2), "budget": budget}
         run = simulated(small_experiment(AsyncSGD(), schedule=Cosine(epochs=epochs), **settings))
         assert any("learning rate was 0 for the last" in n for n in run.notes) == (epochs == 2)
+
+
+def notes_of(factory, every="step", method=None):
+    experiment = small_experiment(
+        method or AllReduceSGD(), steps=20, schedule=TorchSchedule(factory, every=every)
+    )
+    return " ".join(simulated(experiment).notes)
+
+
+@pytest.mark.parametrize(
+    ("factory", "is_noted"),
+    [
+        (partial(lr.PolynomialLR, total_iters=8), True),
+        (partial(lr.OneCycleLR, max_lr=0.1, total_steps=8, cycle_momentum=False), True),
+        (partial(lr.PolynomialLR, total_iters=14), False),
+        (partial(lr.CosineAnnealingWarmRestarts, T_0=9), False),
+        (partial(lr.LinearLR, start_factor=1e-3, total_iters=19), False),
+    ],
+)
+def test_a_scheduler_that_ends_in_the_first_half_gets_a_note(factory, is_noted):
+    assert ("below 1% of its peak" in notes_of(factory)) == is_noted
+
+
+def test_a_scheduler_per_step_gets_a_note_if_clients_are_sampled():
+    factory, sampling = partial(lr.StepLR, step_size=50), FedAvg(fraction=0.5, local_steps=2)
+    assert "but only 2 train at a time" in notes_of(factory, method=sampling)
+    assert "schedule" not in notes_of(factory, "epoch", sampling)
+
+
+def test_an_own_scheduler_is_held_at_its_total_steps():
+    class Warmup(lr.LRScheduler):
+        total_steps = 4
+
+        def get_lr(self):
+            return [rate * self.last_epoch / self.total_steps for rate in self.base_lrs]
+
+    schedule = TorchSchedule(Warmup, every="step")
+    run = simulated(small_experiment(AllReduceSGD(), steps=8, schedule=schedule, track=["lr"]))
+    assert run.metrics[-1]["learning_rate"] == pytest.approx(0.05)

@@ -59,7 +59,7 @@ from .loading import BatchLoader
 from .models import Models
 from .optimizers import make_optimizer, takes_names
 from .policy import resolve_policy
-from .schedulers import stepped_schedule
+from .schedulers import sampling_notes, stepped_schedule
 from .speedups import Speedups
 from .trial import Trial
 from .validation import probe_model, require_device, require_no_self_updates, require_own_parameters
@@ -154,6 +154,7 @@ class ExperimentSetup:
             self.schedule = stepped_schedule(schedule, self.whole_optimizer(), period, budget)
         self.notes = [*partition_notes, *self.models.notes, *self._weight_decay_notes()]
         """One-line messages for the user about this experiment."""
+        self.notes += sampling_notes(experiment)
         trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
         self.speedups = Speedups(
             experiment, self.policy, trial, self.module, self.behavior, self.notes

@@ -6,9 +6,10 @@ import math
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from ...schedule import Schedule, TorchSchedule, _Decay
+from ..experiment import Experiment
 
 _COMPARED_STEPS = 100
 
@@ -44,8 +45,10 @@ class _Factors(Schedule):
             )
         if not isinstance(scheduler, LRScheduler):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(f"schedule: the factory must return an LRScheduler, got {self._name}")
-        self._last_step = getattr(scheduler, "total_steps", math.inf) - 1
-        self.total: float = (self._last_step + 1) * period
+        self.every, steps = schedule.every, getattr(scheduler, "total_steps", None) or math.inf
+        # OneCycleLR has its lowest rate one step earlier, and may turn negative after it.
+        self._last_step = steps - 1 if isinstance(scheduler, OneCycleLR) else steps
+        self.total: float = steps * period
         """The number of samples in the scheduler's `total_steps`, or infinity if it has none."""
         self._factors = [self._current_factor()]
         self._optimizer.step()  # Otherwise, the scheduler warns that it is stepped too early.
@@ -56,6 +59,13 @@ class _Factors(Schedule):
             self._scheduler.step()
             self._factors.append(self._current_factor())
         return self._factors[step]
+
+    def ends_early(self, samples: int) -> bool:
+        """Return whether the rate is below 1% of its peak for a run's whole second half."""
+        self.factor(samples - 1)
+        factors = self._factors[: (samples - 1) // self._period + 1]
+        second_half = factors[samples // self._period // 2 :] or factors[-1:]
+        return max(second_half) < 0.01 * max(factors)
 
     def _current_factor(self) -> float:
         """Return the factor of the learning rates, or raise ValueError if there is none."""
@@ -106,12 +116,30 @@ def overrides_learning_rate(schedule: Schedule) -> bool:
     return first == second and any(first)
 
 
+def sampling_notes(experiment: Experiment) -> list[str]:
+    """Return a note if a scheduler's step counts workers that the method leaves idle."""
+    schedule, workers = experiment.schedule, experiment.cluster.workers
+    is_per_step = isinstance(schedule, TorchSchedule) and schedule.every == "step"
+    if not is_per_step or (active := experiment.method.active_workers(workers)) == workers:
+        return []
+    return [
+        f"schedule: a step is one batch from each of {workers} workers, but only {active} train "
+        "at a time, so the scheduler steps less often than they do; use every='epoch'"
+    ]
+
+
 def schedule_length_notes(schedule: Schedule, samples: int) -> list[str]:
     """Return a note if a schedule's length is far from that of a run with this many samples."""
     if isinstance(schedule, _Factors) and 0 < samples < 0.9 * schedule.total < math.inf:
         return [
             f"schedule: the run ended after {samples / schedule.total:.0%} of the scheduler's "
             "total_steps; a step is one batch from every worker, or with every='epoch' an epoch"
+        ]
+    is_per_step = isinstance(schedule, _Factors) and schedule.every == "step"
+    if is_per_step and samples and schedule.ends_early(samples):
+        return [
+            "schedule: the learning rate was below 1% of its peak for over half of the run; fewer "
+            "workers or smaller batches take more steps, so lengthen it or use every='epoch'"
         ]
     total = schedule.total if isinstance(schedule, _Decay) else None
     if total is None or total >= 0.9 * samples:
