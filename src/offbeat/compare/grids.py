@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -56,6 +57,7 @@ class Grids:
     ) -> dict[str, RateSearch]:
         """Return each row's search. `others` has the settings that it tunes with the rate."""
         grids = equal_grids(self.rates_of, others) if self.tune == "grid" else self.rates_of
+        plain = functools.partial(rate_search, trials=trials, extend=self.extend, seed=seed)
         searches: dict[str, RateSearch] = {}
         for name, rates in grids.items():
             if name in self.untunable:
@@ -70,15 +72,7 @@ class Grids:
                     tries_midpoints=self.version > 1 and timed,
                 )
             else:
-                searches[name] = rate_search(
-                    name,
-                    self.tune,
-                    rates,
-                    trials=trials,
-                    extend=self.extend,
-                    seed=seed,
-                    others=others[name],
-                )
+                searches[name] = plain(name, self.tune, rates, others=others[name])
         return searches
 
 

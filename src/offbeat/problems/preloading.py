@@ -19,6 +19,7 @@ MAX_BYTES = 2 << 30
 """The largest split that is preloaded."""
 CHUNK_SIZE = 256
 """The number of samples that are read at a time, and that are read twice to detect randomness."""
+_RANDOM = "it has a random transform; to preload it, apply that transform in `augment` instead"
 
 _copies = WeakKeyDictionary[Samples, DatasetSplit | None]()
 """The copy of each split, or None if it has none. Problems with the same splits share them."""
@@ -68,7 +69,7 @@ def first_chunk(split: Samples) -> Batch:
     with keeping_random_state():
         first, second = (_read(chunk, torch.arange(len(chunk))) for _ in range(2))
     if not are_identical(first, second):
-        raise _random_error()
+        raise NotPreloadable(_RANDOM)
     if (size := len(split) * sum(part.nbytes for part in first) / len(chunk)) > MAX_BYTES:
         raise NotPreloadable(
             f"it would take {size / 2**30:.1f} GiB, and the limit is 2; use a subset, or return "
@@ -97,13 +98,7 @@ def _read(split: Samples, indices: Tensor) -> Batch:
     except DataError as error:
         raise NotPreloadable(f"its samples cannot be stacked: {error}") from error
     if comparable_random_state() != state:
-        raise _random_error()
+        raise NotPreloadable(_RANDOM)
     if not all(type(part) is Tensor and part.layout == torch.strided for part in batch):
         raise NotPreloadable("its batches are not two tensors; return (input, target) pairs")
     return batch
-
-
-def _random_error() -> NotPreloadable:
-    return NotPreloadable(
-        "it has a random transform; to preload it, apply that transform in `augment` instead"
-    )

@@ -5,8 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from ...problems.datasets import is_lazy_dataset
-from ...problems.preloading import NotPreloadable, first_chunk
+from ...problems.preloading import first_chunk
 from ...system.cores import available_cores
 from ...util.fields import overridable_argument
 from ...util.notices import say_once
@@ -26,28 +25,23 @@ def advise_on_speed(first: Experiment, began: float, jobs: int = 0) -> None:
     if time.monotonic() - began <= LONG_SECONDS:
         return
     cores = available_cores()
-    with suppress(Exception, KeyboardInterrupt):  # The finished runs must not be lost.
-        if _is_slow_to_read(first):
-            say_once(
-                "reading a batch takes longer than its gradient; to read the data only once, pass "
-                "preload=True to Supervised"
-            )
-        elif 0 < jobs < cores // first.threads and first.device == "cpu":
-            say_once(
-                f"some of the {cores} cores were idle; to use them, raise jobs (--jobs), and put a "
-                "script's calls under `if __name__ == '__main__':`"
-            )
+    if _is_slow_to_read(first):
+        say_once(
+            "reading a batch takes longer than its gradient; to read the data only once, pass "
+            "preload=True to Supervised"
+        )
+    elif 0 < jobs < cores // first.threads and first.device == "cpu":
+        say_once(
+            f"some of the {cores} cores were idle; to use them, raise jobs (--jobs), and put a "
+            "script's calls under `if __name__ == '__main__':`"
+        )
 
 
 def _is_slow_to_read(experiment: Experiment) -> bool:
     """Return whether reading outweighs the gradients, and `preload` would avoid it."""
-    if overridable_argument(experiment.problem, "preload") is not False:
-        return False
-    if not is_lazy_dataset(train := experiment.problem.data().train):
-        return False
-    try:
-        first_chunk(train)
-    except NotPreloadable:
-        return False
-    gradient_seconds, read_seconds = measure_batch(experiment)
-    return read_seconds > gradient_seconds
+    if overridable_argument(experiment.problem, "preload") is False:
+        with suppress(Exception, KeyboardInterrupt):  # The finished runs must not be lost.
+            first_chunk(experiment.problem.data().train)  # Raises unless it can be preloaded.
+            gradient_seconds, read_seconds = measure_batch(experiment)
+            return read_seconds > gradient_seconds
+    return False
