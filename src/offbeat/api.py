@@ -13,7 +13,7 @@ import torch
 
 from .cluster import Cluster
 from .core.method import Method
-from .experiments.building import build_experiment
+from .experiments.building import build_experiment, explain_guesses
 from .experiments.experiment import Budget, Experiment, OptimizerClass
 from .experiments.notes import print_failure_and_notes
 from .experiments.parsing.command_options import EXPERIMENT_FIELDS
@@ -40,6 +40,7 @@ from .util.errors import RunError
 from .util.notices import say
 
 
+@explain_guesses
 def simulate(
     method: Method,
     problem: Problem | None = None,
@@ -132,6 +133,7 @@ def simulate(
     return result
 
 
+@explain_guesses
 def run(
     method: Method,
     problem: Problem | None = None,

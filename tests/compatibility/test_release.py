@@ -14,6 +14,7 @@ import pytest
 import torch
 
 import offbeat
+from offbeat.problems.svmlight import read_svmlight
 from tests.support.releases import FOLDER, RELEASES, unpack
 
 from .stored import assert_close, command, model_of, trained
@@ -29,6 +30,12 @@ def stored(request, tmp_path, monkeypatch):
 def test_every_release_in_the_changelog_has_stored_files():
     released = re.findall(r"^## (\d\S+)", (FOLDER.parents[1] / "CHANGELOG.md").read_text(), re.M)
     assert {*released} - {offbeat.__version__} <= {*RELEASES}
+
+
+def test_read_svmlight_still_works(tmp_path):
+    (path := tmp_path / "two.svm").write_text("1 1:2\n-1 2:3\n")
+    assert read_svmlight(path).matrix.toarray().tolist() == [[2, 0], [0, 3]]
+    assert read_svmlight(path, 3, (-1.0, 0.0, 1.0), empty=False).matrix.shape == (2, 3)
 
 
 def test_every_module_path_of_release_0_1_0_still_imports():

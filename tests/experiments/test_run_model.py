@@ -69,5 +69,5 @@ def test_a_saved_run_with_a_lambda_gives_its_model_but_no_experiment(settings, t
     loaded = offbeat.load_run(tmp_path)
     torch.testing.assert_close(loaded.model().state_dict(), run.state_dict)
     assert offbeat.analyze(tmp_path, measures=["noise"], samples=64).notes == []
-    with pytest.raises(ValueError, match="not a valid experiment"):
+    with pytest.raises(ValueError, match="lambda"):
         _ = loaded.experiment

@@ -378,6 +378,14 @@ def test_a_step_size_that_is_too_large_raises_diverged():
         train(SparseLeastSquares(**SMALL), Settings(scheme="serial", workers=1, step=1000))
 
 
+def test_a_rising_objective_gets_a_note(tmp_path):
+    (path := tmp_path / "raw.txt").write_text("1 1:100 2:120\n-1 1:140 2:110\n1 1:150 2:100\n" * 20)
+    outcome = train(SparseSVM(train=str(path)), Settings(scheme="serial", workers=1, epochs=2))
+    assert outcome.epochs[-1].objective > outcome.epochs[0].objective
+    assert "use a smaller step size" in outcome.notes[-1]
+    assert not train(SparseLeastSquares(**SMALL), Settings(scheme="serial", workers=1)).notes
+
+
 def test_graph_cuts_reject_atomic_adds():
     with pytest.raises(ValueError, match="graph cuts do not support atomic adds"):
         train(GraphCut(rows=4, columns=4), Settings(adds="atomic"))

@@ -28,6 +28,7 @@ class Cases(list):
 
         def test(tmp_path):
             chosen = [case for case in self if os.environ.get("OFFBEAT_CASE", "") in case.__name__]
+            assert chosen, f"OFFBEAT_CASE matches none of {[case.__name__ for case in self]}"
             ended = run_ranks(_run, size, tmp_path, chosen)
             if failed := [rank.output for rank in ended if rank.returncode]:
                 pytest.fail("\n".join(dict.fromkeys(failed)), pytrace=False)

@@ -6,8 +6,10 @@ import lzma
 import tarfile
 from pathlib import Path
 
+from packaging.version import Version
+
 FOLDER = Path(__file__).parents[1] / "compatibility"
-RELEASES = sorted(path.parent.name for path in FOLDER.glob("*/stored.tar.xz"))
+RELEASES = sorted((path.parent.name for path in FOLDER.glob("*/stored.tar.xz")), key=Version)
 
 
 @functools.cache

@@ -13,6 +13,7 @@ import pytest
 import offbeat
 from offbeat.methods import AsyncSGD
 from offbeat.util import progress
+from offbeat.util.notices import say
 from offbeat.util.progress import progress_bar
 
 
@@ -82,6 +83,12 @@ def test_a_notebook_shows_a_bar_but_a_worker_process_does_not(no_delay, monkeypa
     assert bars(simulate, stream)[0] == {"AsyncSGD"}
     monkeypatch.setattr("multiprocessing.parent_process", object)
     assert not bars(simulate, stream)[0]
+
+
+def test_a_notice_erases_the_bar_first():
+    with redirect_stderr(Terminal()) as shown, progress_bar("work", transient=True):
+        say("notice")
+    assert re.search(r"remaining\r +\roffbeat: notice\n", shown.getvalue())
 
 
 def test_no_bar_is_added_to_one_that_is_open(no_delay):

@@ -155,6 +155,11 @@ class Cluster:
         if self.network not in (None, *get_args(NetworkKind)):
             choices = ", ".join(get_args(NetworkKind))
             raise ValueError(f"cluster.network is {self.network!r}; choose from {choices}")
+        if not hasattr(self.slow, "items"):
+            raise ValueError(
+                f"cluster.slow is {self.slow!r}; map each slow worker's rank to its factor, as in "
+                "slow={0: 4.0}"
+            )
         for rank, factor in self.slow.items():
             self._require_worker("slow", rank)
             require_positive(f"cluster.slow of worker {rank}", factor)

@@ -9,7 +9,7 @@ from functools import cached_property
 import numpy as np
 
 from ..charts.summary import Summary
-from ..experiments.curves import PERCENT_METRICS
+from ..experiments.curves import is_percent
 from ..experiments.outcome import MISSED_TARGET
 from .contest import Contest
 from .effects import Effect, estimate
@@ -59,13 +59,13 @@ class ByFinalValue(Contest):
         return [f"Of these, {first.label} finishes first, and {last.label} takes {ratio}"]
 
     def _gap_sentence(self, rival: Entry) -> str:
-        effect, is_percent = self._gap(rival), self.table.measure in PERCENT_METRICS
-        scale = 100 if is_percent else 1
+        effect = self._gap(rival)
+        scale, unit = (100, " points") if is_percent(self.table.measure, rival.runs) else (1, "")
         gap = scale * abs(self._value(self.best) - self._value(rival))
         # The gap gets two significant digits, and its bounds as many decimals.
         form = f"z,.{max(0, 1 - math.floor(math.log10(gap)))}f" if 1e-4 <= gap < 1e6 else ".2g"
         direction = "lower" if rival.mode == "max" else "higher"
-        text = f"{rival.label} ends {gap:{form}}{' points' if is_percent else ''} {direction}"
+        text = f"{rival.label} ends {gap:{form}}{unit} {direction}"
         if not self.table.few_seeds_note:
             lower, upper = scale * effect.lower, scale * effect.upper
             text += f" (90% interval: {lower:{form}} to {upper:{form}})"

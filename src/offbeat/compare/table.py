@@ -10,12 +10,12 @@ from ..charts.model import EMPTY_CELL, Table
 from ..charts.summary import Summary, format_alike
 from ..experiments.curves import (
     EPOCHS_NOTE,
-    PERCENT_METRICS,
     PROGRESS_COLUMNS,
     UNMEASURED_MODES,
     caveats,
     extra_metric_names,
     failure_label,
+    is_percent,
     metric_label,
     progress_axis,
     recorded_columns,
@@ -291,7 +291,9 @@ class ResultsTable:
 
     def _metric_column(self, name: str) -> Column:
         """Return a metric's column. The main metric and the loss also show how runs failed."""
-        cells = _metric_cells(name, [self.summary(entry, name) for entry in self.entries])
+        cells = _metric_cells(
+            name, [self.summary(entry, name) for entry in self.entries], self.runs
+        )
         for k, entry in enumerate(self.entries):
             is_interrupted = failure_of(entry.error) is Failure.INTERRUPTED
             problem = "interrupted" if is_interrupted else failure_label(entry.runs)
@@ -401,7 +403,7 @@ class ResultsTable:
             Summary(evaluation_at(run, seconds).get(self.measure) for run in entry.runs)
             for entry in self.entries
         ]
-        cells = _metric_cells(self.measure, summaries)
+        cells = _metric_cells(self.measure, summaries, self.runs)
         for k, entry in enumerate(self.entries):
             if any(run.metrics[-1].seconds < seconds for run in entry.runs):
                 text, value = cells[k]
@@ -416,8 +418,8 @@ def format_duration(duration: Summary, shortest: float) -> str:
     return duration.text(f".{decimals}f")
 
 
-def _metric_cells(metric: str, column: Sequence[Summary]) -> list[Cell]:
-    if (form := ".1%" if metric in PERCENT_METRICS else FORMATS.get(metric)) is None:
+def _metric_cells(metric: str, column: Sequence[Summary], runs: Sequence[Run]) -> list[Cell]:
+    if (form := ".1%" if is_percent(metric, runs) else FORMATS.get(metric)) is None:
         return _number_cells(column, 4)
     return [_BLANK if math.isnan(each.mean) else (each.text(form), each.mean) for each in column]
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 
@@ -16,6 +17,34 @@ from .overrides import full_name_hint, replaced
 from .parsing.command_options import EXPERIMENT_FIELDS
 from .simulator.gradient_time import DEFAULT_SECONDS, dismiss_gradient_time
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def reject_guesses(caller: str, given: Mapping[str, Any]) -> None:
+    """Raise TypeError with the right call if a part's setting is passed as a keyword of its own."""
+    calls = {
+        "workers": "cluster=offbeat.Cluster(workers={!r})",
+        "epochs": "budget=offbeat.Budget(epochs={!r})",
+        "lr": "optimizer=functools.partial(torch.optim.SGD, lr={!r})",
+    }
+    if caller == "run_sweep":
+        calls["seeds"] = 'over={{..., "seed": {!r}}}'
+    if guesses := [name for name in given if name in calls]:
+        right = ", ".join(calls[name].format(given[name]) for name in guesses)
+        require_keywords(caller, guesses, (), f"; pass {right}")
+
+
+def explain_guesses(function: Callable[P, T]) -> Callable[P, T]:
+    """Apply `reject_guesses` to the calls of a function with a fixed signature."""
+
+    @functools.wraps(function)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> T:
+        reject_guesses(function.__name__, kwargs)
+        return function(*args, **kwargs)
+
+    return checked
+
 
 def build_experiment(caller: str, base: Experiment | None = None, /, **given: Any) -> Experiment:
     """Apply settings to `base`, or else to the defaults. A value of None changes nothing.
@@ -27,6 +56,7 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
         TypeError: if a setting does not exist.
         ValueError: if its value is invalid.
     """
+    reject_guesses(caller, given)
     settings = {name: value for name, value in given.items() if value is not None}
     for name in given:
         if (field := name.partition(".")[0]) not in EXPERIMENT_FIELDS:

@@ -141,6 +141,8 @@ def resolve(
             other_options.append((name, value))
     config, options = _merge_files(defaults, arguments.files, options)
     config = {key: value for key, value in config.items() if key not in ignored}
+    if has_unsaved_data(config):
+        raise ValueError(f"this config cannot be run: {UNSAVED_DATA}")
     settings: Config = apply_assignments(
         options, Experiment, old=validate_setting(config, Experiment, "")
     )
@@ -274,6 +276,15 @@ UNSAVED_DATA = (
     "of the call instead of its directory or use `model.load_state_dict(run.state_dict)`, and on "
     "the command line, train with `--problem my_file.py:my_function`"
 )
+
+
+def has_unsaved_data(settings: Config) -> bool:
+    """Return whether the problem is a `Supervised` whose training set was saved as its `repr`."""
+    match settings.get("problem"):
+        case {"class_path": "offbeat.problems.supervised.Supervised", "init_args": {"train": data}}:
+            return class_name(data) == "Split" or (isinstance(data, str) and data.endswith(")"))
+        case _:
+            return False
 
 
 def experiment_of(settings: Config, path: Path | str) -> Experiment:

@@ -155,10 +155,19 @@ def _quantity(metric: str) -> str:
     return metric.removeprefix("train_").removeprefix("validation_")
 
 
+def _tracks_validation(runs: Iterable[History]) -> bool:
+    return any("validation" in (run.description.config.get("track") or ()) for run in runs)
+
+
+def is_percent(metric: str, runs: Iterable[History]) -> bool:
+    """Return whether a metric is a fraction. A user's own `validation_accuracy` may not be."""
+    is_tracked = metric == "validation_accuracy" and _tracks_validation(runs)
+    return is_tracked or metric in PERCENT_METRICS
+
+
 def is_one_quantity(metrics: Sequence[str], runs: Iterable[History]) -> bool:
     """Return whether these are one metric on several splits, such as "train_loss" and "loss"."""
-    is_tracked = any("validation" in (run.description.config.get("track") or ()) for run in runs)
-    if not is_tracked and any(name.startswith("validation_") for name in metrics):
+    if not _tracks_validation(runs) and any(name.startswith("validation_") for name in metrics):
         return False  # The user's own function recorded it, possibly in another unit.
     return len(metrics) > 1 and len(set(map(_quantity, metrics))) == 1
 
@@ -222,7 +231,7 @@ def curve_chart(
             y=pair_label if is_pair else panel_label,
             series=series,
             log=log,
-            percent=all((_quantity(n) if is_pair else n) in PERCENT_METRICS for n in names),
+            percent=all(is_percent(name, runs) for name in names),
             ceiling=ceiling_of(names[0]),
             limits=limits,
             references={"target": targets[with_target[0]]} if with_target else {},

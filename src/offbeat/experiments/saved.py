@@ -18,26 +18,18 @@ from typing import Any
 
 from ..util.notices import say, say_once
 from ..util.userfile import import_references, is_reference
-from .config import UNSAVED_DATA, experiment_of
+from .config import UNSAVED_DATA, experiment_of, has_unsaved_data
 from .description import BUILTIN_PREFIXES, SCRIPT_SPLIT, Description
 from .experiment import Experiment
 from .parsing.command_options import EXPERIMENT_FIELDS
-from .parsing.config_file import Config, class_name, read_settings
+from .parsing.config_file import Config, read_settings
 from .tracked import resolve_tracked
 
 NO_MODEL_MESSAGE = (
     "{} was recorded from a script, so it has no model, data or journals; use it with offbeat "
     "report, compare, export or calibrate"
 )
-_MODEL_SETTINGS = [
-    "problem",
-    "data_version",
-    "seed",
-    "device",
-    "budget",
-    "evaluate_on",
-    "evaluate_train",
-]
+_MODEL_SETTINGS = ("problem", "data_version", "seed", "device", "evaluate_on", "evaluate_train")
 
 
 @dataclass(frozen=True, eq=False)
@@ -93,19 +85,10 @@ def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
     settings = read_settings(path) if settings is None else settings
     if settings.get("evaluate_on") == SCRIPT_SPLIT:
         raise ValueError(NO_MODEL_MESSAGE.format(path.parent))
-    if _has_unsaved_data(settings):  # Checked first, since importing a script may run it again.
+    if has_unsaved_data(settings):  # Checked first, since importing a script may run it again.
         raise ValueError(f"{path} is not a valid experiment: {UNSAVED_DATA}")
     announce_imports(path, settings)
     return experiment_of({**settings, "track": _importable(settings.get("track") or [])}, path)
-
-
-def _has_unsaved_data(settings: Config) -> bool:
-    """Return whether the problem is a `Supervised` whose training set was saved as its `repr`."""
-    match settings.get("problem"):
-        case {"class_path": "offbeat.problems.supervised.Supervised", "init_args": {"train": data}}:
-            return class_name(data) == "Split" or (isinstance(data, str) and data.endswith(")"))
-        case _:
-            return False
 
 
 def _importable(tracked: Sequence[str]) -> list[str]:

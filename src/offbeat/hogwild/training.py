@@ -110,6 +110,10 @@ class Training:
         notes: list[str] | None = None,
     ) -> Outcome:
         """Return the run's result. Its parameters are the mean of the replicas."""
+        first, last, notes = self.epochs[0].objective, self.epochs[-1].objective, notes or []
+        if last > first:
+            advice = "use a smaller step size (--step), or scale the features"
+            notes = [*notes, f"the objective rose from {first:.4g} to {last:.4g}; {advice}"]
         return Outcome(
             problem=label(self.problem),
             settings=self.settings,
@@ -122,7 +126,7 @@ class Training:
             x=self.x.mean(0),
             collisions=collisions,
             machine=machine,
-            notes=notes or [],
+            notes=notes,
         )
 
 

@@ -45,9 +45,21 @@ class SparseRows:
         return int(self.matrix.shape[1])
 
 
+def read_svmlight(
+    path: Path,
+    features: int | None = None,
+    labels: tuple[float, ...] | None = None,
+    *,
+    empty: bool = True,
+) -> SparseRows:
+    """Read one file; see `read_svmlight_files`. Only programs of earlier releases call this."""
+    return read_svmlight_files([path], features, labels, empty=empty)[0]
+
+
 def read_svmlight_files(
     paths: Sequence[Path],
     features: int | None = None,
+    labels: tuple[float, ...] | None = None,
     *,
     empty: bool = True,
     binary: bool = False,
@@ -55,8 +67,9 @@ def read_svmlight_files(
     """Read the files of one dataset. Indices start at 1 unless any of the files has an index 0.
 
     Args:
-        paths: the training file first, which determines the labels.
+        paths: the training file first.
         features: the number of features. By default, the largest index determines it.
+        labels: the allowed labels. By default, those in the first file.
         empty: whether to allow samples without features.
         binary: whether to reject more than two classes.
 
@@ -68,7 +81,7 @@ def read_svmlight_files(
     parsed = [_parse(path) for path in paths]
     base = 0 if any((matrix.indices == 0).any() for matrix, _ in parsed) else 1  # The first index.
     _, train_targets = parsed[0]
-    labels = _labels(paths[0], train_targets, binary)
+    labels = labels or _labels(paths[0], train_targets, binary)
     max_features = min(features or _MAX_FEATURES, _MAX_FEATURES)
     parts: list[SparseRows] = []
     for path, (matrix, targets) in zip(paths, parsed, strict=True):

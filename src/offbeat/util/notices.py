@@ -10,11 +10,14 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
+from typing import Any
 
 NOTICE_SECONDS = 10.0
 """Seconds before the first reminder during a wait, and between reminders."""
 WARNINGS_VARIABLE = "OFFBEAT_WARNINGS_FILE"
 """Names the file in which `compare --script` collects a job's warnings, as JSON lines."""
+OPEN_BARS: dict[int, Any] = {}
+"""The progress bars that may be on the current line, by their `id`."""
 
 
 class Routine(str):
@@ -28,6 +31,8 @@ class Printed(str):
 def say(text: str) -> None:
     """Print a status line to standard error, ignoring a closed terminal."""
     with suppress(OSError):
+        for bar in list(OPEN_BARS.values()):
+            bar.clear()  # Its next update draws it again.
         # Use a single write, so that the output of several ranks does not interleave.
         print(f"offbeat: {text}\n", end="", file=sys.stderr, flush=True)
         if not isinstance(text, Routine) and (path := os.environ.get(WARNINGS_VARIABLE)):

@@ -12,6 +12,8 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from .notices import OPEN_BARS
+
 LOG_SECONDS = 5.0
 DELAY_SECONDS = 2.0
 """How long work takes before it gets a bar that was not asked for."""
@@ -41,7 +43,8 @@ def _may_draw(*, automatic: bool) -> bool:
     notebook_stream = getattr(sys.modules.get("ipykernel.iostream"), "OutStream", ())
     is_watched = is_terminal or isinstance(sys.stderr, notebook_stream)
     # `_instances` has all open tqdm bars, including those of the user's program.
-    return is_watched and not (multiprocessing.parent_process() or _bar_class()._instances)
+    is_watched = is_watched and not multiprocessing.parent_process()
+    return is_watched and not getattr(_bar_class(), "_instances", OPEN_BARS)
 
 
 @contextmanager
@@ -66,7 +69,11 @@ def progress_bar(
             bar.set_postfix_str(status, refresh=False)
             bar.update(int(min(fraction, 1) * bar.total) - bar.n)
 
-        yield show
+        OPEN_BARS[id(bar)] = bar
+        try:
+            yield show
+        finally:
+            del OPEN_BARS[id(bar)]
 
 
 class Counter:

@@ -45,7 +45,7 @@ class _Factors(Schedule):
             )
         if not isinstance(scheduler, LRScheduler):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(f"schedule: the factory must return an LRScheduler, got {self._name}")
-        self.every, steps = schedule.every, getattr(scheduler, "total_steps", None) or math.inf
+        self._every, steps = schedule.every, getattr(scheduler, "total_steps", None) or math.inf
         # OneCycleLR has its lowest rate one step earlier, and may turn negative after it.
         self._last_step = steps - 1 if isinstance(scheduler, OneCycleLR) else steps
         self.total: float = steps * period
@@ -61,11 +61,11 @@ class _Factors(Schedule):
         return self._factors[step]
 
     def ends_early(self, samples: int) -> bool:
-        """Return whether the rate is below 1% of its peak for a run's whole second half."""
+        """Return whether a rate per step is below 1% of its peak for a run's whole second half."""
         self.factor(samples - 1)
         factors = self._factors[: (samples - 1) // self._period + 1]
         second_half = factors[samples // self._period // 2 :] or factors[-1:]
-        return max(second_half) < 0.01 * max(factors)
+        return self._every == "step" and max(second_half) < 0.01 * max(factors)
 
     def _current_factor(self) -> float:
         """Return the factor of the learning rates, or raise ValueError if there is none."""
@@ -135,8 +135,7 @@ def schedule_length_notes(schedule: Schedule, samples: int) -> list[str]:
             f"schedule: the run ended after {samples / schedule.total:.0%} of the scheduler's "
             "total_steps; a step is one batch from every worker, or with every='epoch' an epoch"
         ]
-    is_per_step = isinstance(schedule, _Factors) and schedule.every == "step"
-    if is_per_step and samples and schedule.ends_early(samples):
+    if isinstance(schedule, _Factors) and samples and schedule.ends_early(samples):
         return [
             "schedule: the learning rate was below 1% of its peak for over half of the run; fewer "
             "workers or smaller batches take more steps, so lengthen it or use every='epoch'"

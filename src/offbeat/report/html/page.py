@@ -21,6 +21,8 @@ from markupsafe import Markup, escape
 from ...charts.drawing import draw
 from ...charts.images import SCREEN_DPI
 from ...charts.palette import style_of
+from ...experiments.config import has_unsaved_data
+from ...experiments.config_diff import without_addresses
 from ...experiments.runs import versions
 from ...experiments.setting_text import problem_name
 from ...sweep import Rows
@@ -153,6 +155,7 @@ def _section_view(ranking: Ranking) -> dict[str, Any]:
                 "faults": [fault["text"] for fault in fault_list(entry.run)],
                 "settings": settings_text(entry),
                 "command": None if entry.run.description.is_script else repeat_command(entry),
+                "needs_python": _needs_python(entry.run.description.config),
                 "saved": entry.directory is not None,
             }
             for entry, series in _with_series(ranking)
@@ -167,6 +170,11 @@ def settings_text(named: NamedRun) -> str:
     else:
         text = yaml12.dump(named.run.description.config | named.run.resolved)
     return text if named.run.description.has_seed else re.sub(r"(?m)^seed: .*\n", "", text)
+
+
+def _needs_python(config: dict[str, Any]) -> bool:
+    """Return whether a config has objects, such as tensors or lambdas, that it cannot recreate."""
+    return has_unsaved_data(config) or without_addresses(config) != repr(config)
 
 
 def repeat_command(named: NamedRun) -> str:

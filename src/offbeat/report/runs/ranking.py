@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from ...charts.look import Labels, resolve_labels
 from ...compare.answer import Standings
@@ -19,6 +20,7 @@ from ...compare.saved import unexpected_differences
 from ...compare.table import ResultsTable
 from ...compare.target import Target, incomplete, usable_target
 from ...experiments.edits import edit_notes
+from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
 from ...experiments.setting_text import training_text
 from .sources import NamedRun, Sources, named_runs
@@ -66,10 +68,8 @@ def rankings(
     goal = None if target is None else Target.parse(target)
     comparison = sources if isinstance(sources, Comparison) else None
     named = named_runs(sources)
-    if isinstance(sources, list | tuple) and isinstance(labels, list | tuple):
-        group_count = len({entry.group.name for entry in named})
-        if group_count < len(sources) == len(labels) == len(set(labels)):  # One label per source.
-            named, labels = named_runs(dict(zip(labels, sources, strict=True))), None
+    if isinstance(labels, list | tuple) and (parts := _finer_groups(sources, named, labels)):
+        named, labels = named_runs(dict(zip(labels, parts, strict=True))), None
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
     problems: dict[str, dict[str, list[NamedRun]]] = {}  # By problem, then by group name.
@@ -98,6 +98,17 @@ def rankings(
         )
         for series in problems.values()
     ]
+
+
+def _finer_groups(sources: Any, named: Sequence[NamedRun], labels: Sequence[str]) -> Sequence[Any]:
+    """If there are more labels than groups, return what they name: sources, or backends."""
+    by_backend: dict[str, list[Run]] = {}
+    for each in named:
+        backend = [each.run.description.config.get(name) for name in COMPUTATION_SETTINGS]
+        by_backend.setdefault(repr([each.group.name, backend]), []).append(each.run)
+    is_finer = len({each.group.name for each in named}) < len(labels) == len(set(labels))
+    choices = sources if isinstance(sources, list | tuple) else (), list(by_backend.values())
+    return next((parts for parts in choices if is_finer and len(parts) == len(labels)), ())
 
 
 def _rank_problem(
