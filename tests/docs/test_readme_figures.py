@@ -38,6 +38,17 @@ def test_speed_against_a_plain_loop():
     assert f"to {1 / min(speedups['mlp']):.1f} times, for an MLP" in page("README")
 
 
+def test_wall_time_on_two_cores():
+    models = json.loads((BENCHMARKS / "own_models_tutorial.json").read_text()).values()
+    ratios = [
+        np.median(np.divide(times[f"run, {data}"], times[f"loop, {data}"]))
+        for times in models
+        for data in ("tensors", "pictures")
+    ]
+    for name in ("README", "docs/reference/performance"):
+        assert f"takes {min(ratios):.1f} to {max(ratios):.1f} times the" in page(name)
+
+
 def test_speed_against_pfl():
     ratios = [
         (pd.DataFrame(case["offbeat"]) / pd.DataFrame(case["pfl"]))["ms per gradient"].median()
