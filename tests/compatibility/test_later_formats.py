@@ -29,8 +29,8 @@ def written_by(*releases):
     return pytest.mark.parametrize("stored", releases, indirect=True)
 
 
-# In the formats that these tests share, 0.5.0 to 0.7.0 wrote the same as their neighbors.
-@pytest.fixture(autouse=True, params=sorted({*RELEASES[1:]} - {"0.5.0", "0.6.0", "0.7.0"}))
+# In the formats that these tests share, 0.5.0 to 0.8.0 wrote the same as their neighbors.
+@pytest.fixture(autouse=True, params=[*RELEASES[1:4], RELEASES[-1]])
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
     yield
@@ -68,7 +68,7 @@ def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table)
     assert_same_table(Path(name, table), old)
 
 
-@written_by("0.8.0")
+@written_by("0.8.0", "0.9.0")
 def test_a_comparison_with_the_earlier_default_grid_finishes_with_it():
     test_grid_saved_by_a_release_reruns_only_its_missing_cell("default-grid", "Async*", "grid.csv")
 
@@ -153,7 +153,7 @@ def test_a_record_of_inputs_of_version_2_still_matches_and_detects_an_edit():
     ("stored", "folder"),
     [("0.4.0", f"paused-{kind}") for kind in ("async", "elastic", "gossip")]
     + [("0.6.0", "paused-async"), ("0.7.0", "paused-objective")]
-    + [("0.8.0", "paused-objective")],
+    + [("0.8.0", "paused-objective"), ("0.9.0", "paused-scheduler")],
     indirect=["stored"],
 )
 def test_an_interrupted_simulation_resumes(folder):
