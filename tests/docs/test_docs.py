@@ -18,6 +18,14 @@ from website.reference import BLOCK
 DOCS = ROOT / "docs"
 FILES = sorted([*DOCS.rglob("*.md"), *DOCS.glob("*/*.ipynb")])
 PAGES = {page.relative_to(DOCS).as_posix(): markdown(page) for page in FILES}
+OTHER_PAGES = (
+    "README.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "benchmarks/README.md",
+    "benchmarks/results/README.md",
+)
 EXAMPLES = sorted((ROOT / "examples").glob("*.yaml"))
 # Commands that are slow or need a download. The tests of each feature cover them.
 NOT_RUN = ("--workers 2 10 100", "CIFAR10")
@@ -41,10 +49,7 @@ def workplace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize(
-    "page",
-    [*PAGES, "../README.md", "../CHANGELOG.md", "../CONTRIBUTING.md", "../benchmarks/README.md"],
-)
+@pytest.mark.parametrize("page", [*PAGES, *(f"../{page}" for page in OTHER_PAGES)])
 def test_links_and_anchors_resolve(page: str):
     source = DOCS / page
     for link in re.findall(r"\]\((?!https://)([^)]+)\)", prose(markdown(source))):
