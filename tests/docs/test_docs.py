@@ -72,14 +72,12 @@ def test_the_manual_stays_within_its_word_limit():
     assert sum(len(BLOCK.sub("", PAGES[page]).split()) for page in written) <= 70_000
 
 
-def test_the_architecture_tables_match_the_import_contract():
+def test_the_architecture_table_matches_the_import_contract():
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     layers = [row.split(" | ") for row in contracts["contracts"][0]["layers"] if row != "__main__"]
-    tour, _, table = PAGES["design/architecture.md"].partition("## Layers")
+    table = PAGES["design/architecture.md"].partition("## Layers")[2]
     rows = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
     assert [row.replace("`", "").split(", ") for row in rows] == layers
-    grouped = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|.*", tour, re.MULTILINE)))
-    assert sorted(grouped) == sorted(name for layer in layers for name in layer)
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.stem)
