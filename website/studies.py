@@ -35,6 +35,8 @@ END = "<!-- End of the generated part. -->"
 DIGITS = 6
 INLINE_ROWS = 20
 """A table with more rows is replaced by a link to its CSV file."""
+PROCESS_RUNNERS = ("processes", "memory")
+"""The runners that start worker processes, whose CPU time a study does not record."""
 DEVIATION = "± is the standard deviation over seeds."
 
 
@@ -151,10 +153,12 @@ def data_section(result: StudyResult) -> str:
 def report_block(result: StudyResult) -> str:
     """Return the link from a study's summary to its page of tables, and the cost of its runs."""
     report = f"results/{result.study.name}/README.md"
+    starts_processes = any(part.runner in PROCESS_RUNNERS for part in result.study.parts.values())
+    uncounted = ", not counting real worker processes" if starts_processes else ""
     return (
         f"The [full report]({report}) has all tables and figures, and the "
         f"[verdict on each claim]({report}#verdicts). The runs took "
-        f"{result.cpu_seconds / 60:.0f} CPU minutes, not counting real worker processes."
+        f"{result.cpu_seconds / 60:.0f} CPU minutes{uncounted}."
     )
 
 
