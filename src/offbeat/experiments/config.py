@@ -29,6 +29,7 @@ from ..util.userfile import (
     import_path,
     import_references,
     is_reference,
+    map_strings,
     reference_to,
     unload_edited_modules,
 )
@@ -344,20 +345,13 @@ def _as_plain_data(parsed: Any) -> Any:
         parsed = sort_set(parsed)
     if isinstance(parsed, list | tuple):
         return [_as_plain_data(value) for value in parsed]
-    return _with_file_references(serialize_scalar(parsed))
+    return map_strings(_as_file_reference, serialize_scalar(parsed))
 
 
-def _with_file_references(config: Any) -> Any:
+def _as_file_reference(text: str) -> str:
     """Undo `import_references`: turn `my_file.Name` back into `/folder/my_file.py:Name`."""
-    if isinstance(config, dict):
-        return {key: _with_file_references(value) for key, value in config.items()}
-    if isinstance(config, list):
-        return [_with_file_references(value) for value in config]
-    if isinstance(config, str):
-        module, _, name = config.rpartition(".")
-        if hasattr(sys.modules.get(module), name):
-            return reference_to(module, name)
-    return config
+    module, _, name = text.rpartition(".")
+    return reference_to(module, name) if hasattr(sys.modules.get(module), name) else text
 
 
 def _read_budget(text: str) -> Any:

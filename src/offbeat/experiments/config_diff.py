@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..util.userfile import is_moved_reference, is_reference, without_folder
+from ..util.userfile import is_moved_reference, is_reference, map_strings, without_folder
 
 ABSENT = object()
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -77,11 +77,7 @@ def without_addresses(value: object) -> str:
 
 def without_folders(config: Any) -> Any:
     """Return a config without the folders of the user's files, which differ between machines."""
-    if isinstance(config, Mapping):
-        return {key: without_folders(value) for key, value in config.items()}
-    if isinstance(config, list):
-        return [without_folders(value) for value in config]
-    return without_folder(config) if isinstance(config, str) else config
+    return map_strings(without_folder, config)
 
 
 def files_of(config: Any) -> Iterator[Path]:

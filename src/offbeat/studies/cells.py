@@ -19,6 +19,7 @@ from typing import Any
 from ..experiments.inputs import Inputs
 from ..experiments.runs import versions
 from ..util.call_syntax import call_to_config, is_call
+from ..util.userfile import map_strings
 from .expressions import substitute
 from .grid import select_one, short_name
 from .runners import runner_named
@@ -67,13 +68,11 @@ def _sha256(path: Path) -> str:
 
 def _map_files(value: Any, replace: Callable[[Path], object]) -> Any:
     """Replace the path of each `file.py:name` in a value by `replace(path)`, if that is truthy."""
-    if isinstance(value, dict):
-        return {key: _map_files(item, replace) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_map_files(item, replace) for item in value]
-    if isinstance(value, str) and (match := _USER_FILE.match(value)):
-        return f"{replace(Path(match[0])) or match[0]}{value[match.end() :]}"
-    return value
+
+    def replace_path(match: re.Match[str]) -> str:
+        return str(replace(Path(match[0])) or match[0])
+
+    return map_strings(lambda text: _USER_FILE.sub(replace_path, text), value)
 
 
 def resolve_user_files(study: Study, value: Any) -> Any:

@@ -12,6 +12,7 @@ import numpy as np
 from jinja2 import StrictUndefined, TemplateError, meta
 from jinja2.sandbox import SandboxedEnvironment
 
+from ..util.userfile import map_strings
 from .schema import StudyError, unknown
 
 _PLACEHOLDER = re.compile(r"\{\{(.+?)\}\}")
@@ -86,12 +87,9 @@ def substitute(value: Any, variables: Mapping[str, Any], used: set[str]) -> Any:
         used.add(name)
         return variables[name]
 
-    if isinstance(value, dict):
-        return {key: substitute(item, variables, used) for key, item in value.items()}
-    if isinstance(value, list):
-        return [substitute(item, variables, used) for item in value]
-    if not isinstance(value, str):
-        return value
-    if (match := _PLACEHOLDER.match(value)) and match.end() == len(value):
-        return evaluate(match[1], lookup)  # A lone placeholder keeps the type of its result.
-    return _PLACEHOLDER.sub(lambda match: str(evaluate(match[1], lookup)), value)
+    def fill_in(text: str) -> Any:
+        if (match := _PLACEHOLDER.match(text)) and match.end() == len(text):
+            return evaluate(match[1], lookup)  # A lone placeholder keeps the type of its result.
+        return _PLACEHOLDER.sub(lambda match: str(evaluate(match[1], lookup)), text)
+
+    return map_strings(fill_in, value)

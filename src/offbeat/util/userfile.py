@@ -14,6 +14,7 @@ import keyword
 import os
 import re
 import sys
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path, PureWindowsPath
 from types import ModuleType
@@ -112,15 +113,22 @@ def unload_edited_modules() -> None:
             importlib.invalidate_caches()
 
 
+def map_strings(function: Callable[[str], Any], config: Any) -> Any:
+    """Return a copy of nested mappings and lists, with `function` applied to each string value."""
+    if isinstance(config, Mapping):
+        return {key: map_strings(function, value) for key, value in config.items()}
+    if isinstance(config, list):
+        return [map_strings(function, value) for value in config]
+    return function(config) if isinstance(config, str) else config
+
+
 def import_references(config: Any) -> Any:
     """Import the file references in nested dicts and lists, and replace them by dotted names."""
-    if isinstance(config, dict):
-        return {key: import_references(value) for key, value in config.items()}
-    if isinstance(config, list):
-        return [import_references(value) for value in config]
-    if isinstance(config, str) and is_reference(config):
-        return import_saved_reference(config)
-    return config
+
+    def imported(text: str) -> str:
+        return import_saved_reference(text) if is_reference(text) else text
+
+    return map_strings(imported, config)
 
 
 def reference(target: Any) -> str:
