@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -37,9 +37,8 @@ class Graph:
 
     def take(self, edges: NDArray[np.int64]) -> Graph:
         """Return the graph with only these edges, in this order."""
-        return Graph(
-            vertices=self.vertices,
-            ways=self.ways,
+        return replace(
+            self,
             ends=self.ends[edges],
             terminals=self.terminals[edges],
             weights=self.weights[edges],

@@ -11,6 +11,7 @@ import functools
 import json
 import math
 import platform
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from numpy.typing import NDArray
 
 from ..charts.model import Table
 from ..system.cores import available_cores
-from ..util.files import atomic_write
+from ..util.files import atomic_write, write_text
 from ..util.formats import FormatError, format_entry, pop_format_version
 from .hypergraph import Sparsity
 from .schemes import Settings
@@ -198,9 +199,8 @@ def save(outcomes: list[Outcome], directory: Path | str) -> None:
     # The file is moved into place only if the write succeeds.
     with atomic_write(directory / ARRAYS_FILE) as partial, partial.open("wb") as file:
         np.savez_compressed(file, **arrays)
-    with atomic_write(directory / JSON_FILE) as partial:
-        saved = [format_entry("hogwild") | _to_json(outcome) for outcome in outcomes]
-        partial.write_text(json.dumps(saved, indent=1), encoding="utf-8")
+    saved = [format_entry("hogwild") | _to_json(outcome) for outcome in outcomes]
+    write_text(directory / JSON_FILE, json.dumps(saved, indent=1))
 
 
 def load(directory: Path | str) -> list[Outcome]:
@@ -232,12 +232,9 @@ def load(directory: Path | str) -> list[Outcome]:
 def machine() -> str:
     """Describe this machine's processor and the number of cores available to this process."""
     name = platform.processor() or platform.machine()
-    try:
-        with open("/proc/cpuinfo", encoding="utf-8") as info:
-            models = [line.partition(":")[2].strip() for line in info if "model name" in line]
+    with suppress(OSError), open("/proc/cpuinfo", encoding="utf-8") as info:
+        models = [line.partition(":")[2].strip() for line in info if "model name" in line]
         name = models[0] if models else name
-    except OSError:
-        pass
     cores = available_cores()
     plural = "" if cores == 1 else "s"
     return f"{name}, {cores} core{plural}"

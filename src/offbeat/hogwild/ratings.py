@@ -9,7 +9,7 @@ Source: Harper, Konstan, "The MovieLens Datasets: History and Context", ACM TiiS
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -39,12 +39,8 @@ class Ratings:
 
     def take(self, chosen: NDArray[np.int64]) -> Ratings:
         """Return the entries at the indices `chosen`, in a matrix of the same size."""
-        return Ratings(
-            row=self.row[chosen],
-            column=self.column[chosen],
-            values=self.values[chosen],
-            rows=self.rows,
-            columns=self.columns,
+        return replace(
+            self, row=self.row[chosen], column=self.column[chosen], values=self.values[chosen]
         )
 
 

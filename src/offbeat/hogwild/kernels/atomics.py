@@ -30,6 +30,12 @@ def _element(context: Any, builder: Any, array_type: Any, array: Any, index: Any
     return builder.gep(context.make_array(array_type)(context, builder, array).data, [index])
 
 
+def _call(builder: Any, name: str, result_type: Any, *values: Any) -> None:
+    """Emit a call of an external function, whose parameters have the types of `values`."""
+    function_type = ir.FunctionType(result_type, [value.type for value in values])
+    builder.call(cgutils.get_or_insert_function(builder.module, function_type, name), values)
+
+
 @intrinsic
 def atomic_add(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
     """Atomically add `value` to `array[index]`, and return the previous value."""
@@ -86,14 +92,9 @@ def prefetch(typingctx: Any, array: Any, index: Any) -> Any:
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         address = _element(context, builder, signature.args[0], arguments[0], arguments[1])
-        pointer = _I8.as_pointer()
-        function = cgutils.get_or_insert_function(
-            builder.module,
-            ir.FunctionType(ir.VoidType(), [pointer, _I32, _I32, _I32]),
-            "llvm.prefetch.p0",
-        )
+        pointer = builder.bitcast(address, _I8.as_pointer())
         to_write, into_l1, data_cache = _I32(1), _I32(3), _I32(1)
-        builder.call(function, [builder.bitcast(address, pointer), to_write, into_l1, data_cache])
+        _call(builder, "llvm.prefetch.p0", ir.VoidType(), pointer, to_write, into_l1, data_cache)
         return context.get_dummy_value()
 
     return types.void(array, types.intp), codegen
@@ -104,10 +105,7 @@ def yield_core(typingctx: Any) -> Any:
     """Yield the core to another runnable thread, if there is one."""
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        function = cgutils.get_or_insert_function(
-            builder.module, ir.FunctionType(_I32, []), "sched_yield"
-        )
-        builder.call(function, [])
+        _call(builder, "sched_yield", _I32)
         return context.get_dummy_value()
 
     return types.void(), codegen
@@ -120,12 +118,7 @@ def nanoseconds(typingctx: Any) -> Any:
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         timespec = cgutils.alloca_once(builder, ir.ArrayType(_I64, 2))
         address = builder.bitcast(timespec, _I64.as_pointer())
-        function = cgutils.get_or_insert_function(
-            builder.module,
-            ir.FunctionType(_I32, [_I32, _I64.as_pointer()]),
-            "clock_gettime",
-        )
-        builder.call(function, [_I32(CLOCK_MONOTONIC), address])
+        _call(builder, "clock_gettime", _I32, _I32(CLOCK_MONOTONIC), address)
         seconds = builder.load(address)
         extra_nanoseconds = builder.load(builder.gep(address, [_I64(1)]))
         return builder.add(builder.mul(seconds, _I64(1_000_000_000)), extra_nanoseconds)
