@@ -303,40 +303,32 @@ class Plan:
         """Write plan.csv, and baselines.csv and map.csv if there are baselines and a winner map."""
         directory = Path(directory)
         directory.mkdir(parents=True, exist_ok=True)
-        records = self.records()
-        write_rows(directory / "plan.csv", records[0], (record.values() for record in records))
+        _write_records(directory / "plan.csv", self.records())
         if self.baselines:
-            records = [
+            records = replace(self, rows=self.baselines).records()
+            baselines = [
                 {"machines": " ".join(map(str, row.machines)), "batch_factor": row.batch_factor}
                 | record
-                for row, record in zip(
-                    self.baselines, replace(self, rows=self.baselines).records(), strict=True
-                )
+                for row, record in zip(self.baselines, records, strict=True)
             ]
-            write_rows(directory / "baselines.csv", records[0], map(dict.values, records))
+            _write_records(directory / "baselines.csv", baselines)
         if self.cells:
-            write_rows(
-                directory / "map.csv",
-                (
-                    "bandwidth",
-                    "straggler",
-                    "method",
-                    "step_seconds",
-                    "utilization",
-                    "winner",
-                    "balanced",
-                ),
-                (
-                    (
-                        c.bandwidth,
-                        c.straggler,
-                        name,
-                        p.step_seconds,
-                        p.utilization,
-                        c.winner,
-                        p.is_balanced,
-                    )
-                    for c in self.cells
-                    for name, p in c.predictions.items()
-                ),
-            )
+            cells = [
+                {
+                    "bandwidth": cell.bandwidth,
+                    "straggler": cell.straggler,
+                    "method": name,
+                    "step_seconds": prediction.step_seconds,
+                    "utilization": prediction.utilization,
+                    "winner": cell.winner,
+                    "balanced": prediction.is_balanced,
+                }
+                for cell in self.cells
+                for name, prediction in cell.predictions.items()
+            ]
+            _write_records(directory / "map.csv", cells)
+
+
+def _write_records(path: Path, records: Sequence[Mapping[str, Any]]) -> None:
+    """Write a CSV file whose columns are the keys that all the records share."""
+    write_rows(path, records[0], (record.values() for record in records))
