@@ -18,6 +18,7 @@ from collections.abc import Generator, Sequence
 from types import FrameType
 
 from ..system.cores import count_threads
+from ..system.interrupts import interrupted_by_sigterm, signal_handler
 from ..util.call_syntax import did_you_mean, with_underscores
 from ..util.notices import say
 from ..util.userfile import unload_edited_modules
@@ -95,11 +96,8 @@ def _exit_on_interrupt() -> Generator[None]:
         os.write(2, f"{_INTERRUPT_MESSAGE}\n".encode())
         os._exit(INTERRUPTED)
 
-    signal.signal(signal.SIGINT, exit_now)
-    try:
+    with signal_handler(signal.SIGINT, exit_now):
         yield
-    finally:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def _dispatch(arguments: Sequence[str], *, is_command: bool) -> int:
@@ -135,7 +133,6 @@ def _run_command(arguments: Sequence[str], *, is_command: bool) -> int:
     # Commands are imported on demand because importing torch takes seconds.
     with _fast_imports() if is_command else contextlib.nullcontext():
         from ..system.forks import kill_fork_server
-        from ..system.interrupts import interrupted_by_sigterm
         from ..system.platforms import require_linux
         from ..util.errors import RunError
         from .errors import UsageError, one_line

@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from types import FrameType
 from typing import Any
 
@@ -25,11 +25,9 @@ def signal_handler(number: signal.Signals, handler: Any) -> Generator[None]:
         signal.signal(number, previous)
 
 
-@contextmanager
-def ignore_interrupts() -> Generator[None]:
+def ignore_interrupts() -> AbstractContextManager[None]:
     """Ignore Ctrl-C within the block."""
-    with signal_handler(signal.SIGINT, signal.SIG_IGN):
-        yield
+    return signal_handler(signal.SIGINT, signal.SIG_IGN)
 
 
 @contextmanager
@@ -179,8 +177,6 @@ def when_not_deferred(action: Callable[[], object]) -> None:
         action()
 
 
-@contextmanager
-def exit_on_sigterm() -> Generator[None]:
+def exit_on_sigterm() -> AbstractContextManager[None]:
     """Raise SystemExit on SIGTERM or SIGHUP within the block, so that cleanup code runs."""
-    with _termination_handler(lambda number, _: sys.exit(128 + number)):
-        yield
+    return _termination_handler(lambda number, _: sys.exit(128 + number))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import queue
 from collections.abc import Callable, Iterator, Sequence
-from types import TracebackType
 from typing import Any, Self
 
 from ....encoding import EncodingError, decode, encode
@@ -77,13 +76,8 @@ class ControlChannel:
             raise
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._open_transport.__exit__(kind, error, trace)
+    def __exit__(self, *error: Any) -> None:
+        self._open_transport.__exit__(*error)
 
     def connect(self, host: int, address: str, timeout: float) -> None:
         """Connect to another endpoint.
