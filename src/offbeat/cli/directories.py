@@ -48,8 +48,7 @@ def _create_directory(out: str | None, name: str, new_folders: list[Path]) -> Pa
         if out is None:
             directory = _timestamped_directory(requested, name)
             new_folders.insert(0, directory)
-        with tempfile.TemporaryFile(dir=directory):  # Check that it is writable.
-            pass
+        tempfile.TemporaryFile(dir=directory).close()  # Check that it is writable.
     except OSError as error:
         reason = error.strerror or error
         if out is None:
@@ -84,8 +83,7 @@ def existing_directory(directory: Path) -> Generator[Path]:
     """Yield an existing directory if it is writable. The block runs under `usage_errors`."""
     try:
         # Fail now, because some methods write nothing here until training has ended.
-        with tempfile.TemporaryFile(dir=directory):
-            pass
+        tempfile.TemporaryFile(dir=directory).close()
     except OSError as error:
         raise UsageError(f"cannot write to {directory}: {error.strerror or error}") from error
     with usage_errors():

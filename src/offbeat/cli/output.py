@@ -62,6 +62,11 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
         lines.append(("saved in", str(directory)))
     if command is not None:
         lines.append(("repeat", command))
+    print_named_lines(lines)
+
+
+def print_named_lines(lines: list[tuple[str, str]]) -> None:
+    """Print (name, text) pairs in two columns, with the names in bold."""
     out = console()
     for name, text in lines:
         # Do not break long lines, because users copy the commands and paths in them.

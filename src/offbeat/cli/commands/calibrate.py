@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from jsonargparse import ArgumentParser, Namespace
-from rich.markup import escape
 
 from ...calibration import Calibration, fit_run
 from ...cluster import Cluster
@@ -33,7 +32,7 @@ from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line, usage_errors, writing
 from ..main import is_safe_to_fork
-from ..output import console
+from ..output import print_named_lines
 from ..parsers import HelpFormatter
 from ..spec import build_from_spec
 from ..training import build_and_check_setup
@@ -76,10 +75,10 @@ def calibrate(options: Sequence[str]) -> int:
         return 1
     if result is not None:
         out = Path(parsed.out).expanduser()
-        _print(_summary_rows(result))
+        print_named_lines(_summary_rows(result))
         out.parent.mkdir(parents=True, exist_ok=True)
         result.save(out)
-        _print(
+        print_named_lines(
             [("saved in", str(out)), ("next", f"offbeat plan --cluster {shlex.quote(str(out))}")]
         )
     return 0
@@ -217,9 +216,3 @@ def _summary_rows(result: Calibration) -> list[tuple[str, str]]:
 def _speed_text(bandwidth: float) -> str:
     mbit = 8e-6 * bandwidth
     return f"{mbit / 1e3:,.2f} Gbit/s" if mbit > 999 else f"{mbit:.3g} Mbit/s"
-
-
-def _print(lines: Sequence[tuple[str, str]]) -> None:
-    out = console()
-    for name, text in lines:
-        out.print(f"[bold]{name:<11}[/bold]{escape(text)}", soft_wrap=True, highlight=False)

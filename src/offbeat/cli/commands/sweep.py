@@ -59,10 +59,8 @@ def sweep(options: Sequence[str]) -> int:
     _add_sweep_options(parser)
     with usage_errors():
         parsed, arguments = _split_arguments(read_arguments(parser, options))
-        over, cell_parser = (
-            parse_setting_values("--over", parsed.over),
-            experiment_parser("offbeat sweep"),
-        )
+        over = parse_setting_values("--over", parsed.over)
+        cell_parser = experiment_parser("offbeat sweep")
         # A resumed sweep must split and encode its data as it did at first.
         cells = with_data_version_of(
             build_cells("--over", over, cell_parser, arguments), Path(parsed.out)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ...runtime.rendezvous.access import SECRET_VARIABLE, Access, read_secret, read_tls
 from ...transport.wire.tls import TLS
-from ..errors import UsageError
+from ..errors import UsageError, usage_errors
 
 OPTION_HELP = {
     "secret": "File containing the shared authentication secret, or - for the first line of "
@@ -23,10 +23,8 @@ OPTION_HELP = {
 
 def shared_secret(file: str | None) -> bytes:
     """Return the run's secret. Raises UsageError if it is missing, short or not private."""
-    try:
+    with usage_errors():
         secret = read_secret(file, "--secret")
-    except ValueError as error:
-        raise UsageError(str(error)) from error
     if secret is None:
         raise UsageError(
             "a multi-machine run requires a shared secret: pass --secret FILE or set "
@@ -37,10 +35,8 @@ def shared_secret(file: str | None) -> bytes:
 
 def read_certificates(folder: str | None) -> TLS | None:
     """Return the certificates in a folder. Raises UsageError if one is missing or unusable."""
-    try:
+    with usage_errors():
         return read_tls("--tls", folder)
-    except ValueError as error:
-        raise UsageError(str(error)) from error
 
 
 def export_to_environment(**options: str | None) -> None:
@@ -56,7 +52,5 @@ def export_to_environment(**options: str | None) -> None:
 
 def read_access_options(**options: str | None) -> Access:
     """Read the access options, or their environment variables. Raises UsageError if invalid."""
-    try:
+    with usage_errors():
         return Access.of(**options, dashes="--")
-    except ValueError as error:
-        raise UsageError(str(error)) from error

@@ -27,11 +27,11 @@ from ...experiments.experiment import Experiment
 from ...experiments.parsing.command_options import Arguments, option_text
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
 from ...experiments.training.experiment_setup import ExperimentSetup
-from ...textio.text import DataError, read_lines
+from ...textio.text import read_lines
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
 from ...util.notices import say
-from ..errors import UsageError
+from ..errors import UsageError, usage_errors
 from .credentials import read_certificates
 from .joining import LIFELINE_VARIABLE, resolve_join_address, tcp_address
 
@@ -160,10 +160,8 @@ def read_machines(path: Path, uses_ssh: bool = True) -> list[Machine]:
     Raises:
         UsageError: if the file is unreadable, lists no machines or has an invalid line.
     """
-    try:
+    with usage_errors():
         lines = read_lines(path, "--nodes")
-    except DataError as error:
-        raise UsageError(str(error)) from error
     machines: list[Machine] = []
     for number, line in enumerate(lines, start=1):
         words = line.partition("#")[0].split()

@@ -18,7 +18,7 @@ from ...experiments.experiment import Experiment
 from ...experiments.parsing.command_options import Arguments
 from ...runtime.rendezvous import torchrun
 from ...util.errors import RunError
-from ..errors import UsageError, one_line
+from ..errors import UsageError, usage_errors
 from ..training import Execute
 from .credentials import OPTION_HELP
 from .joining import coordinate_or_join
@@ -98,10 +98,8 @@ def open_executor(
     elif torchrun.has_launcher():
         yield launch_rank(parsed.patience, experiment, checkpointing, parsed.tls)
     else:
-        try:
+        with usage_errors(RunError):
             torchrun.require_alone()  # Catch a launcher that set only some of its variables.
-        except RunError as error:
-            raise UsageError(one_line(error)) from None
         yield checkpointing.executor(None)
 
 

@@ -29,7 +29,7 @@ from ...experiments.training.experiment_setup import Progress
 from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.rendezvous import torchrun
 from ..directories import is_empty
-from ..errors import UsageError, one_line
+from ..errors import UsageError, one_line, usage_errors
 from ..training import Execute, directory_to_resume, with_saved_settings
 
 _MARKER_FILE = "torchrun-job"
@@ -226,8 +226,6 @@ def choose_checkpoint(arguments: Arguments) -> tuple[Resumption, Arguments]:
 
 def _resume_from_latest(directory: Path) -> Resumption:
     existing = checkpoints(directory)
-    try:
+    with usage_errors():
         checkpoint, notes = latest_checkpoint(directory)
-    except CheckpointError as error:
-        raise UsageError(one_line(error)) from error
     return Resumption(checkpoint=checkpoint, notes=notes, existing=existing)
