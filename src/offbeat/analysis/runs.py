@@ -124,8 +124,7 @@ class Settings:
         require_at_least(0, seed=self.seed)
         require_at_least(1, eigenvalues=self.eigenvalues, p=float(self.p))
         require_at_least(2, samples=self.samples, directions=self.directions, probes=self.probes)
-        if self.batch_size is not None:
-            require_at_least(1, batch_size=self.batch_size)
+        require_at_least(1, batch_size=self.batch_size)
         if self.radii is not None:
             require_positive("radii", *self.radii)
         try:

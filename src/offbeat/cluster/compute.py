@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from ..textio.tables import read_table
 from ..textio.text import DataError
-from .checks import require_positive
+from .checks import require_positive, require_seconds
 from .units import Quantity, convert_fields, parse_seconds
 
 
@@ -71,10 +71,7 @@ class Normal(ComputeTime):
     def __post_init__(self) -> None:
         convert_fields(self, "compute.", parse_seconds, "seconds", "deviation")
         require_positive("compute.seconds", self.seconds)
-        if not self.deviation >= 0 or not math.isfinite(self.deviation):
-            raise ValueError(
-                f"compute.deviation is {self.deviation:g} s; it must be finite and at least 0"
-            )
+        require_seconds("compute.deviation", self.deviation)
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
         return np.maximum(rng.normal(self.seconds, self.deviation, count), self.seconds / 100)

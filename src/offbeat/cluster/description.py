@@ -239,11 +239,9 @@ class Cluster:
 
     def _require_backbone(self, nodes: int) -> None:
         """Check that a backbone has sites, and that nodes in several sites have a backbone."""
-        if self.backbone is not None:
-            if not self.sites:
-                raise ValueError("cluster.backbone requires cluster.sites")
-            return
-        if not self.sites:
+        if self.backbone is not None and not self.sites:
+            raise ValueError("cluster.backbone requires cluster.sites")
+        if self.backbone is not None or not self.sites:
             return
         used_sites = {self.site_of(node) for node in range(nodes)}
         used_sites |= {self.site_of(node) for site in self.sites for node in site.nodes}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Literal
 
 from .checks import require_positive
@@ -72,18 +73,16 @@ def check_fault_order(faults: Sequence[Fault]) -> None:
         ValueError: for the first impossible fault.
     """
     for rank in sorted({fault.rank for fault in faults}):
-        previous: Fault | None = None
-        for fault in membership_faults(faults, rank):
-            if previous is not None and fault.at == previous.at:
+        for previous, fault in pairwise(membership_faults(faults, rank)):
+            if fault.at == previous.at:
                 raise ValueError(
                     f"cluster.faults: node {rank} has both a {previous.kind} and a {fault.kind} at "
                     f"{fault.at:g} s; use different times"
                 )
             # Joins and departures must alternate.
-            if previous is not None and (previous.kind == "join") == (fault.kind == "join"):
+            if (previous.kind == "join") == (fault.kind == "join"):
                 state = "already present" if fault.kind == "join" else "already absent"
                 raise ValueError(
                     f"cluster.faults: node {rank} cannot {fault.kind} at {fault.at:g} s; it is "
                     f"{state} after its {previous.kind} at {previous.at:g} s"
                 )
-            previous = fault

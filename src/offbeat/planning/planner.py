@@ -42,7 +42,7 @@ from ..methods.elastic import min_workers_of, supports_min_workers
 from ..problems import IID, Partition, Problem
 from ..schedule import Constant, Schedule
 from ..system.parallel import parallel_map
-from ..util.arguments import require_instance
+from ..util.arguments import require_at_least, require_instance
 from ..util.errors import RunError
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
@@ -165,8 +165,10 @@ def plan(
         ValueError: If a setting is invalid, or no method can run on the cluster.
     """
     methods_by_name = _by_name(default_methods() if methods is None else methods)
-    counts = {"steps": steps, "jobs": jobs, "gpus_per_machine": gpus_per_machine, "seed": seed}
-    _check_numbers(utilization, counts)
+    if utilization is not None and not 0 < utilization < 1:
+        raise ValueError(f"utilization is {utilization:g}; it must be between 0 and 1, such as 0.9")
+    require_at_least(1, steps=steps, jobs=jobs, gpus_per_machine=gpus_per_machine)
+    require_at_least(0, seed=seed)
     capacity = _parse_gpu_memory(gpu_memory)
     if problem is None and target is not None:
         raise ValueError("target requires a problem to train")
@@ -241,15 +243,6 @@ def plan(
         outside_evidence=why_no_estimate,
         baselines=baselines,
     )
-
-
-def _check_numbers(utilization: float | None, counts: Mapping[str, int | None]) -> None:
-    if utilization is not None and not 0 < utilization < 1:
-        raise ValueError(f"utilization is {utilization:g}; it must be between 0 and 1, such as 0.9")
-    for name, value in counts.items():
-        least = 0 if name == "seed" else 1
-        if value is not None and value < least:
-            raise ValueError(f"{name} is {value}; it must be at least {least}")
 
 
 def _parse_gpu_memory(gpu_memory: float | str | None) -> float | None:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.holdout import are_class_indices
+from offbeat.util.arguments import require_at_least
 from offbeat.util.lazy_list import LazyList
 
 
@@ -114,10 +115,7 @@ class ByLabel(Partition):
     classes_per_worker: int = 2
 
     def __post_init__(self) -> None:
-        if self.classes_per_worker < 1:
-            raise ValueError(
-                f"classes_per_worker is {self.classes_per_worker}; it must be at least 1"
-            )
+        require_at_least(1, classes_per_worker=self.classes_per_worker)
 
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
         generator, per_worker = _generator(seed), self.classes_per_worker
