@@ -7,7 +7,7 @@ from typing import Literal
 from torch import nn
 
 from offbeat.models.lenet import course_lenet, lenet5
-from offbeat.models.resnet import ResNet
+from offbeat.models.resnet import Norm, ResNet
 
 ImageNetwork = Literal[
     "lenet5", "course-lenet", "resnet8-gn", "resnet20-gn", "resnet8-bn", "resnet20-bn", "mlp",
@@ -52,23 +52,19 @@ def _padding(shape: tuple[int, int, int]) -> dict[str, int]:
     return {"padding": (padded_size - shape[-1]) // 2, "padded_size": padded_size}
 
 
+def _resnet_builder(depth: int, norm: Norm) -> Callable[[tuple[int, int, int], int, int], ResNet]:
+    return lambda shape, classes, width: ResNet(depth, shape[0], classes, width=width, norm=norm)
+
+
 IMAGE_NETWORKS: dict[ImageNetwork, Callable[[tuple[int, int, int], int, int], nn.Module]] = {
     "lenet5": lambda shape, classes, width: lenet5(shape[0], classes, **_padding(shape)),
     "course-lenet": lambda shape, classes, width: course_lenet(
         shape[0], classes, width=width, **_padding(shape)
     ),
-    "resnet8-gn": lambda shape, classes, width: ResNet(
-        8, shape[0], classes, width=width, norm="group"
-    ),
-    "resnet20-gn": lambda shape, classes, width: ResNet(
-        20, shape[0], classes, width=width, norm="group"
-    ),
-    "resnet8-bn": lambda shape, classes, width: ResNet(
-        8, shape[0], classes, width=width, norm="batch"
-    ),
-    "resnet20-bn": lambda shape, classes, width: ResNet(
-        20, shape[0], classes, width=width, norm="batch"
-    ),
+    "resnet8-gn": _resnet_builder(8, "group"),
+    "resnet20-gn": _resnet_builder(20, "group"),
+    "resnet8-bn": _resnet_builder(8, "batch"),
+    "resnet20-bn": _resnet_builder(20, "batch"),
     "mlp": lambda shape, classes, width: nn.Sequential(
         nn.Flatten(),
         nn.Linear(math.prod(shape), MLP_WIDTH),

@@ -20,22 +20,7 @@ def lenet5(
     Differences: ReLU replaces tanh, max-pooling replaces learned subsampling, the second
     convolution uses all input channels, and the last layer is linear.
     """
-    return nn.Sequential(
-        OrderedDict(
-            conv1=nn.Conv2d(channels, 6, 5, padding=padding),
-            relu1=nn.ReLU(),
-            pool1=nn.MaxPool2d(2),
-            conv2=nn.Conv2d(6, 16, 5),
-            relu2=nn.ReLU(),
-            pool2=nn.MaxPool2d(2),
-            flatten=nn.Flatten(),
-            linear1=nn.Linear(16 * _output_pixels(padded_size), 120),
-            relu3=nn.ReLU(),
-            linear2=nn.Linear(120, 84),
-            relu4=nn.ReLU(),
-            linear3=nn.Linear(84, classes),
-        )
-    )
+    return _lenet(channels, classes, padding, padded_size, widths=(6, 16, 120, 84))
 
 
 def course_lenet(
@@ -52,19 +37,28 @@ def course_lenet(
     linear layers have 6 and 3 times as many units. With the default arguments, which suit
     CIFAR-100, it has 815,332 parameters.
     """
+    widths = (width, width, 6 * width, 3 * width)
+    return _lenet(channels, classes, padding, padded_size, widths)
+
+
+def _lenet(
+    channels: int, classes: int, padding: int, padded_size: int, widths: tuple[int, int, int, int]
+) -> nn.Sequential:
+    """Build a LeNet. `widths` has the sizes of the two convolutions and the two hidden layers."""
+    filters1, filters2, units1, units2 = widths
     return nn.Sequential(
         OrderedDict(
-            conv1=nn.Conv2d(channels, width, 5, padding=padding),
+            conv1=nn.Conv2d(channels, filters1, 5, padding=padding),
             relu1=nn.ReLU(),
             pool1=nn.MaxPool2d(2),
-            conv2=nn.Conv2d(width, width, 5),
+            conv2=nn.Conv2d(filters1, filters2, 5),
             relu2=nn.ReLU(),
             pool2=nn.MaxPool2d(2),
             flatten=nn.Flatten(),
-            linear1=nn.Linear(width * _output_pixels(padded_size), 6 * width),
+            linear1=nn.Linear(filters2 * _output_pixels(padded_size), units1),
             relu3=nn.ReLU(),
-            linear2=nn.Linear(6 * width, 3 * width),
+            linear2=nn.Linear(units1, units2),
             relu4=nn.ReLU(),
-            linear3=nn.Linear(3 * width, classes),
+            linear3=nn.Linear(units2, classes),
         )
     )
