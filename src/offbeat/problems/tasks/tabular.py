@@ -241,8 +241,8 @@ def _column_name(table: Table, column: str | int) -> str:
     return table.names[table.position(int(column) if by_position else str(column))]
 
 
-def _column_type(problem: CSV, table: Table, name: str) -> Column:
-    if problem._version == 1:
+def _column_type(problem: CSV, table: Table, name: str, *, is_categorical: bool) -> Column:
+    if is_categorical or problem._version == 1:
         return type_by_majority(table, name)
     return infer(table, name, problem.dayfirst, times=problem._version > 2)
 
@@ -258,11 +258,7 @@ def _make_target(problem: CSV, table: Table) -> Target:
     is_labels = name in _declared_categorical(problem, table)
     task = "classification" if is_labels and problem._version > 1 else "auto"
     task = task if problem.task == "auto" else problem.task
-    column = (
-        type_by_majority(table, name)
-        if task == "classification"
-        else _column_type(problem, table, name)
-    )
+    column = _column_type(problem, table, name, is_categorical=task == "classification")
     return Target(table, column, task)
 
 
@@ -281,11 +277,7 @@ def _select_inputs(problem: CSV, table: Table, target: str) -> tuple[list[Column
         if not chosen and is_identifier(table, name, problem._version):
             unused.append(name)
             continue
-        column = (
-            type_by_majority(table, name)
-            if name in categorical
-            else _column_type(problem, table, name)
-        )
+        column = _column_type(problem, table, name, is_categorical=name in categorical)
         if not chosen and isinstance(column, Categories) and is_unique(table, name):
             unused.append(name)
         else:
