@@ -68,18 +68,16 @@ class LAMB(Layerwise):
         norm_bounds: tuple[float, float] | None = None,
         adapt: Adapt = "matrices",
     ) -> None:
-        super().__init__(
-            params,
-            {
-                "lr": lr,
-                "betas": betas,
-                "eps": eps,
-                "weight_decay": weight_decay,
-                "bias_correction": bias_correction,
-                "norm_bounds": norm_bounds,
-                "adapt": adapt,
-            },
-        )
+        defaults = {
+            "lr": lr,
+            "betas": betas,
+            "eps": eps,
+            "weight_decay": weight_decay,
+            "bias_correction": bias_correction,
+            "norm_bounds": norm_bounds,
+            "adapt": adapt,
+        }
+        super().__init__(params, defaults)
 
     def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]

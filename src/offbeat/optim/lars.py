@@ -63,16 +63,14 @@ class LARS(Layerwise):
         trust_coefficient: float = 0.001,
         adapt: Adapt = "matrices",
     ) -> None:
-        super().__init__(
-            params,
-            {
-                "lr": lr,
-                "momentum": momentum,
-                "weight_decay": weight_decay,
-                "trust_coefficient": trust_coefficient,
-                "adapt": adapt,
-            },
-        )
+        defaults = {
+            "lr": lr,
+            "momentum": momentum,
+            "weight_decay": weight_decay,
+            "trust_coefficient": trust_coefficient,
+            "adapt": adapt,
+        }
+        super().__init__(params, defaults)
 
     def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]

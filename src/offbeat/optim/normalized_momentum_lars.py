@@ -56,16 +56,14 @@ class NormalizedMomentumLARS(Layerwise):
         norm_bounds: tuple[float, float] | None = None,
         adapt: Adapt = "matrices",
     ) -> None:
-        super().__init__(
-            params,
-            {
-                "lr": lr,
-                "momentum": momentum,
-                "weight_decay": weight_decay,
-                "norm_bounds": norm_bounds,
-                "adapt": adapt,
-            },
-        )
+        defaults = {
+            "lr": lr,
+            "momentum": momentum,
+            "weight_decay": weight_decay,
+            "norm_bounds": norm_bounds,
+            "adapt": adapt,
+        }
+        super().__init__(params, defaults)
 
     def _update_with_trust_ratio(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
