@@ -85,8 +85,6 @@ def latex_document(
             r"\begin{figure}[!htbp]",
             r"\centering",
             rf"\includegraphics[{fit}]{{{name}.pdf}}",
-        ]
-        lines += [
             rf"\caption{{{_caption(caption, '')}}}\label{{fig:{_label_key(name)}}}",
             r"\end{figure}",
         ]

@@ -78,11 +78,8 @@ def shortfall_of(run: History) -> Shortfall | None:
     """Implement `Run.shortfall` from stored values, so that it also applies to loaded runs."""
     if run.error or run.stop == "journal":  # A replay stops where its recording does.
         return None
-    if run.stop in EXTERNAL_STOP_LABELS:
-        return Shortfall(
-            EXTERNAL_STOP_LABELS[run.stop],
-            f"the run is incomplete: {EXTERNAL_STOP_LABELS[run.stop]}",
-        )
+    if label := EXTERNAL_STOP_LABELS.get(run.stop):
+        return Shortfall(label, f"the run is incomplete: {label}")
     if not run.metrics or run.description.is_script:
         return None
     last, budget = run.metrics[-1], run.description.config["budget"]

@@ -232,9 +232,8 @@ class CIFARFiles(ImageFiles):
     size: int = 32
 
     def read(self) -> tuple[Split, Split]:
-        extracted_folder = self._extracted_folder()
         files = dict([*self._train_files, self.published.test])
-        if (folder := extracted_folder) is not None:
+        if (folder := self._extracted_folder()) is not None:
             self._require_all(folder)
             contents = ((name, (folder / name).read_bytes()) for name in files)
         else:
@@ -243,8 +242,7 @@ class CIFARFiles(ImageFiles):
             contents = read_members(archive, {f"{self.published.folder}/{n}": n for n in files})
         classes = self.published.labels
         parsed = {name: parse(data, files[name], classes, folder / name) for name, data in contents}
-        parts = [parsed[name] for name in files]
-        *batches, test = parts
+        *batches, test = (parsed[name] for name in files)
         images = torch.cat([batch.inputs for batch in batches])
         labels = torch.cat([batch.targets for batch in batches])
         return self._apply_limits(images, labels), self._apply_limits(test.inputs, test.targets)

@@ -77,12 +77,8 @@ class AuditedSimulation(Simulation):
         return self.departed_with + self._carried(self.lost_messages)
 
     def _carried(self, messages: list[tuple[int, int, Any]]) -> Tensor | float:
-        total: Tensor | float = 0.0
-        for _, _, message in messages:
-            amount = self.ledger.carried(message)
-            if amount is not None:
-                total = total + amount
-        return total
+        amounts = (self.ledger.carried(message) for _, _, message in messages)
+        return sum((amount for amount in amounts if amount is not None), start=0.0)
 
     def _place(self, rank: int, start: Tensor) -> Node:
         """Create a node, count its initial amount, and wrap its `apply` to count each change."""
