@@ -109,7 +109,7 @@ def why_outside_scale(cluster: Cluster) -> str | None:
         is_covered = _is_near_benchmark(workers=cluster.workers)
         return None if is_covered else "offbeat's benchmark has 8 workers"
     if not PARAMETER_RANGE[0] <= parameter_count(cluster) <= PARAMETER_RANGE[1]:
-        return "the published runs have 35M to 15B parameters, and offbeat's benchmark 120K"
+        return "the published runs have 35M to 15B parameters, and offbeat's benchmark 116K"
     if not WORKER_RANGE[0] <= cluster.workers <= WORKER_RANGE[1]:
         return "the published runs with communication have 2 to 16 workers"
     return None
