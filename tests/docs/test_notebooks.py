@@ -19,6 +19,8 @@ NOTEBOOKS = {
 }
 SHORTER = {
     "seeds = [0, 1, 2]": "seeds = [0]",
+    # Tuning for time cannot be combined with tune="none".
+    'tune_for="time", seeds=seeds': 'tune_for="time", rates=[lr], seeds=[0]',
     "seeds=seeds": "tune='none', seeds=seeds",
     "samples=1000": "samples=40",
     "samples=200 *": "samples=8 *",
@@ -67,6 +69,11 @@ def test_the_saved_outputs_have_no_errors_progress_bars_or_paths():
             assert output.output_type != "error"
             text = output.get("text") or output.get("data", {}).get("text/plain", "")
             assert not re.search(r"\r|(?<!\w)/\w+/", text)
+
+
+def test_the_course_project_saves_no_notices_about_the_machine_that_ran_it():
+    for cell in NOTEBOOKS["course-project"].cells:
+        assert all(output.get("name") != "stderr" for output in cell.get("outputs", ()))
 
 
 def test_method_tutorial_contains_the_whole_gosgd_example_of_at_most_40_lines():
