@@ -194,6 +194,8 @@ def test_a_speedup_refers_to_the_baseline_with_the_same_settings(row, bandwidths
     for table in (result.summary, rankings(runs, "loss=1")[0].table):
         assert [value for _, value in table.columns["speedup"].cells] == speedups
     assert "2.00 times as fast as AllReduceSGD, bandwidth 1" in result.answer
+    alone = compare_runs(runs[:6], target="loss=1", varying=["cluster.bandwidth"])
+    assert f"Speedups refer to AllReduceSGD, bandwidth {bandwidths[0]:g}." in alone.table().note
     explicit = rankings(runs, "loss=1", baseline=next(iter(result.runs)))[0].table
     first = times[AllReduceSGD][bandwidths[0]]
     assert max(value for _, value in explicit.columns["speedup"].cells) == first

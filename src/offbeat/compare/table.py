@@ -186,10 +186,16 @@ class ResultsTable:
     @property
     def speedup_note(self) -> str:
         """The sentence that names the baseline."""
+        k = self.entries.index(self.baseline)
         if all(self.baselines_of(e) == [self.baseline] for e in self.entries if e.runs):
-            return f"Speedups refer to {self.baseline.label}."
-        method = self._methods[self.entries.index(self.baseline)]
-        return f"Speedups refer to the fastest row of {method} with matching settings."
+            return f"Speedups refer to {self._names[k]}."
+        return f"Speedups refer to the fastest row of {self._methods[k]} with matching settings."
+
+    @property
+    def _names(self) -> list[str]:
+        """A name for each entry that identifies its row."""
+        labels = [entry.label for entry in self.entries]
+        return entry_names(self.entries) if self._has_repeated_labels else labels
 
     @property
     def _has_repeated_labels(self) -> bool:
@@ -256,9 +262,7 @@ class ResultsTable:
 
     def _complete_entries(self) -> list[tuple[str, Entry]]:
         """Return the entries without an error, each with a name that identifies its row."""
-        labels = [entry.label for entry in self.entries]
-        names = entry_names(self.entries) if self._has_repeated_labels else labels
-        return [(name, e) for name, e in zip(names, self.entries, strict=True) if not e.error]
+        return [(name, e) for name, e in zip(self._names, self.entries, strict=True) if not e.error]
 
     @property
     def ended_note(self) -> str:
