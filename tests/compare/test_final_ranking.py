@@ -55,7 +55,8 @@ def test_the_best_row_is_set_against_the_baseline_or_else_the_runner_up(row):
     result = compare_runs(row(AllReduceSGD, [1, 2, 3], 5.2) + others)
     assert result.answer == (
         "AllReduceSGD ends with the best test loss, 2.000, after 5.20 simulated seconds. "
-        "AsyncSGD ends 1.2 higher (90% interval: 1.0 to 1.4), after 2.60."
+        "AsyncSGD ends 1.2 higher (90% interval: 1.0 to 1.4), after 2.60. "
+        "LocalSGD(local_steps=1) ends worst, at 3.500."
     )
     assert result.answer == answer(result)
     assert str(result) == f"{result.table()}\n{result.answer}"
@@ -110,6 +111,12 @@ def test_a_time_budget_has_no_times_and_different_budgets_are_named(row):
         "One seed is too few to rank the methods."
     )
     assert "The budgets of these runs differ." in answer(runs + row(AsyncSGD, [2]))
+
+
+def test_an_answer_names_the_rows_whose_schedule_does_not_fit(row):
+    unfit = [replace(run, notes=["schedule: it ended early"]) for run in row(AsyncSGD, [2])]
+    text = answer(row(AllReduceSGD, [1]) + unfit)
+    assert text.endswith("The learning rate schedule does not fit the runs of AsyncSGD.")
 
 
 def test_a_row_that_failed_never_wins(row):
@@ -218,5 +225,6 @@ def test_a_sweep_shows_its_titles_its_figure_and_its_training_settings(tmp_path)
         page = write_report(source, tmp_path / "report.html").read_text()
         assert (page.count('<figure class="sweep">'), page.count(settings)) == (figures, 1)
     files = export_results(tmp_path / "sweep", "document", tmp_path / "paper")
+    assert tmp_path / "paper/sweep-seconds.pdf" in files
     text = "".join(file.read_text() for file in files if file.suffix == ".tex")
     assert (text.count(settings), text.count("One seed is too few")) == (1, 1)

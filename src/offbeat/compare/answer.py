@@ -48,6 +48,8 @@ class Standings:
             sentences.append("The budgets of these runs differ")
         if edges := [entry for entry in ranked if entry.at_edge]:
             sentences.append(f"The learning rate is at the edge of the grid for {listed(edges)}")
+        if unfit := [e for e in ranked if any(n.startswith("schedule:") for n in e.runs[0].notes)]:
+            sentences.append(f"The learning rate schedule does not fit the runs of {listed(unfit)}")
         by_failure: dict[str, list[Entry]] = {}
         for entry in ranked:
             by_failure.setdefault(failure_label(entry.runs), []).append(entry)

@@ -11,7 +11,7 @@ import numpy as np
 from ..charts.summary import Summary
 from ..experiments.curves import is_percent
 from ..experiments.outcome import MISSED_TARGET
-from .contest import Contest
+from .contest import MAX_NAMED_ROWS, Contest
 from .effects import Effect, estimate
 from .entries import Entry, final_metrics
 from .table import format_duration
@@ -44,12 +44,15 @@ class ByFinalValue(Contest):
             verdict = "is too close to call" if close else "ties"
             sentences = [f"The final {self.metric} {verdict} for {self.with_best(level, rival)}"]
             sentences += self._first_to_finish([best, *level])
-        text = f"{best.label} ends at {self.metric} {self._value_text}"
+        text = f"{best.label} ends at {self.metric} {self._value_text(best)}"
         if rival and not level:
-            text = f"{best.label} ends with the best {self.metric}, {self._value_text}"
+            text = f"{best.label} ends with the best {self.metric}, {self._value_text(best)}"
         if self._is_timed:
             text += f", after {self.duration(Summary([self._seconds(best)]), best)}"
-        return [*sentences, text, *([self._gap_sentence(rival)] if rival else [])]
+        sentences += [text, self._gap_sentence(rival)] if rival else [text]
+        if behind and behind[-1] not in (rival, *close) and len(level) + 1 < MAX_NAMED_ROWS:
+            sentences.append(f"{behind[-1].label} ends worst, at {self._value_text(behind[-1])}")
+        return sentences
 
     def _first_to_finish(self, entries: Sequence[Entry]) -> list[str]:
         first, *_, last = sorted(entries, key=self._seconds)
@@ -104,10 +107,9 @@ class ByFinalValue(Contest):
         has_lengths = has_lengths and all(run.seconds > 0 or run.error for run in table.runs)
         return has_lengths and table.axis == "seconds" and not table.has_two_clocks
 
-    @property
-    def _value_text(self) -> str:
-        """The best row's mean, as the table shows it."""
-        cell, _ = self.table.columns[self.table.measure].cells[self.table.entries.index(self.best)]
+    def _value_text(self, entry: Entry) -> str:
+        """Return a row's mean, as the table shows it."""
+        cell, _ = self.table.columns[self.table.measure].cells[self.table.entries.index(entry)]
         return cell.partition(" ± ")[0].partition(", ")[0]
 
     def _value(self, entry: Entry) -> float:

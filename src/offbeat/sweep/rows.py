@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 _DEVIATION = "Mean ± standard deviation over {} seeds."
+_SECONDS_TITLE = "Simulated seconds"
 
 
 class Rows(list[Row]):
@@ -163,6 +164,8 @@ class Rows(list[Row]):
             tables |= self.tables("train_loss", stem(["train_loss"]))
         if not metrics and shows_times(self):
             tables |= self.tables("seconds", stem(["seconds"]))
+            if kind is None:
+                charts[stem(["seconds"])] = replace(self.chart("seconds"), title=_SECONDS_TITLE)
         swept = [setting_label(name) for name in self[0].values if name != SEED]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self._training)
 
@@ -206,7 +209,7 @@ class Rows(list[Row]):
                 + [texts.get((row, v), "").replace(" ±", " ± ") for v in grid.column_values]
                 for row in grid.row_values
             ]
-            name = "Simulated seconds" if metric == "seconds" else f"Final {self._quantity(metric)}"
+            name = _SECONDS_TITLE if metric == "seconds" else f"Final {self._quantity(metric)}"
             title = ", ".join(filter(None, [name, _fixed_text(grid)]))
             table = Table(title, [setting_label(grid.rows), *columns], rows, self._caption(grid))
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
