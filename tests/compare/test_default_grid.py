@@ -144,9 +144,9 @@ def test_a_row_whose_scheduler_overrides_the_rate_tries_only_its_own():
     fixed, stepped = result.entries
     assert (tried(fixed), len(fixed.trials), fixed.at_edge) == ([0.1], 6, False)
     assert tried(stepped) == list(HALF_DECADES)
-    (note,) = result.notes
-    assert "max_lr" in note
-    assert "StepLR" not in note
+    for text in (result.answer, result.table().note, " ".join(result.remarks)):
+        assert "not tuned in 1 of 2 rows; a scheduler such as OneCycleLR" in text
+        assert "max_lr" in text
 
 
 def test_extend_limits_the_growth_and_an_exception_prevents_it():

@@ -18,6 +18,7 @@ from offbeat import (
     write_report,
 )
 from offbeat.compare.answer import Standings
+from offbeat.experiments.setting_text import training_text
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Digits, LeastSquares
 from offbeat.report.runs.ranking import rankings
@@ -157,6 +158,7 @@ def test_the_default_target_counts_only_in_a_comparison_on_digits(row):
     assert "reaches 93% test accuracy" in compare_runs(digits).answer
     assert "reaches 93% test accuracy" in compare_runs(other, target=0.93).answer
     result = compare_runs(other)
+    assert "reaches 80% test accuracy" in replace(result, target=0.8).answer
     shown = [column.header for table in comparison_tables(result) for column in table.columns]
     assert "93%" not in " ".join([answer(digits), str(result), repr(result), *shown])
     assert result.table(["seconds_to_target"]).head[-1] == "seconds to 93%"
@@ -206,6 +208,11 @@ def test_a_speedup_refers_to_the_baseline_with_the_same_settings(row, bandwidths
     explicit = rankings(runs, "loss=1", baseline=next(iter(result.runs)))[0].table
     first = times[AllReduceSGD][bandwidths[0]]
     assert max(value for _, value in explicit.columns["speedup"].cells) == first
+
+
+def test_the_training_settings_have_no_addresses(row):
+    runs = [row(AsyncSGD, [1], optimizer=lambda p: torch.optim.SGD(p))[0] for _ in range(2)]
+    assert training_text([run.description for run in runs]).startswith("Optimizer: <lambda>. ")
 
 
 def test_a_sweep_shows_its_titles_its_figure_and_its_training_settings(tmp_path):

@@ -56,6 +56,16 @@ def test_a_changed_function_gets_a_warning_even_if_the_repr_fails(capsys):
     assert "Net.forward was changed" in capsys.readouterr().err
 
 
+def test_an_edited_optimizer_gets_no_warning(capsys):
+    def optimizer(params):
+        return torch.optim.SGD(params)
+
+    run = offbeat.simulate(AsyncSGD(), Digits(hidden=4), optimizer=optimizer, **SMALL)
+    optimizer.__code__ = (lambda params: torch.optim.Adam(params)).__code__
+    run.model()
+    assert "trained model" not in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     "settings",
     [

@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 from torch import nn
-from torch.utils.data import Dataset, IterableDataset, default_collate
+from torch.utils.data import Dataset, IterableDataset, Subset, default_collate
 
 import offbeat
 from offbeat.experiments.input_record import record_inputs
@@ -170,6 +170,14 @@ def test_preloading_gives_the_same_run_and_reads_no_more():
     assert len(problem.train.dataset.cache_of_reads) == reads
     assert "_preloaded" in vars(pickle.loads(pickle.dumps(problem_of(preload=True))))
     assert record_inputs([run.experiment]) == before
+
+
+def test_a_wrapper_that_forwards_attributes_is_preloaded():
+    class Wrapper(Subset):
+        def __getattr__(self, name):
+            return getattr(self.dataset, name)
+
+    assert problem_of(lambda: Wrapper(Points(), range(50)), preload=True).data().test.is_one_tensor
 
 
 def test_the_copy_is_freed_with_its_problem():

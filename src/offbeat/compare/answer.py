@@ -81,5 +81,5 @@ class Standings:
             return []
         return [
             "The learning rates were tuned for the final value, so these times may be longer than "
-            'necessary; to tune for time, pass tune_for="time" (--tune_for time)'
+            "necessary; set tune_for to time, with a target that is also reached in validation"
         ]

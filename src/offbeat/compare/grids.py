@@ -44,14 +44,6 @@ class Grids:
         """The union of the starting grids."""
         return tuple(sorted({rate for grid in self.rates_of.values() for rate in grid}))
 
-    @property
-    def notes(self) -> list[str]:
-        note = (
-            f"the learning rate has no effect and was not tuned for {'; '.join(self.untunable)}, "
-            "since the scheduler sets its own; compare values of the scheduler's max_lr instead"
-        )
-        return [note] if self.untunable else []
-
     def searches(
         self, others: Mapping[str, Space], *, trials: int, seed: int, timed: bool
     ) -> dict[str, RateSearch]:

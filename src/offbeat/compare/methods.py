@@ -179,7 +179,7 @@ def compare_methods(
         mode=goal.mode,
         seconds=seconds if seconds is not None else common_seconds(entries),
         interrupted=interrupted,
-        notes=grids.notes + (_missed_target_notes(entries, goal) if timed else []),
+        notes=_missed_target_notes(entries, goal) if timed else [],
         _is_default_target=goal.is_default,
     )
     if directory is not None and (not interrupted or comparison.runs):

@@ -20,7 +20,7 @@ from .entries import Trial as Trial
 from .entries import entry_names, evaluation_at
 from .failures import failure_notes
 from .table import ResultsTable
-from .target import Mode, Target, usable_target
+from .target import DEFAULT_TARGET, Mode, Target, usable_target
 from .target import incomplete as incomplete
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Comparison:
     @property
     def goal(self) -> Target:
         """The target with its metric and direction."""
-        is_default = self._is_default_target
+        is_default = self._is_default_target and self.target == DEFAULT_TARGET
         return Target(metric=self.metric, value=self.target, mode=self.mode, is_default=is_default)
 
     @property
@@ -114,7 +114,7 @@ class Comparison:
                 "error": incomplete(run) or "",
                 "target": str(self.goal),
                 "shortfall": run.shortfall.label if run.shortfall else "",
-                "target_given": not self._is_default_target,
+                "target_given": not self.goal.is_default,
             }
             for entry in self.entries
             for run in entry.runs

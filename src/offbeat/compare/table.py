@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ..charts.model import EMPTY_CELL, Table
 from ..charts.summary import Summary, format_alike
+from ..experiments.config_diff import settings
 from ..experiments.curves import (
     EPOCHS_NOTE,
     PROGRESS_COLUMNS,
@@ -247,11 +248,17 @@ class ResultsTable:
 
     @property
     def comparison_notes(self) -> list[str]:
-        """Notes that no single run has: on tuned rows that barely trained, and an unused target."""
+        """Notes that no single run has: on how rows were tuned, and on an unused target."""
         notes: list[str] = []
         for name, entry in self._complete_entries():
             if entry.trials:
                 notes += shortfall_note(name, list(map(barely_trained, entry.runs)))
+        if fixed := sum(map(_has_scheduler_and_one_rate, self.entries)):
+            rows = f" in {fixed} of {len(self.entries)} rows" if fixed < len(self.entries) else ""
+            notes.append(
+                f"The learning rate was not tuned{rows}; a scheduler such as OneCycleLR ignores "
+                "it, and uses its own max_lr"
+            )
         target = self._requested
         if target and not target.is_default and target.metric != self.measure:
             notes.append(
@@ -414,6 +421,12 @@ class ResultsTable:
                 cells[k] = (text + "†", value)
         title = f"{metric_label(self.measure)} at {_format_seconds(seconds)} s"
         return {"at": Column(title, cells)}
+
+
+def _has_scheduler_and_one_rate(entry: Entry) -> bool:
+    schedules = (settings(run.description.config) for run in entry.runs[:1])
+    has_scheduler = any("schedule.factory" in flat for flat in schedules)
+    return has_scheduler and len({trial.rate for trial in entry.trials}) == 1
 
 
 def format_duration(duration: Summary, shortest: float) -> str:

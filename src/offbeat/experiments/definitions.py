@@ -25,8 +25,11 @@ _PROBLEM_FIELDS = ("model_factory", "loss_function", "penalty", "function")
 _METHOD_TYPES = (FunctionType, property, staticmethod, classmethod)
 
 
-def definitions_of(experiment: Experiment) -> Inputs:
-    """Return a checksum for each function, by a name such as "Net.forward"."""
+def definitions_of(experiment: Experiment, only: str = "") -> Inputs:
+    """Return a checksum for each function, by a name such as "Net.forward".
+
+    `only` may select one part, such as "problem".
+    """
     problem, schedule = experiment.problem, experiment.schedule
     parts: dict[str, list[object]] = {
         "problem": [type(problem), *map(vars(problem).get, _PROBLEM_FIELDS)],
@@ -34,6 +37,7 @@ def definitions_of(experiment: Experiment) -> Inputs:
         "method": [experiment.method],
         "schedule": [schedule.factory] if isinstance(schedule, TorchSchedule) else [],
     }
+    parts = {only: parts[only]} if only else parts
     by_name = defaultdict[str, set[int]](set)
     for part, pending in parts.items():
         seen: dict[int, object] = {}

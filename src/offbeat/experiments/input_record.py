@@ -51,12 +51,14 @@ class _Part(TypedDict):
     """Checksums of everything that the part refers to."""
 
 
-def record_code(experiment: Experiment, model: Mapping[str, int] = {}) -> InputRecord:
+def record_code(
+    experiment: Experiment, model: Mapping[str, int] = {}, only: str = ""
+) -> InputRecord:
     """Return the record that every run has. Its code is keyed by the version of the bytecode.
 
-    `model` is `Models.checksum`. Only `Run.model` reads it.
+    `model` is `Models.checksum`. Only `Run.model` reads it. See `definitions_of` for `only`.
     """
-    code = {sys.implementation.cache_tag: definitions_of(experiment)}
+    code = {sys.implementation.cache_tag: definitions_of(experiment, only)}
     return {"version": VERSION, "parts": [], "code": code, "model": dict(model)}
 
 

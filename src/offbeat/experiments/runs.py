@@ -176,7 +176,7 @@ class Run:
         state, experiment = self.state_dict, experiment_for_model(self)
         models = Models(experiment.problem, experiment.seed, self.vector.device)
         module = models.trained(state, plain=True)
-        change = code_change(self.inputs, record_code(experiment))
+        change = code_change(self.inputs, record_code(experiment, only="problem"))
         recorded = (self.inputs or {}).get("model", {})
         if any(recorded.get(key, value) != value for key, value in models.checksum.items()):
             change = change or "the factory's layers were changed"

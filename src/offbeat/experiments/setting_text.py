@@ -12,7 +12,7 @@ from pathlib import PurePath
 from statistics import fmean
 
 from ..cluster.units import format_seconds
-from .config_diff import is_within, settings
+from .config_diff import is_within, settings, without_folders
 from .description import Description, config_label, config_name
 
 _LIMITS = {
@@ -90,7 +90,8 @@ def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> s
             omitted = {"lr", *(each.removeprefix(f"{name}.").partition(".")[0] for each in swept)}
             kept = {key: value for key, value in config["init_args"].items() if key not in omitted}
             config = config | {"init_args": kept}
-        return config_label(config)
+        text = config_label(without_folders(config))
+        return re.sub(r"<function (?:\S*\.)?(\S+) at 0x\w+>| at 0x\w+", r"\1", text)
 
     runs = [run for run in runs if not run.is_script]
     sizes = ["full" if run.config.get("full_batch") else run.batch_size for run in runs]

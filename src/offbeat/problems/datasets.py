@@ -194,7 +194,10 @@ def private_copy(source: Any) -> Any:
     """Copy a split or dataset, so that reading it opens no file and draws no number in `source`."""
     if hasattr(source, "__del__"):  # A copy would close the files that both share.
         return source
-    source = copy.copy(source)
+    try:
+        source = copy.copy(source)
+    except (RecursionError, TypeError):  # Its `__getattr__` or `__reduce__` rules out copies.
+        return source
     attributes: dict[str, Any] = getattr(source, "__dict__", {})
     for name, value in attributes.items():
         if name == "dataset":

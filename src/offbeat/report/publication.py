@@ -91,7 +91,7 @@ def export_results(
     for_runs = {"x": x, "target": target, "baseline": baseline}
     if exhibits := exhibits_of(results, metrics, kind, for_runs):
         exhibits = _restyle(exhibits, labels, columns)
-        if format == "document" and is_sweep(results) and not labels:
+        if format == "document" and is_sweep(results) and not (labels or metrics):
             with suppress(ValueError):  # A light sweep has no runs to rank.
                 answers = [ranking.answer for ranking in rankings(cast("Sources", results))]
                 exhibits = replace(exhibits, answer="\n".join([*answers, exhibits.answer]))

@@ -71,6 +71,7 @@ class Rows(list[Row]):
         by_optimizer = {
             tuple(value for name, value in row.values.items() if is_within(name, "optimizer")): row
             for row in self
+            if failure_of(row.error) is not Failure.STOPPED  # It has no saved settings.
         }
         descriptions = list(map(read, by_optimizer.values()))
         self.split = descriptions[0].evaluate_on
