@@ -150,7 +150,7 @@ def test_stop_iteration_ends_a_real_run(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "full", ["optimizer.momentum", "budget.epochs", "problem.batch_size", "method.local_steps"]
+    "full", ["optimizer.momentum", "budget.samples", "problem.batch_size", "method.local_steps"]
 )
 def test_an_unknown_setting_suggests_its_full_name(full, capsys, tmp_path):
     name, hint = full.partition(".")[2], f"did you mean {full}"
