@@ -41,7 +41,7 @@ def test_scheme_all_trains_and_reports_every_update_scheme(tmp_path, capsys):
     assert (out / "report.html").stat().st_size > 1e6
 
 
-def test_simulated_workers_report_and_plot_collisions(tmp_path, capsys):
+def test_simulated_workers_report_and_plot_collisions(no_figure_layout, tmp_path, capsys):
     out = tmp_path / "out"
     problems = [SMALL, "SparseSVM(rows=300,features=300,nonzeros=10)"]
     assert hogwild(*problems, "--workers", 2, 10, "--epochs", 2, "--out", out) == 0
@@ -180,7 +180,7 @@ def test_a_column_has_one_precision():
     assert list(map(percentage, [0, 5.75e-7, 0.899])) == ["0.00%", "<0.01%", "89.90%"]
 
 
-def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
+def test_diverged_runs_are_reported_and_the_others_are_saved(unrendered, tmp_path, capsys):
     out = tmp_path / "out"
     problems = [
         "SparseLeastSquares(rows=400,features=100,nonzeros=20)",
@@ -270,12 +270,12 @@ def test_help_lists_problems_schemes_and_options(capsys):
 
 
 @pytest.mark.parametrize("workers", ["--threads", "--workers"])
-def test_a_shuffle_block_larger_than_the_dataset_is_accepted(tmp_path, workers):
+def test_a_shuffle_block_larger_than_the_dataset_is_accepted(unrendered, tmp_path, workers):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--block", 10**20, workers, 2, "--epochs", 1, "--out", out) == 0
 
 
-def test_zero_access_times_omit_the_speed_up(tmp_path, capsys):
+def test_zero_access_times_omit_the_speed_up(unrendered, tmp_path, capsys):
     free = [f"--times.{name}=0" for name in ("read", "compute", "load", "store", "transfer")]
     out = tmp_path / "out"
     assert hogwild(SMALL, "--workers", 2, "--epochs", 1, "--out", out, *free) == 0

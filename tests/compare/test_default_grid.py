@@ -71,6 +71,7 @@ def test_the_grid_starts_two_half_decades_below_the_optimizers_rate(optimizer, l
     assert (searched[0], searched[-1]) == (lowest, HALF_DECADES[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "scale"), [(partial(Adam, lr=1e-4), 1), (partial(SGD, lr=0.1), 100)]
 )
@@ -99,6 +100,7 @@ def test_the_grid_crosses_a_plateau_on_which_noise_selects_an_inner_rate():
     assert (best_rate(search.trials), search.trials[-1].rate) == (1.0, 3.0)
 
 
+@pytest.mark.slow
 def test_tuning_for_time_ends_with_the_midpoints_around_the_best_rate(tmp_path):
     timed = {"target": "loss=0.5", "tune_for": "time", "evaluate_every": 16}
     (entry,) = tuned(regression(), directory=tmp_path, **timed).entries
@@ -132,6 +134,7 @@ def test_the_grid_grows_downward_while_its_lowest_rate_raises_the_loss():
     assert tried(entry)[0] < 1e-4
 
 
+@pytest.mark.slow
 def test_a_row_whose_scheduler_overrides_the_rate_tries_only_its_own():
     one_cycle = partial(OneCycleLR, max_lr=0.1, total_steps=10, cycle_momentum=False)
     factories = one_cycle, partial(StepLR, step_size=5)

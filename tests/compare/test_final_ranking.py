@@ -66,6 +66,7 @@ def test_the_best_row_is_set_against_the_baseline_or_else_the_runner_up(row):
     assert "AllReduceSGD ends 3.8 higher" in answer(row(AllReduceSGD, [6, 7, 8]) + others)
 
 
+@pytest.mark.slow
 def test_two_equal_methods_get_a_winner_in_about_one_of_ten_seed_triples(row):
     runs = row(AllReduceSGD, [1] * 3) + row(AsyncSGD, [1] * 3)
     result, generator, winners = compare_runs(runs), np.random.default_rng(0), []
@@ -171,7 +172,13 @@ def test_the_default_target_counts_only_in_a_comparison_on_digits(row):
 )
 def test_a_directory_remembers_whether_its_target_was_given(options, is_given, was_given, tmp_path):
     result = compare_methods(
-        [AsyncSGD()], Digits(hidden=4), rates=[0.1], directory=tmp_path, **SMALL, **options
+        [AsyncSGD()],
+        Digits(hidden=4),
+        rates=[0.1],
+        seeds=[0],
+        directory=tmp_path,
+        **SMALL,
+        **options,
     )
     for text in (result.answer, compare_runs(tmp_path).answer, answer(tmp_path)):
         assert text.startswith("No run reached 93%") == is_given
@@ -181,6 +188,7 @@ def test_a_directory_remembers_whether_its_target_was_given(options, is_given, w
     assert answer(tmp_path).startswith("No run reached 93%") == was_given
 
 
+@pytest.mark.slow
 def test_an_answer_about_time_says_if_final_values_were_tuned():
     compare = partial(compare_methods, [AsyncSGD()], LeastSquares(), rates=[0.01, 0.03], **SMALL)
     final = compare(target="loss")
@@ -215,6 +223,7 @@ def test_the_training_settings_have_no_addresses(row):
     assert training_text([run.description for run in runs]).startswith("Optimizer: <lambda>. ")
 
 
+@pytest.mark.slow
 def test_a_sweep_shows_its_titles_its_figure_and_its_training_settings(tmp_path):
     rows = run_sweep(
         AsyncSGD(),

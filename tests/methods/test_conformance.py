@@ -1,4 +1,3 @@
-import functools
 import os
 import subprocess
 import sys
@@ -209,16 +208,11 @@ def test_learning_rate_zero_keeps_the_model_on_every_topology(name, tmp_path):
     assert accepted >= 2
 
 
-@functools.cache
-def short_run(name):
-    return simulated(small_experiment(METHODS[name](), workers=4, steps=25, evaluate_every=400))
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
-def test_only_asynchronous_methods_have_nonzero_staleness(name):
+def test_only_asynchronous_methods_are_stale_and_only_overlapped_ones_mix(name):
     method = METHODS[name]()
-    run = short_run(name)
+    run = simulated(small_experiment(method, workers=4, steps=25, evaluate_every=400))
     # In other methods, servers take no stale steps.
     at_servers = method.family == "parameter server" or name in ("AsyncLocalSGD", "FedBuff")
     if name in ("ADPSGD", "ElasticAveragingSGD"):
@@ -227,13 +221,9 @@ def test_only_asynchronous_methods_have_nonzero_staleness(name):
         assert run.staleness.max() == 0
     else:
         assert run.staleness.max() > 0
-
-
-@pytest.mark.parametrize("name", METHODS)
-def test_only_overlapped_averaging_changes_parameters_during_a_gradient(name):
-    steps = short_run(name).trace.steps
+    # Only overlapped averaging changes parameters during a gradient.
     averaging = ("ADPSGD", "DPSGD", "ElasticAveragingSGD", "GradientTracking")
-    assert (steps["mixes"].max() > 0) == (name in averaging)
+    assert (run.trace.steps["mixes"].max() > 0) == (name in averaging)
 
 
 @pytest.mark.parametrize("name", METHODS)

@@ -179,7 +179,7 @@ def test_one_machine_is_a_normal_worker_with_the_same_samples(tmp_path, capsys):
     settings = SETTINGS | {"cluster": cluster, "partition": offbeat.problems.Dirichlet()}
     varying = {"method.local_steps": [1, 2], "problem.batch_size": [2, 4]}
     result = offbeat.compare_methods(
-        [LocalSGD()], PROBLEM, tune="none", one_machine=True, varying=varying, **settings
+        [LocalSGD()], PROBLEM, tune="none", one_machine=True, varying=varying, seeds=[0], **settings
     )
     assert [entry.label for entry in result.entries] == ["LocalSGD"] * 4 + ["SGD (one machine)"] * 2
     alone = offbeat.simulate(SGD(), PROBLEM, **SETTINGS | {"cluster": offbeat.Cluster(workers=1)})
@@ -198,7 +198,7 @@ def test_one_machine_is_a_normal_worker_with_the_same_samples(tmp_path, capsys):
     [("problem.batch_size", {"AsyncSGD", "SGD (one machine)"}), ("cluster.workers", {""})],
 )
 def test_the_baseline_keeps_the_figure_against_a_varied_setting(varied, series):
-    options = {"tune": "none", "one_machine": True, "varying": {varied: [2, 4]}}
+    options = {"tune": "none", "one_machine": True, "varying": {varied: [2, 4]}, "seeds": [0, 1]}
     result = offbeat.compare_methods([AsyncSGD()], PROBLEM, **options, **SETTINGS)
     axes = offbeat.plot(result, "final-loss").axes[0]
     assert list(axes.lines[0].get_xdata()) == [2, 4]

@@ -59,6 +59,7 @@ FACTORIES = {
 
 def scheduled(factory, every="epoch", method=None, **settings):
     schedule = TorchSchedule(factory, every=every)
+    settings.setdefault("evaluate_every", 1000)
     return small_experiment(method or AllReduceSGD(), steps=STEPS, schedule=schedule, **settings)
 
 
@@ -181,14 +182,14 @@ def test_a_saved_run_has_its_schedule(factory, tmp_path):
 
 
 def test_sweeps_and_comparisons_give_each_rate_and_setting_its_own_factors(tmp_path):
-    experiment = scheduled(COSINE, evaluator="auto", evaluate_every=1000)
+    experiment = scheduled(COSINE, evaluator="auto")
     over = {"schedule.factory.T_max": [2, 6], "optimizer.lr": [0.01, 0.1]}
     for run in offbeat.run_sweep(experiment, over, tmp_path).runs:
         torch.testing.assert_close(run.vector, plain_loop(run.experiment))
     with pytest.raises(ValueError, match=r"did you mean factory\.T_max"):
         offbeat.run_sweep(experiment, {"schedule.T_max": [2]})
     del over["optimizer.lr"]
-    compare = partial(offbeat.compare_methods, [AllReduceSGD()], experiment, rates=[0.1])
+    compare = partial(offbeat.compare_methods, [AllReduceSGD()], experiment, rates=[0.1], seeds=[0])
     assert [row[1] for row in compare(varying=over).table().rows] == ["2", "6"]
     with pytest.raises(ValueError, match="compare other settings with varying"):
         compare(over=over)
@@ -217,7 +218,10 @@ def test_a_decay_that_ends_well_before_the_run_gets_a_note(budget):
 
 def notes_of(factory, every="step", method=None):
     experiment = small_experiment(
-        method or AllReduceSGD(), steps=20, schedule=TorchSchedule(factory, every=every)
+        method or AllReduceSGD(),
+        steps=20,
+        schedule=TorchSchedule(factory, every=every),
+        evaluate_every=1000,
     )
     return " ".join(simulated(experiment).notes)
 
