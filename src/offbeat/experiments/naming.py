@@ -177,6 +177,26 @@ def value_words(name: str, text: str) -> str:
     return f"{setting_label(name)}: {re.sub('[{}:]', '', entries)}"
 
 
+def without_replaced(setting: str, text: str, replaced: Collection[str]) -> str:
+    """Return the text of a setting's value without the arguments that `replaced` overrides.
+
+    With "optimizer.lr", the optimizer "SGD(lr=0.01, momentum=0.9)" becomes "SGD(momentum=0.9)".
+    """
+    call = re.fullmatch(r"([^(]+)\((.*)\)", text)
+    if call is None or not any(name.startswith(f"{setting}.") for name in replaced):
+        return text
+    arguments: list[str] = []
+    for part in re.split(r", *(?=\w+=)", call[2]):
+        is_nested = arguments and arguments[-1].count("(") > arguments[-1].count(")")
+        arguments.append(f"{arguments.pop()}, {part}" if is_nested else part)
+    kept = [
+        key + equals + without_replaced(f"{setting}.{key}", value, replaced)
+        for key, equals, value in (argument.partition("=") for argument in arguments)
+        if f"{setting}.{key}" not in replaced
+    ]
+    return f"{call[1]}({', '.join(kept)})" if kept else call[1]
+
+
 def _is_class_label(text: str) -> bool:
     """Return whether a value looks like "Ring" or "SGD(momentum=0.9)"."""
     return re.fullmatch(r"(?!True$|False$)[A-Z]\w*(\(.*\))?", text) is not None
