@@ -85,6 +85,8 @@ class Entry:
     mode: Mode = "max"
     key: str = ""
     varied: Sequence[str] = ()
+    _is_untuned: bool = False
+    """Whether only one learning rate was tried because the scheduler overrides it."""
 
     def __repr__(self) -> str:
         error = f", error={self.error!r}" if self.error else ""

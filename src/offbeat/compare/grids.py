@@ -53,8 +53,9 @@ class Grids:
         searches: dict[str, RateSearch] = {}
         for name, rates in grids.items():
             if name in self.untunable:
-                rate = self.untunable[name]
-                searches[name] = RateSearch(label=name, space={**others[name], "rate": [rate]})
+                # Optuna is needed only if the other settings have more combinations than trials.
+                tune = self.tune if math.prod(map(len, others[name].values())) > trials else "grid"
+                searches[name] = plain(name, tune, [self.untunable[name]], others=others[name])
             elif self.tune == "grid" and self.version:
                 searches[name] = HalfDecadeSearch(
                     label=name,

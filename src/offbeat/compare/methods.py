@@ -30,7 +30,7 @@ from ..util.errors import Failure
 from ..util.labels import label
 from ..util.progress import Counter, count_runs
 from .directory import open_comparison_directory, with_data_version_of, write_csv
-from .grids import choose_grids
+from .grids import Grids, choose_grids
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import RateSearch, best_trial, score_rate, tuning_seeds
 from .settings import Settings, Varying, build_candidates, search_spaces, settings_as_text
@@ -168,7 +168,7 @@ def compare_methods(
         interrupted = True
     # A target that only names a metric gets its value from the runs.
     goal = goal.resolve([run for name in contenders for run in runner.final_runs(name)])
-    entries = [runner.entry(name, goal, interrupted) for name in contenders]
+    entries = [runner.entry(name, goal, interrupted, grids) for name in contenders]
     comparison = Comparison(
         entries=entries,
         experiment=experiment,
@@ -251,7 +251,7 @@ class _ComparisonRunner:
     def final_runs(self, name: str) -> list[Run]:
         return [run for run in self._outcomes[name] if isinstance(run, Run)]
 
-    def entry(self, name: str, goal: Target, interrupted: bool) -> Entry:
+    def entry(self, name: str, goal: Target, interrupted: bool, grids: Grids) -> Entry:
         """Return a contender's results so far."""
         candidate, rate = self.plan.entries[name], self._best_rates[name]
         trials, outcomes = self._trials[name], self._outcomes[name]
@@ -269,6 +269,7 @@ class _ComparisonRunner:
             metric=goal.metric,
             mode=goal.mode,
             error=_error_of(rate, trials, outcomes, interrupted, len(self.plan.seeds)),
+            _is_untuned=name in grids.untunable,
         )
 
     def _run_and_score(

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from ..charts.model import EMPTY_CELL, Table
 from ..charts.summary import Summary, format_alike
-from ..experiments.config_diff import settings
 from ..experiments.curves import (
     EPOCHS_NOTE,
     PROGRESS_COLUMNS,
@@ -253,7 +252,7 @@ class ResultsTable:
         for name, entry in self._complete_entries():
             if entry.trials:
                 notes += shortfall_note(name, list(map(barely_trained, entry.runs)))
-        if fixed := sum(map(_has_scheduler_and_one_rate, self.entries)):
+        if fixed := sum(entry._is_untuned for entry in self.entries if entry.runs):
             rows = f" in {fixed} of {len(self.entries)} rows" if fixed < len(self.entries) else ""
             notes.append(
                 f"The learning rate was not tuned{rows}; a scheduler such as OneCycleLR ignores "
@@ -421,12 +420,6 @@ class ResultsTable:
                 cells[k] = (text + "†", value)
         title = f"{metric_label(self.measure)} at {_format_seconds(seconds)} s"
         return {"at": Column(title, cells)}
-
-
-def _has_scheduler_and_one_rate(entry: Entry) -> bool:
-    schedules = (settings(run.description.config) for run in entry.runs[:1])
-    has_scheduler = any("schedule.factory" in flat for flat in schedules)
-    return has_scheduler and len({trial.rate for trial in entry.trials}) == 1
 
 
 def format_duration(duration: Summary, shortest: float) -> str:

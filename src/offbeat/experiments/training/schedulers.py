@@ -6,12 +6,10 @@ import math
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from ...schedule import Schedule, TorchSchedule, _Decay
 from ..experiment import Experiment
-
-_COMPARED_STEPS = 100
 
 
 class _StandIn(Optimizer):
@@ -101,19 +99,22 @@ def stepped_schedule(
 
 
 def overrides_learning_rate(schedule: Schedule) -> bool:
-    """Return whether a scheduler sets the same rates for any optimizer, as `OneCycleLR` does."""
+    """Return whether it is a `OneCycleLR` or `CyclicLR` whose bounds ignore the learning rate."""
     if not isinstance(schedule, TorchSchedule):
         return False
 
-    def rates(base: float) -> list[float]:
-        factors = _Factors(schedule, torch.optim.SGD([torch.zeros(1)], lr=base), period=1)
-        return [base * factors.factor(step) for step in range(_COMPARED_STEPS)]
+    def bounds(rate: float) -> list[float]:
+        optimizer = torch.optim.SGD([torch.zeros(1)], lr=rate)
+        scheduler = schedule.factory(optimizer)
+        if type(scheduler) is OneCycleLR:  # A subclass may compute other rates.
+            return [optimizer.param_groups[0][key] for key in ("initial_lr", "max_lr", "min_lr")]
+        return [*scheduler.base_lrs, *scheduler.max_lrs] if type(scheduler) is CyclicLR else []
 
     try:
-        first, second = rates(0.125), rates(0.25)  # Powers of two cause no rounding error.
+        low, high = bounds(1e-6), bounds(1.0)
     except Exception:  # It needs the run's own optimizer, or the run will report the error.
         return False
-    return first == second and any(first)
+    return bool(low) and low == high
 
 
 def sampling_notes(experiment: Experiment) -> list[str]:

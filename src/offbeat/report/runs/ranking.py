@@ -139,6 +139,7 @@ def _rank_problem(
             at_edge=first.run in tuning_of and tuning_of[first.run].at_edge,
             varying=tuning_of[first.run].tuned if first.run in tuning_of else {},
             trials=tuning_of[first.run].trials if first.run in tuning_of else [],
+            _is_untuned=first.run in tuning_of and tuning_of[first.run]._is_untuned,
             runs=[entry.run for entry in (first, *rest)],
             error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
             target=target.value,
