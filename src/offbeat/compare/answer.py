@@ -11,6 +11,7 @@ from .by_time import ByTime
 from .by_value import ByFinalValue
 from .contest import Contest, listed
 from .entries import Entry
+from .settings import BATCH_SIZE
 from .table import ResultsTable
 
 
@@ -79,6 +80,8 @@ class Standings:
         tuned = [e.trials for e in self.table.entries if len({t.rate for t in e.trials}) > 1]
         if not tuned or any(t.seconds_to_target is not None for trials in tuned for t in trials):
             return []
+        if any(BATCH_SIZE in entry.tuned for entry in self.table.entries):
+            return ["The settings were tuned for the final value, not for the time to the target"]
         return [
             "The learning rates were tuned for the final value, so these times may be longer than "
             "necessary; set tune_for to time, with a target that is also reached in validation"

@@ -100,9 +100,10 @@ def compare_methods(
             affects only rounding.
         early_stopping: whether to skip learning rates that are far behind the method's best after
             a quarter of the budget.
-        over: other settings to tune with the learning rate, such as
-            `{"method.local_steps": [4, 16], "optimizer.momentum": [0, 0.9]}`. A method that lacks
-            a setting gets a finer grid of learning rates, so that all have equally many trials.
+        over: other settings to tune with the learning rate: those of the method, optimizer or
+            schedule, and "problem.batch_size". An example is `{"method.local_steps": [4, 16],
+            "schedule.factory.T_max": [10, 20]}`. A row that lacks a setting gets a finer grid of
+            learning rates, so that all have equally many trials.
         varying: settings to compare, such as `{"optimizer": [LARS, LAMB], "problem.batch_size":
             [64, 256]}` or `{"method.local_steps": [1, 4]}`. Each method is tuned and reported for
             every combination of the settings that it has.
@@ -147,7 +148,7 @@ def compare_methods(
     )
     if over and tune == "none":
         raise ValueError(f"cannot tune {next(iter(over))} when tune is none; use grid or optuna")
-    other_spaces = search_spaces(over or {}, contenders)  # Each contender's part of `over`.
+    other_spaces = search_spaces(over or {}, contenders, timed=timed)
     for name, space in other_spaces.items():  # Build every run now, so that invalid ones raise.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))

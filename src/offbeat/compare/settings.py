@@ -17,11 +17,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..core.method import Method
+from ..experiments.config import experiment_of
+from ..experiments.description import config_name
 from ..experiments.experiment import Experiment
 from ..experiments.naming import LR_SETTING, value_key
-from ..experiments.overrides import full_name_hint, replaced
+from ..experiments.overrides import full_name_hint, replaced, setting_names
 from ..methods import SGD
-from ..problems import IID
+from ..problems import IID, Problem
 from ..util.labels import label, optimizer_class
 from .one_machine import ONE_MACHINE, alone, needs_several_workers
 
@@ -30,6 +32,7 @@ Settings = tuple[tuple[str, Any], ...]
 Space = dict[str, list[Any]]
 """The values to try for each tuned setting."""
 MISSING = object()
+BATCH_SIZE = "problem.batch_size"
 _NOT_VARIABLE = {
     "method": "list the methods themselves, or vary a setting such as method.local_steps",
     LR_SETTING: "it is tuned, so list its values as rates",
@@ -171,15 +174,33 @@ def replace_nested(value: Any, path: str, new: Any) -> Any:
     )
 
 
+def with_batch_size(problem: Problem, size: Any) -> Problem:
+    """Return the problem with another batch size, or raise ValueError."""
+    if not isinstance(size, int | np.integer):
+        raise ValueError(f"{BATCH_SIZE} is {size!r}; list whole numbers")
+    if (config := problem.made_by) is None:
+        return replaced(problem, {"batch_size": int(size)})
+    # A saved run names the function that made its problem, so that must be given the size.
+    if not isinstance(config, dict) or "batch_size" not in config.get("init_args", {}):
+        raise ValueError(
+            f"cannot tune {BATCH_SIZE}, since {config_name(config)} has no such argument; make the "
+            "problem in a function with an argument such as `batch_size: int = 64`"
+        )
+    config = config | {"init_args": config["init_args"] | {"batch_size": int(size)}}
+    return experiment_of({"problem": config}, f"{BATCH_SIZE}={size}").problem
+
+
 def settings_as_text(settings: Settings) -> dict[str, str]:
     """Return each setting's value as text."""
     return {name: label(value) for name, value in settings}
 
 
 def search_spaces(
-    over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]
+    over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate], *, timed: bool
 ) -> dict[str, Space]:
     """Return each candidate's search space: the tuned settings (`over`) that it has.
+
+    `timed` is whether tuning is for the time to the target.
 
     Raises:
         ValueError: if a setting belongs to no candidate, is also varied, or lacks distinct values.
@@ -189,6 +210,11 @@ def search_spaces(
         owner, _, path = setting.partition(".")
         if owner == "method" and path:
             return get_method_setting(entry.method, setting) is not MISSING
+        if owner == "schedule":
+            names = setting_names({owner: entry.experiment.schedule})
+            return setting in names and path not in ("factory", "factory.optimizer")
+        if setting == BATCH_SIZE:
+            return not entry.experiment.full_batch
         arguments = inspect.signature(optimizer_class(entry.experiment.optimizer)).parameters
         return owner == "optimizer" and path in arguments.keys() - {"lr", "params"}
 
@@ -199,12 +225,20 @@ def search_spaces(
         applies_to = [name for name, entry in entries.items() if has_setting(entry, setting)]
         if not applies_to:
             parts = (vars(each.experiment) | {"method": each.method} for each in entries.values())
+            hint = full_name_hint(setting.removeprefix("schedule."), *parts)
             raise ValueError(
-                f"cannot tune {setting}; name a setting of a method or the optimizer, such as "
-                "method.local_steps or optimizer.momentum; give learning rates as rates, and "
-                f"compare other settings with varying{full_name_hint(setting, *parts)}"
+                f"cannot tune {setting}; name a setting that the method, optimizer or schedule has, "
+                f"such as optimizer.momentum, or {BATCH_SIZE} without full_batch; give learning "
+                f"rates as rates{hint}"
             )
         _require_distinct(setting, values)
+        has_time_limit = any(entries[name].experiment.budget.seconds for name in applies_to)
+        if setting == BATCH_SIZE and (timed or has_time_limit):
+            raise ValueError(
+                f"cannot tune {setting} {'for time' if timed else 'under a budget in seconds'}, "
+                "since a simulated gradient takes equally long at every batch size; tune for the "
+                "final value, with a budget in epochs or samples"
+            )
         for name in applies_to:
             by_entry[name][setting] = list(values)
     return by_entry

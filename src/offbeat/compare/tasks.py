@@ -10,20 +10,22 @@ import dataclasses
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
+from ..experiments.overrides import replaced
 from ..experiments.runs import Metrics, Run, load_run_of
 from ..experiments.serialization import to_config
 from ..grid.manifest import changed_settings, with_evaluation_of
 from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
+from ..problems import Problem
 from ..util.errors import failure_of
 from ..util.labels import file_name, optimizer_class
 from .results import Trial
-from .settings import Candidate, Settings, replace_nested, settings_as_text
+from .settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
 from .target import Target
 
 TRIALS_FOLDER = "trials"
@@ -43,6 +45,8 @@ class Plan:
     directory: Path | None
     manifest: Mapping[str, Any] | None = None
     """The manifest, once the directory has been opened."""
+    _problems: dict[object, Problem] = field(default_factory=dict[object, Problem])
+    """The copies with tuned batch sizes. Runs share them, so that each loads its data once."""
 
     def trial(self, label: str, rate: float, seed: int, settings: Settings = ()) -> TuningRun:
         """Return the task of a tuning run, which is evaluated on the validation set."""
@@ -81,16 +85,24 @@ class Plan:
         keywords = {**getattr(base.optimizer, "keywords", {})}
         if not math.isnan(rate):
             keywords["lr"] = rate
+        changes: dict[str, Any] = {"seed": seed, "evaluate_on": split}
         for name, value in settings:
-            owner, _, path = name.partition(".")  # The owner is "method" or "optimizer".
+            owner, _, path = name.partition(".")
             if owner == "method":
                 method = replace_nested(method, path, value)
-            else:
+            elif owner == "optimizer":
                 keywords[path] = value
+            elif owner == "problem":
+                changes[owner] = self._with_batch_size(base.problem, value)
+            else:
+                changes[name] = value
         optimizer = functools.partial(optimizer_class(base.optimizer), **keywords)
-        return dataclasses.replace(
-            base, method=method, optimizer=optimizer, seed=seed, evaluate_on=split
-        )
+        return replaced(base, changes | {"method": method, "optimizer": optimizer})
+
+    def _with_batch_size(self, problem: Problem, size: Any) -> Problem:
+        if (key := (id(problem), repr(size))) not in self._problems:
+            self._problems[key] = with_batch_size(problem, size)
+        return self._problems[key]
 
 
 def run_label(label: str, seed: int, seeds: Sequence[int]) -> str:

@@ -63,12 +63,12 @@ def full_name_hint(name: str, *experiments: Mapping[str, Any]) -> str:
 
     Each of `experiments` has the parts of an experiment by name.
     """
-    known = (full for parts in experiments for full in _setting_names(parts))
+    known = (full for parts in experiments for full in setting_names(parts))
     matches = dict.fromkeys(full for full in known if full.endswith(f".{name}"))
     return f"; did you mean {' or '.join(matches)}?" if matches else ""
 
 
-def _setting_names(parts: Mapping[str, Any]) -> Iterator[str]:
+def setting_names(parts: Mapping[str, Any]) -> Iterator[str]:
     """Yield the dotted names of the settings within these parts."""
     for name, part in parts.items():
         inner: dict[str, Any] = {}
@@ -78,7 +78,7 @@ def _setting_names(parts: Mapping[str, Any]) -> Iterator[str]:
             }
         elif name in ("optimizer", "factory") and callable(part):
             inner = dict.fromkeys(inspect.signature(part).parameters)
-        yield from (f"{name}.{setting}" for setting in (*inner, *_setting_names(inner)))
+        yield from (f"{name}.{setting}" for setting in (*inner, *setting_names(inner)))
 
 
 def _require_arguments(function: functools.partial[Any], arguments: Mapping[str, Any]) -> None:
