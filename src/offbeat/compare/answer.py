@@ -6,7 +6,10 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 
+from ..experiments.config_diff import settings
 from ..experiments.curves import failure_label
+from ..methods import DelayCompensatedSGD
+from ..methods.capabilities import UNSEEN_DELAY
 from .by_time import ByTime
 from .by_value import ByFinalValue
 from .contest import Contest, listed
@@ -51,6 +54,7 @@ class Standings:
             sentences.append(f"The learning rate is at the edge of the grid for {listed(edges)}")
         if unfit := [e for e in ranked if any(n.startswith("schedule:") for n in e.runs[0].notes)]:
             sentences.append(f"The learning rate schedule does not fit the runs of {listed(unfit)}")
+        sentences += self._staleness_notes()
         by_failure: dict[str, list[Entry]] = {}
         for entry in ranked:
             by_failure.setdefault(failure_label(entry.runs), []).append(entry)
@@ -74,6 +78,25 @@ class Standings:
         if table.goal and table.has_target and not table.is_target_reached:
             return [f"No run reached {table.goal.describe(table.split)}", *contest.sentences()]
         return contest.sentences()
+
+    def _staleness_notes(self) -> list[str]:
+        """Return the reasons why a method that corrects for staleness may show no benefit."""
+        runs = self.table.runs
+        unaware = {r.description.method for r in runs if any(UNSEEN_DELAY in n for n in r.notes)}
+        notes = [f"{' and '.join(sorted(unaware))} {UNSEEN_DELAY}"] if unaware else []
+        name, default = DelayCompensatedSGD.__name__, DelayCompensatedSGD.strength
+        strengths = {
+            settings(run.description.config).get("method.strength")
+            for run in runs
+            if run.description.method == name and run.description.workers > 1
+        }
+        is_compared = len(self.table.entries) > 1 or self.table.entries[0].trials
+        if strengths == {default} and is_compared and "method.strength" not in self.table.varying:
+            notes.append(
+                f"{name} has its default strength of {default}, which often has no effect; tune it "
+                'with over={"method.strength": [1, 4, 16]} or --over method.strength=1,4,16'
+            )
+        return notes
 
     def _tuning_notes(self) -> list[str]:
         """Return a note if final values selected the learning rates whose times are ranked."""

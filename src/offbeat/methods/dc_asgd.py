@@ -48,7 +48,8 @@ class DelayCompensatedSGD(AsyncSGD):
     The worker computed g at x_bak, the parameters that it last pulled. Products are elementwise.
 
     Args:
-        strength: lambda, the compensation strength. 0 recovers asynchronous SGD.
+        strength: lambda, the compensation strength. 0 recovers asynchronous SGD. The default is the
+            paper's, and is often too small to have an effect, so tune it.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Zheng et al., "Asynchronous Stochastic Gradient Descent with Delay Compensation",

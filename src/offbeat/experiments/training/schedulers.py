@@ -8,6 +8,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
+from ...methods.capabilities import delay_notes
 from ...schedule import Schedule, TorchSchedule, _Decay
 from ..experiment import Experiment
 
@@ -118,14 +119,16 @@ def overrides_learning_rate(schedule: Schedule) -> bool:
 
 
 def sampling_notes(experiment: Experiment) -> list[str]:
-    """Return a note if a scheduler's step counts workers that the method leaves idle."""
+    """Return notes on a delay that the method cannot see, and on steps that count idle workers."""
+    notes = delay_notes(experiment.method, experiment.delay)
     schedule, workers = experiment.schedule, experiment.cluster.workers
     is_per_step = isinstance(schedule, TorchSchedule) and schedule.every == "step"
     if not is_per_step or (active := experiment.method.active_workers(workers)) == workers:
-        return []
+        return notes
     return [
+        *notes,
         f"schedule: a step is one batch from each of {workers} workers, but only {active} train "
-        "at a time, so the scheduler steps less often than they do; use every='epoch'"
+        "at a time, so the scheduler steps less often than they do; use every='epoch'",
     ]
 
 
