@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import cached_property
 
 import numpy as np
 
 from ..charts.summary import Summary
 from ..experiments.runs import Run
+from ..util.errors import Failure, failure_of
 from .contest import MAX_NAMED_ROWS, Contest, listed
 from .effects import MIN_SEEDS, estimate
 from .entries import Entry
@@ -40,7 +42,26 @@ class ByTime(Contest):
             sentences.append(f"{entry.label} takes {time}, but only on {count}")
         if unnamed := self._faster_sometimes[MAX_NAMED_ROWS:]:
             sentences[-1] += f", and {len(unnamed)} more also miss it on some seeds"
-        return sentences
+        return sentences + self._never_reached()
+
+    def _never_reached(self) -> list[str]:
+        """Name each method that missed the target in all rows, and other rows if none leads."""
+        missed = [entry for entry in self.table.entries if not self._reached(entry)]
+        missed = [e for e in missed if e.runs or failure_of(e.error) is Failure.NO_RATE]
+        rows_of: dict[str, list[Entry]] = {}
+        for entry, method in zip(self.table.entries, self.table.methods, strict=False):
+            rows_of.setdefault(method, []).append(entry)
+        has_leader = math.isfinite(self._times(self.best).mean)
+        named: list[Entry] = []
+        others: list[Entry] = []
+        for method, rows in rows_of.items():
+            if not all(row in missed for row in rows):
+                others += [row for row in rows if row in missed and not has_leader]
+            elif not (has_leader and rows == [self.reference(self._rivals)]):  # See `_margin`.
+                named.append(replace(rows[0], label=method) if len(rows) > 1 else rows[0])
+        names = listed(named + others, max(len(named), MAX_NAMED_ROWS))
+        is_reached = any(map(self._reached, self.ranked))
+        return [f"Never reached by: {names}"] if names and is_reached else []
 
     def _headline(self) -> list[str]:
         table, best, times = self.table, self.best, self._times(self.best)
@@ -49,10 +70,9 @@ class ByTime(Contest):
         if math.isnan(times.mean):
             if not all(math.isnan(self._times(entry).mean) for entry in self.ranked):
                 return [f"Only results that can mislead always reached {goal}"]
-            if len(never := [e for e in self.ranked if not self._reached(e)]) == len(self.ranked):
+            if not any(map(self._reached, self.ranked)):
                 return [f"No run reached {goal}"]
-            text = f"No method reached {goal} in all of its runs"
-            return [text, f"Never reached by: {listed(never)}"] if never else [text]
+            return [f"No method reached {goal} in all of its runs"]
         if times.mean == 0:
             return [f"The initial model already meets {goal}"]
         rival = self.reference(self._rivals)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from ..charts.summary import Summary
 from ..experiments.curves import UNMEASURED_MODES
 from ..experiments.metrics import REQUIRED_COLUMNS
-from ..experiments.naming import LR_SETTING, group_runs
+from ..experiments.naming import LR_SETTING, group_runs, without_replaced
 from ..experiments.outcome import artifacts_of
 from ..experiments.runs import Metrics, Run
 from .settings import Settings
@@ -106,6 +106,22 @@ class Entry:
         return {name: text for name, text in self.varying.items() if name not in self.varied}
 
     @property
+    def _shown_values(self) -> dict[str, str]:
+        """`varying` without the arguments that tuning or another varied setting replaced."""
+        replaced = [*self.varying, *(name for t in self.trials[:1] for name, _ in t.settings)]
+        if self.trials or self.rate is None:
+            replaced.append(LR_SETTING)
+        return {name: without_replaced(name, text, replaced) for name, text in self.varying.items()}
+
+    @property
+    def _shown_key(self) -> str:
+        """`key` with the `_shown_values`, or else the label."""
+        key = self.key
+        for name, text in self._shown_values.items():
+            key = key.replace(self.varying[name], text)
+        return key or self.label
+
+    @property
     def identity(self) -> dict[str, str]:
         """The columns of comparison.csv that hold `varying`, `key` and `varied`."""
         key_columns = {"entry": self.key, "varied": " ".join(self.varied)} if self.key else {}
@@ -178,7 +194,7 @@ def entry_names(entries: Sequence[Entry]) -> list[str]:
     )
     # `group.members` holds indices into `with_runs`. Entries are not hashable, so use their ids.
     names = {id(with_runs[k]): group.name for group in groups for k in group.members}
-    return [names.get(id(entry), entry.key or entry.label) for entry in entries]
+    return [names.get(id(entry), entry._shown_key) for entry in entries]
 
 
 def final_metrics(run: Run) -> Metrics:

@@ -299,7 +299,7 @@ class _ComparisonRunner:
 def _missed_target_notes(entries: Sequence[Entry], goal: Target) -> list[str]:
     """Return a note for each entry whose selected learning rate missed the target in tuning."""
     return [
-        f"{entry.key or entry.label}: no stable learning rate reached "
+        f"{entry._shown_key}: no stable learning rate reached "
         f"{goal.describe('validation')}; tuned for final {goal.metric} instead"
         for entry in entries
         if entry.rate is not None

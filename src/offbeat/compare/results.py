@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from html import escape
 from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Table
@@ -66,7 +67,14 @@ class Comparison:
     _is_default_target: bool = False
 
     def __str__(self) -> str:
-        return f"{self.table()}\n{self.answer}"
+        return f"{self.table()}\n{self.answer}\n{self._effect_hint()}".rstrip()
+
+    def _effect_hint(self, source: str = "comparison") -> str:
+        """Return the line that shows `offbeat.effect` on a varied setting, or "" if none varies."""
+        for name in (name for entry in self.entries if entry.runs for name in entry.varied):
+            if len({entry.varying[name] for entry in self.entries if name in entry.varied}) > 1:
+                return f'For the effect of one setting, call offbeat.effect({source}, "{name}").'
+        return ""
 
     def __repr__(self) -> str:
         parts = [f"methods={len(self.entries)}", f"seeds={self.seeds}"]
@@ -189,11 +197,14 @@ class Comparison:
         Args:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
         """
-        return (self.summary if columns else self.ranked).table(columns)
+        results = self.summary if columns else self.ranked
+        table, setup = results.table(columns), f"{results.setup} {results.training}".rstrip()
+        return replace(table, note=setup + table.note.removeprefix(results.setup))
 
     def _repr_html_(self) -> str:
-        table = self.table()
-        return table.html((note for note in self.remarks if note not in table.note), self.answer)
+        table, hint = self.table(), self._effect_hint()
+        html = table.html((note for note in self.remarks if note not in table.note), self.answer)
+        return f"{html}<p>{escape(hint, quote=False)}</p>" if hint else html
 
     @property
     def remarks(self) -> list[str]:

@@ -24,7 +24,7 @@ from ..experiments.description import has_staleness
 from ..experiments.naming import setting_label, value_words
 from ..experiments.outcome import barely_trained, shortfall_note
 from ..experiments.runs import Run
-from ..experiments.setting_text import setup_text
+from ..experiments.setting_text import setup_text, training_text
 from ..util.errors import Failure, failure_of
 from .baselines import choose_baseline, matching_rows
 from .effects import MIN_SEEDS
@@ -97,6 +97,7 @@ class ResultsTable:
         self.stopped_at = ["train_loss"] * any(r.description.stops_at_loss for r in self.runs)
         self._summaries = [entry.summaries() for entry in entries]
         self.baseline = choose_baseline(entries, baseline)
+        self.methods = methods
         self._methods = () if baseline else methods
         is_requested = goal and requested and requested.metric == goal.metric
         self.has_target = bool(requested and is_requested and requested.applies_to(self.runs))
@@ -112,7 +113,7 @@ class ResultsTable:
         self.columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
         for name in self.varying:
-            texts = [value_words(name, e.varying.get(name, EMPTY_CELL)) for e in entries]
+            texts = [value_words(name, e._shown_values.get(name, EMPTY_CELL)) for e in entries]
             self.columns[name] = Column(setting_label(name), [(text, math.nan) for text in texts])
 
     def baselines_of(self, entry: Entry) -> list[Entry]:
@@ -211,6 +212,11 @@ class ResultsTable:
         return setup_text(descriptions, labels=[entry.label for entry in entries])
 
     @property
+    def training(self) -> str:
+        """The optimizer, batch size and schedule in sentences, without what has a column."""
+        return training_text([run.description for run in self.runs], self.varying)
+
+    @property
     def seeds_note(self) -> str:
         """The note that explains ±, or "" for a single seed."""
         return self.seeds and f"Mean ± standard deviation over {self.seeds}."
@@ -229,7 +235,7 @@ class ResultsTable:
         """Text such as "3 seeds" or "3 seeds (SGD: 1 seed)", or "" for a single seed."""
         most = max(len(entry.runs) for entry in self.entries)
         fewer = "; ".join(
-            f"{entry.key or entry.label}: {count} seed{'s' * (count > 1)}"
+            f"{entry._shown_key}: {count} seed{'s' * (count > 1)}"
             for entry in self.entries
             if 0 < (count := len(entry.runs)) < most
         )

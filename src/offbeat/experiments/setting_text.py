@@ -14,6 +14,7 @@ from statistics import fmean
 from ..cluster.units import format_seconds
 from .config_diff import is_within, settings, without_folders
 from .description import Description, config_label, config_name
+from .naming import LR_SETTING, without_replaced
 
 _LIMITS = {
     "epochs": ("number of epochs", "{:,.10g} epochs"),
@@ -85,12 +86,8 @@ def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> s
     """Name the optimizer, batch size and schedule of runs, without the `swept` settings."""
 
     def class_text(run: Description, name: str) -> str:
-        config = run.config.get(name) or ""
-        if isinstance(config, dict) and "init_args" in config:
-            omitted = {"lr", *(each.removeprefix(f"{name}.").partition(".")[0] for each in swept)}
-            kept = {key: value for key, value in config["init_args"].items() if key not in omitted}
-            config = config | {"init_args": kept}
-        text = config_label(without_folders(config))
+        text = config_label(without_folders(run.config.get(name) or ""))
+        text = without_replaced(name, text, [LR_SETTING, *swept])
         return re.sub(r"<function (?:\S*\.)?(\S+) at 0x\w+>| at 0x\w+", r"\1", text)
 
     runs = [run for run in runs if not run.is_script]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import json
 import os
 from abc import ABC
 from collections.abc import Iterable, Sequence
@@ -305,6 +306,7 @@ def _compare_methods(
     print(f"saved in {directory}")
     if page is not None:
         print(f"report     {page}")
+    _print_effect_hint(result, directory)
     return INTERRUPTED if result.interrupted else int(_has_only_exceptions(result))
 
 
@@ -410,7 +412,14 @@ def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:
         with locked_output_directory(parsed.out, "compare") as directory:
             write_csv(result, directory)
         print(f"saved in {directory}")
+    if len(directories) == 1:
+        _print_effect_hint(result, directories[0])
     return 0
+
+
+def _print_effect_hint(result: Comparison, directory: Path | str) -> None:
+    if hint := result._effect_hint(json.dumps(str(directory), ensure_ascii=False)):
+        print(hint)
 
 
 def _write_report(result: Comparison, directory: Path) -> Path | None:
@@ -436,5 +445,5 @@ def _print(result: Comparison) -> None:
     runs = result.summary.runs
     if times := [gradient_text(run.description) for run in runs if run.mode == "simulated"]:
         out.print(f"simulated times assume {' or '.join(dict.fromkeys(times))}", highlight=False)
-    for note in [*footnotes(result), result.answer]:
+    for note in filter(None, [result.summary.training, *footnotes(result), result.answer]):
         out.print(note, markup=False, highlight=False, soft_wrap=True)

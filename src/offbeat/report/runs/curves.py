@@ -48,13 +48,14 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
 
     The result is empty unless the runs form a grid over such a setting.
     """
-    if (sweep := _as_grid(ranking, _final_rows(ranking))) is None:
+    rows = _final_rows(ranking)
+    if (sweep := _as_grid(ranking, rows)) is None:
         return Exhibits({}, {})
     stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
     for stem, metric in stems.items():
         tables |= sweep.tables(metric, stem)
-    charts = {stem: _mark_unfinished(sweep.chart(name), ranking) for stem, name in stems.items()}
+    charts = {stem: _sweep_chart(ranking, sweep, rows, [name]) for stem, name in stems.items()}
     return Exhibits(charts, tables)
 
 
@@ -83,7 +84,22 @@ def _final_chart(ranking: Ranking, names: Sequence[str]) -> Chart:
     rows = _final_rows(ranking, titles)
     bars = Rows(replace(row, values={"": row.cell}) for row in rows)
     sweep = _as_grid(ranking, rows) or _with_caption(bars, ranking)
-    return _mark_unfinished(sweep.chart(*(titles.get(name, name) for name in names)), ranking)
+    return _sweep_chart(ranking, sweep, rows, [titles.get(name, name) for name in names])
+
+
+def _sweep_chart(ranking: Ranking, sweep: Rows, rows: Sequence[Row], names: Sequence[str]) -> Chart:
+    """Chart a sweep, with a horizontal line for each one-machine row of `rows` that it lacks."""
+    chart, drawn = sweep.chart(*names), {row.cell for row in sweep}
+    alone = [n for n, runs in ranking.groups.items() if is_one_machine(runs[0]) and n not in drawn]
+    lines: dict[str, dict[str, float]] = {panel.y: {} for panel in chart.panels}
+    for cell in alone:
+        own = Rows(replace(row, values={"": cell}) for row in rows if row.cell == cell)
+        for panel in _with_caption(own, ranking).chart(*names).panels if own else ():
+            if math.isfinite(mean := panel.series[0].marks[0].mean):
+                # The lines look alike, so their heights tell them apart.
+                lines[panel.y][f"{cell}: {mean:.3g}" if len(alone) > 1 else cell] = mean
+    panels = [replace(panel, references=lines[panel.y]) for panel in chart.panels]
+    return _mark_unfinished(replace(chart, panels=panels), ranking)
 
 
 def _final_rows(ranking: Ranking, titles: Mapping[str, str] = {}) -> list[Row]:

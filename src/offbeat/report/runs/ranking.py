@@ -153,7 +153,8 @@ def _rank_problem(
     failed = [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
     firsts = (entry.runs[0] for entry in entries)
     methods = [tuning_of[r].label if r in tuning_of else r.description.method for r in firsts]
-    entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
+    entries += [replace(e, label=e._shown_key, varying=e.tuned) for e in failed]
+    methods += [entry.label for entry in failed]
     # Add a note if the runs differ in settings that the table does not show.
     shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
     if differences := unexpected_differences(runs, shown_settings):
