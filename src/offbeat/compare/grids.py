@@ -56,6 +56,7 @@ class Grids:
                 # Optuna is needed only if the other settings have more combinations than trials.
                 tune = self.tune if math.prod(map(len, others[name].values())) > trials else "grid"
                 searches[name] = plain(name, tune, [self.untunable[name]], others=others[name])
+                searches[name].startup = trials  # On lists alone, TPE mostly repeats a trial.
             elif self.tune == "grid" and self.version:
                 searches[name] = HalfDecadeSearch(
                     label=name,

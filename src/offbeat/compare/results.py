@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Table
 from ..experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
+from ..experiments.naming import settings_of
 from ..experiments.notes import merged_notes, notes_beyond_caveats
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
@@ -169,8 +170,10 @@ class Comparison:
             if counts[entry.label] > 1 or entry.key:
                 # Keep only the leading `Method(arguments)` of `Method(arguments), other settings`,
                 # because the table has columns for the other settings.
-                call = re.match(rf"{re.escape(entry.label)}\(.*?\)(?=, |$)", name)
-                name = call[0] if call and entry.runs else entry.label
+                call = re.match(rf"{re.escape(entry.label)}\((\w+).*?\)(?=, |$)", name)
+                # The name may instead start with an optimizer that is called like the method.
+                flat = settings_of(entry.runs[0]) if entry.runs else {}
+                name = call[0] if call and f"method.{call[1]}" in flat else entry.label
             entries.append(replace(entry, label=name))
         return self._table_of(entries, goal)
 

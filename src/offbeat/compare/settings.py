@@ -227,9 +227,9 @@ def search_spaces(
             parts = (vars(each.experiment) | {"method": each.method} for each in entries.values())
             hint = full_name_hint(setting.removeprefix("schedule."), *parts)
             raise ValueError(
-                f"cannot tune {setting}; name a setting that the method, optimizer or schedule has, "
-                f"such as optimizer.momentum, or {BATCH_SIZE} without full_batch; give learning "
-                f"rates as rates{hint}"
+                f"cannot tune {setting}; name a setting that the method, optimizer or schedule "
+                f"has, such as optimizer.momentum, or {BATCH_SIZE} without full_batch; give "
+                f"learning rates as rates{hint}"
             )
         _require_distinct(setting, values)
         has_time_limit = any(entries[name].experiment.budget.seconds for name in applies_to)

@@ -166,8 +166,8 @@ def _parser() -> ArgumentParser:
         type=str,
         action="append",
         default=[],
-        help="Also tune problem.batch_size or a setting of the method, optimizer or schedule, as in "
-        "optimizer.momentum=0,0.9. Repeatable. All methods get the same number of trials.",
+        help="Also tune problem.batch_size or a setting of the method, optimizer or schedule, as "
+        "in optimizer.momentum=0,0.9. Repeatable. All methods get the same number of trials.",
     )
     parser.add_argument(
         "--tune",
