@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from .planning import plan as plan
     from .plotting import plot as plot
     from .report.analysis import analyze as analyze
+    from .report.effects import Effects as Effects
+    from .report.effects import effect as effect
     from .report.html import write_report as write_report
     from .report.publication import export_results as export_results
     from .runtime.engine.node_state import read_state as read_state
@@ -77,6 +79,7 @@ _LOCATIONS = {
     "Cluster": "cluster",
     "Comparison": "compare",
     "DistributedOptimizer": "distributed",
+    "Effects": "report.effects",
     "ElasticMethod": "methods.elastic",
     "Experiment": "experiments.experiment",
     "Fault": "cluster",
@@ -94,6 +97,7 @@ _LOCATIONS = {
     "compare_runs": "compare",
     "conv_relu_pool": "tensors.conv_pool",
     "distribute": "distributed",
+    "effect": "report.effects",
     "export_results": "report.publication",
     "fuse_conv": "tensors.fused_model",
     "load_run": "experiments.runs",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -14,24 +13,25 @@ from matplotlib.figure import Figure
 
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
-from .charts.model import Chart, Exhibits
+from .charts.model import Chart
 from .report.plots import timeline_figure
-from .report.ready_made import exhibits_of, reject_run_options, select_figures
+from .report.ready_made import exhibits_of
 from .report.runs.curves import chart_of
 from .report.runs.ranking import rankings
 from .report.runs.sources import Sources
+from .report.sweep import with_shown_names
 
 if TYPE_CHECKING:
     from .report.ready_made import Measured
-    from .studies import StudyResult
 
 
 def plot(
-    results: Sources | Measured | StudyResult,
+    results: Sources | Measured,
     metrics: str | Sequence[str] | None = None,
     *,
     kind: Literal["heatmap", "timeline"] | None = None,
     x: str | None = None,
+    y: str | None = None,
     xscale: Scale | None = None,
     yscale: Scale | None = None,
     xlabel: str | None = None,
@@ -45,7 +45,8 @@ def plot(
 
     Args:
         results: a run, comparison, sweep, study or analysis, or its directory; several runs, in a
-            list or by name; single analyses by name; or the result of `count_collisions`.
+            list or by name; single analyses by name; or the result of `effect` or
+            `count_collisions`.
         metrics: one panel for each. Defaults to the main metric. A name such as "final-loss" plots
             the final values, as does a column of a comparison's table, such as "seconds_to_target".
             A study or an analysis takes the name of one of its figures.
@@ -54,7 +55,9 @@ def plot(
             first seed of each series. It takes only `labels` and `size`.
         x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
             metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
-            A sweep shows its final values, unless you ask for its curves with `x` or `target`.
+            A sweep shows its final values, and `x` may name a swept setting. With any other `x`
+            or a `target`, it shows its curves.
+        y: a swept setting for the vertical axis, which makes the figure a heat map.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
             factor of 50. It is linear if a value is zero or negative, except for a curve of
@@ -77,11 +80,11 @@ def plot(
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
     if kind == "timeline":
-        unused = (metrics, x, xscale, yscale, xlabel, ylabel, target, ax)
+        unused = (metrics, x, y, xscale, yscale, xlabel, ylabel, target, ax)
         if any(argument is not None for argument in unused):
             raise ValueError("a timeline takes only labels and size; remove the other arguments")
         return _shown_once(_timelines(results, labels, size))
-    chart = look.apply(_chart(results, names, kind, x, target, labels, overlay=ax is not None))
+    chart = look.apply(_chart(results, names, kind, x, y, target, labels, overlay=ax is not None))
     if ax is not None:
         if len(chart.panels) > 1:
             raise ValueError(f"this figure has {len(chart.panels)} panels; call plot without ax")
@@ -112,6 +115,7 @@ def _chart(
     metrics: Sequence[str] | None,
     kind: Literal["heatmap"] | None,
     x: str | None,
+    y: str | None,
     target: float | str | None,
     labels: Labels | None,
     *,
@@ -119,7 +123,7 @@ def _chart(
 ) -> Chart:
     """Return the chart to draw: a ready-made one if the results have any, or else run curves."""
     figure_names = ["+".join(metrics)] if metrics else None
-    exhibits = _exhibits(results, figure_names, kind, {"x": x, "target": target})
+    exhibits = exhibits_of(results, figure_names, kind, {"x": x, "target": target}, y)
     if exhibits is None:
         ranking, *others = rankings(results, target, labels=labels)
         if others:
@@ -133,21 +137,4 @@ def _chart(
         return chart_of(ranking, names, x, overlay=overlay, as_curves=as_curves)
     if not exhibits.charts:
         raise ValueError("these results have no figures")
-    return next(iter(relabel_exhibits(exhibits, labels).charts.values()))
-
-
-def _exhibits(
-    results: Any,
-    metrics: Sequence[str] | None,
-    kind: Literal["heatmap"] | None,
-    run_options: dict[str, object],
-) -> Exhibits | None:
-    """Like `exhibits_of`, but also accept the result of a study."""
-    # Avoid the slow import of `offbeat.studies`. If it is not loaded, no `StudyResult` exists.
-    studies = sys.modules.get("offbeat.studies")
-    if studies and isinstance(results, studies.StudyResult) and kind is None:
-        from .studies.report.panels import study_charts
-
-        reject_run_options(run_options)
-        return select_figures(Exhibits(study_charts(results.data), {}), metrics)
-    return exhibits_of(results, metrics, kind, run_options)
+    return next(iter(relabel_exhibits(exhibits, with_shown_names(labels, results)).charts.values()))

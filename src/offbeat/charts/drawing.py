@@ -273,6 +273,9 @@ def _draw_marks(
         if chart.kind == "paired":
             axes.plot(x, [m.values for m in marks], color=style.color, linewidth=0.5, alpha=0.4)
             spread, line = None, line | {"markersize": 5}
+        if chart.kind == "interval":  # An estimate need not lie within its interval.
+            axes.vlines(x, *np.transpose([m.band for m in marks]), colors=style.color, lw=1)
+            spread = None
         handle = axes.errorbar(x, complete_y, spread, marker=style.marker, elinewidth=0.8, **line)
         axes.plot(x[partial], y[partial], style.marker, color=style.color, mfc="white")
     return handle

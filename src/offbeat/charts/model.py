@@ -25,7 +25,9 @@ from .summary import Summary
 EXHIBITS_FILE = "exhibits.json"
 
 Position = str | bool | int | float
-Kind = Literal["line", "bar", "paired", "scatter", "heatmap", "curve", "contour", "raster"]
+Kind = Literal[
+    "line", "bar", "paired", "scatter", "heatmap", "curve", "contour", "raster", "interval"
+]
 EMPTY_CELL = "\u2013"
 """The text of a table cell without a value."""
 
@@ -79,6 +81,17 @@ class Mark:
     def is_partial(self) -> bool:
         """Whether only some seeds have a value. A figure must show that, since it biases `mean`."""
         return 0 < len(self._finite.values) < len(self.values)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Interval(Mark):
+    """An estimate, whose band is its confidence interval."""
+
+    bounds: tuple[float, float]
+
+    @property
+    def band(self) -> tuple[float, float]:
+        return self.bounds
 
 
 @dataclass(frozen=True)
@@ -166,6 +179,7 @@ class Chart:
     Args:
         kind: "line" joins a few marks that have error bars. "curve" joins many, with a band.
             "paired" is like "bar", but joins the values of each seed instead of drawing error bars.
+            "interval" has a point and a vertical line for each `Interval`.
         x: the label of the horizontal axes.
         value: the label of the color scale.
         log: whether the horizontal axes are logarithmic.
@@ -193,7 +207,7 @@ class Chart:
     @property
     def has_categories(self) -> bool:
         """Whether even numbers on the horizontal axis are treated as categories."""
-        return self.kind in ("bar", "paired")
+        return self.kind in ("bar", "paired", "interval")
 
     @cached_property
     def names(self) -> list[Position]:

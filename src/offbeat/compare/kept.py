@@ -52,12 +52,18 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
             runs=[],
             target=math.nan,
             error=errors.get(name) or None,
-            varying={key: lowercase_row.get(key, "") for key in varied} | _tuned_settings(row),
+            varying={k: lowercase_row.get(k.lower(), "") for k in varied} | _tuned_settings(row),
         )
         # A run's folder name includes its seed only if the comparison had several.
         for text in (name, f"{name} seed {seed}") if seed else (name,):
             entries.setdefault(file_name(text), entry)
     return entries
+
+
+def listed_order(folder: Path) -> list[str]:
+    """Return the entries' names as the user listed them. comparison.csv has the failures last."""
+    rows = _read_rows(folder / "grid.csv") + _read_rows(folder / "comparison.csv")
+    return list(dict.fromkeys(map(_entry_name, rows)))
 
 
 def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
@@ -128,7 +134,8 @@ def _entry_name(row: dict[str, str]) -> str:
 
 
 def _tuned_settings(row: dict[str, str]) -> dict[str, str]:
-    return {k: v for k, v in row.items() if k.startswith(("method.", "optimizer.")) and v}
+    prefixes = ("method.", "optimizer.", "schedule.", "problem.batch_size")
+    return {name: text for name, text in row.items() if name.startswith(prefixes) and text}
 
 
 def _number(row: dict[str, str], name: str) -> float | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from ..experiments.edits import comparable_settings, edit_notes
 from ..experiments.naming import COMPUTATION_SETTINGS, group_runs
 from ..experiments.runs import Run, load_run
 from ..experiments.saved import held_experiment
-from ..grid.cell_names import current_runs
+from .given import Given
 from .kept import saved_entries_of, target_from_tables
 from .methods import check_goals
 from .one_machine import is_one_machine, needs_several_workers
@@ -39,7 +39,7 @@ class _SavedRun:
 
 
 def compare_runs(
-    directories: Sequence[Run | Path | str] | Run | Path | str,
+    directories: Iterable[Any] | Comparison | Run | Path | str,
     *,
     target: float | str | None = None,
     seconds: float | None = None,
@@ -51,24 +51,25 @@ def compare_runs(
     before and after an edit of their code get separate entries.
 
     Args:
-        directories: runs, run directories, directories of runs, or sweep directories.
-        target: as in `compare`. Defaults to the saved comparison's target, if it has one.
+        directories: runs, comparisons, sweeps or their directories, or a dict of runs such as
+            `comparison.runs`. Its keys name the rows, unless you pass `varying`.
+        target: as in `compare`. Defaults to the comparison's own target, if it has one.
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
-        varying: settings that may differ, such as "cluster" or "cluster.workers".
+        varying: settings that may differ, such as "cluster" or "cluster.workers". Those of a
+            comparison, or of the result of `run_sweep`, need not be listed.
 
     Raises:
         ValueError: if the runs cannot be read or are not comparable.
     """
     goal = check_goals(target, seconds)
-    if isinstance(directories, (Run, str, Path)):
-        directories = [directories]
-    loaded = _load(_find_runs(directories))
+    given = Given(directories, uses_keys=not varying)
+    loaded = _load(given.runs)
     folders = [saved.where for saved in loaded if isinstance(saved.where, Path)]
     if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
     if target is None:
-        goal = target_from_tables(folders) or goal
+        goal = given.goal or target_from_tables(folders) or goal
     if goal.metric != "accuracy":
         goal.require(*(row for saved in loaded for row in saved.run.metrics))
     goal = goal.resolve([saved.run for saved in loaded])
@@ -77,13 +78,17 @@ def compare_runs(
     for field in varying:
         if not any(is_within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
-    stored, without_runs = saved_entries_of(folders)
-    # Settings that a saved comparison varied or tuned may differ too.
+    by_folder, without_runs = saved_entries_of(folders)
+    stored = {run: entry for entry in given.entries for run in entry.runs}
+    stored |= {s.run: by_folder[Path(s.where)] for s in loaded if s.where in by_folder}
+    # Settings that a comparison or sweep varied or tuned may differ too.
     saved_varying = [name for entry in stored.values() for name in entry.varying]
     _require_alike(loaded, [*varying, *saved_varying])
-    groups, versions = _group_by_experiment(loaded)
+    varying = [name for name in varying if not any(name in e.varying for e in given.entries)]
+    groups, versions = _group_by_experiment(loaded, given.labels)
     edits = edit_notes([saved.run for saved in loaded], any(versions))
-    if not edits and not any(is_within("seed", field) for field in varying):
+    has_failures = any(entry.error for entry in given.entries)
+    if not (edits or has_failures or any(is_within("seed", field) for field in varying)):
         _require_same_seeds(groups)
     varied_names = [
         name
@@ -91,14 +96,14 @@ def compare_runs(
         if name != "seed" and any(is_within(name, field) for field in varying)
     ]
     entries = [
-        _build_entry(group, varied_names, goal, stored.get(Path(group[0].where)))
-        for group in groups
+        _build_entry(group, varied_names, goal, stored.get(group[0].run)) for group in groups
     ]
+    entries = [replace(e, label=given.labels.get(e.runs[0], e.label)) for e in entries]
     entries = [
         replace(entry, label=f"{entry.label}, {version}") if version else entry
         for entry, version in zip(entries, versions, strict=True)
     ]
-    entries += without_runs
+    entries += without_runs + [entry for entry in given.entries if not entry.runs]
     minor_differences = [
         name
         for name in MINOR_SETTINGS
@@ -115,33 +120,8 @@ def compare_runs(
         _is_default_target=goal.is_default,
         judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
-        notes=[f"{name} differs between runs" for name in minor_differences] + edits,
+        notes=[f"{name} differs between runs" for name in minor_differences] + edits + given.notes,
     )
-
-
-def _find_runs(given: Sequence[Run | Path | str]) -> list[Run | Path]:
-    """Return the runs in these directories, their direct subdirectories and their `cells` folders.
-
-    Raises:
-        ValueError: if a directory is missing or has no runs, or a run is given twice.
-    """
-    runs: list[Run | Path] = []
-    for source in given:
-        if isinstance(source, Run):
-            runs.append(source)
-            continue
-        folder = Path(source)
-        if not folder.is_dir():
-            raise ValueError(f"directory not found: {folder}")
-        inside = current_runs(folder)
-        if not inside:
-            raise ValueError(f"no runs found in {folder}")
-        runs += inside
-    resolved = [run.resolve() if isinstance(run, Path) else run for run in runs]
-    for k, folder in enumerate(runs):
-        if resolved[k] in resolved[:k]:
-            raise ValueError(f"{folder} is given twice")
-    return runs
 
 
 def _load(sources: Sequence[Run | Path]) -> list[_SavedRun]:
@@ -187,12 +167,15 @@ def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
         )
 
 
-def _group_by_experiment(loaded: Sequence[_SavedRun]) -> tuple[list[list[_SavedRun]], list[str]]:
+def _group_by_experiment(
+    loaded: Sequence[_SavedRun], labels: Mapping[Run, str]
+) -> tuple[list[list[_SavedRun]], list[str]]:
     """Group the runs that differ only in their seed and in the `MINOR_SETTINGS` settings.
 
     Also return each group's `Group.version`.
     """
-    found = group_runs([saved.run for saved in loaded], ignored=MINOR_SETTINGS)
+    names = [labels.get(saved.run, saved.run.description.label) for saved in loaded]
+    found = group_runs([saved.run for saved in loaded], names, ignored=MINOR_SETTINGS)
     groups = [[loaded[k] for k in group.members] for group in found]
     for group in groups:
         by_seed: dict[int, Path | str] = {}

@@ -29,7 +29,7 @@ from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
 from .runs.ranking import Ranking, rankings
 from .runs.sources import Sources
-from .sweep import is_sweep
+from .sweep import is_sweep, with_shown_names
 
 if TYPE_CHECKING:
     from .ready_made import Measured
@@ -48,6 +48,7 @@ def export_results(
     metrics: Sequence[str] | None = None,
     kind: Literal["heatmap"] | None = None,
     x: str | None = None,
+    y: str | None = None,
     xscale: Scale | None = None,
     yscale: Scale | None = None,
     xlabel: str | None = None,
@@ -64,8 +65,8 @@ def export_results(
     `kind` to `size` are those of `offbeat.plot`, and the last two those of `offbeat.write_report`.
 
     Args:
-        directory: a run, comparison, sweep or analysis, or the directory of one of these or of a
-            study; or several runs, in a list or by name.
+        directory: a run, comparison, sweep, study or analysis, or its directory; several runs, in a
+            list or by name; or the result of `effect`.
         format: "document" writes PDF figures, LaTeX tables and main.tex, which includes them.
         out: the directory to write to, which is created if necessary.
         metrics: one figure for each. "train_loss+loss" puts several in one figure. For a study or
@@ -89,8 +90,8 @@ def export_results(
     columns = [columns] if isinstance(columns, str) else columns
     timelines: dict[str, Figure] = {}
     for_runs = {"x": x, "target": target, "baseline": baseline}
-    if exhibits := exhibits_of(results, metrics, kind, for_runs):
-        exhibits = _restyle(exhibits, labels, columns)
+    if exhibits := exhibits_of(results, metrics, kind, for_runs, y):
+        exhibits = _restyle(exhibits, with_shown_names(labels, results), columns)
         if format == "document" and is_sweep(results) and not (labels or metrics):
             with suppress(ValueError):  # A light sweep has no runs to rank.
                 answers = [ranking.answer for ranking in rankings(cast("Sources", results))]

@@ -6,20 +6,27 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from ..charts.model import EXHIBITS_FILE, Exhibits
 from ..grid.cell_names import MANIFEST as SWEEP
-from ..sweep import Rows
 from .runs.curves import FINAL_PREFIX
-from .sweep import is_sweep, sweep_exhibits
+from .sweep import is_sweep, load_sweep, swept_settings
+
+
+@runtime_checkable
+class Exhibitor(Protocol):
+    """A result that makes its own charts and tables: that of a study, or of `effect`."""
+
+    def _exhibits(self, figures: Sequence[str] | None) -> Exhibits: ...
+
 
 if TYPE_CHECKING:
     from ..analysis import Analysis
     from ..hogwild import ModelCollisions
     from .analysis import Results
 
-    Measured = Results | Analysis | Mapping[str, Analysis] | ModelCollisions
+    Measured = Results | Analysis | Mapping[str, Analysis] | ModelCollisions | Exhibitor
 
 _MARKERS = (EXHIBITS_FILE, ".study", SWEEP, "analysis.json", "hogwild.json")
 """The file that identifies each kind of directory. A finished study has the first two."""
@@ -29,7 +36,8 @@ def exhibits_of(
     results: Any,
     metrics: Sequence[str] | None,
     kind: Literal["heatmap"] | None,
-    run_options: Mapping[str, object],
+    run_options: Mapping[str, Any],
+    y: str | None = None,
 ) -> Exhibits | None:
     """Return the charts and tables of a result, or None if it is to be read as runs.
 
@@ -37,19 +45,23 @@ def exhibits_of(
         metrics: the metrics to chart for a sweep. Otherwise, the names of the figures to keep.
         kind: the kind of chart for a sweep.
         run_options: the arguments that apply only to runs. With any of them, a sweep is read as
-            runs, and other results raise ValueError.
+            runs, and other results raise ValueError. An `x` that is a swept setting does not count.
+        y: the swept setting on the vertical axis of a heat map.
     """
     marker = _marker_of(Path(results)) if isinstance(results, Path | str) else None
     if is_sweep(results):
-        if kind is None and any(value is not None for value in run_options.values()):
+        x = run_options.get("x")
+        shows_finals = kind or y or (x and x in swept_settings(results))
+        if not shows_finals and any(value is not None for value in run_options.values()):
             return None
-        reject_run_options(run_options)
+        reject_run_options({**run_options, "x": None})
         metrics = metrics and [text.removeprefix(FINAL_PREFIX) for text in metrics]
-        if isinstance(results, Rows):
-            return results.exhibits(metrics, kind)
-        return sweep_exhibits(Path(results), metrics, kind)
-    if kind is not None:
-        raise ValueError("only a sweep can be drawn as a heat map; remove kind")
+        return load_sweep(results).exhibits(metrics, kind, x=x, y=y)
+    if kind or y:
+        raise ValueError(f"only a sweep can be drawn as a heat map; remove {'y' if y else 'kind'}")
+    if isinstance(results, Exhibitor):
+        reject_run_options(run_options)
+        return results._exhibits(metrics)
     exhibits = None if marker else _measured_exhibits(results)
     if not (marker or exhibits):
         return None

@@ -1,22 +1,25 @@
-"""Rebuild a sweep's charts and tables from its saved sweep.csv, for plots and exports."""
+"""Rebuild a sweep's result from its saved sweep.csv, for plots and exports."""
 
 from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
+from typing import Any
 
+from ..charts.look import Labels
 from ..charts.model import Exhibits
 from ..experiments.description import Description, describe_saved
+from ..experiments.naming import without_replaced
 from ..experiments.parsing.config_file import read_settings
 from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.manifest import read_flat
 from ..grid.storage import CELLS_FOLDER
 from ..sweep import Row, Rows
-from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields
+from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields, swept_values
+from ..sweep.runs import SweepRuns
 from ..textio.csv_output import read_rows
 
 
@@ -26,10 +29,32 @@ def is_sweep(results: object) -> bool:
     return Path(results, MANIFEST).is_file() if is_path else isinstance(results, Rows)
 
 
-def sweep_exhibits(
-    directory: Path, metrics: Sequence[str] | None = None, kind: Literal["heatmap"] | None = None
-) -> Exhibits:
-    """Return the charts and pivot tables of the sweep in `directory`."""
+def swept_settings(sweep: Rows | Path | str) -> Mapping[str, Sequence[str]]:
+    """Return the values of each setting of a sweep, which may be unfinished."""
+    return swept_values(sweep) if isinstance(sweep, Rows) else saved_values(Path(sweep))
+
+
+def with_shown_names(labels: Labels | None, results: Any) -> Labels | None:
+    """Let `labels` name a sweep's value in full, although figures omit its replaced arguments."""
+    if not (isinstance(labels, Mapping) and is_sweep(results)):
+        return labels
+    swept, shown = swept_settings(results), dict[str, str]()
+    for name, texts in swept.items():
+        for text in texts:
+            if (short := without_replaced(name, text, swept)) != text:
+                shown[text] = shown[f"{name}={text}"] = short
+    return {shown.get(old, old): new for old, new in labels.items()}
+
+
+def sweep_exhibits(directory: Path) -> Exhibits:
+    return load_sweep(directory).exhibits()
+
+
+def load_sweep(sweep: Rows | Path | str) -> Rows:
+    """Return a sweep's result, given that result or its directory."""
+    if isinstance(sweep, Rows):
+        return sweep
+    directory = Path(sweep)
     manifest = read_flat(directory / MANIFEST)
     swept = saved_values(directory)
     cells = directory / CELLS_FOLDER
@@ -41,7 +66,10 @@ def sweep_exhibits(
     # Ignore unreadable cell folders here, since only the captions need them.
     with suppress(KeyError, OSError, TypeError, ValueError):
         rows.describe(lambda row: _describe_cell(cells / row.cell))
-    return rows.exhibits(metrics, kind)
+    rows.runs = SweepRuns(directory)
+    for row in rows:
+        rows.runs.add(cells / row.cell, None)
+    return rows
 
 
 def _describe_cell(folder: Path) -> Description:

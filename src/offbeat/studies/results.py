@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import pandas as pd
 
-from ..charts.model import Table
+from ..charts.model import Exhibits, Table
 from ..experiments.outcome import MISSED_TARGET
 from ..util.labels import label
 from .claims import Finding, Verdict, missed_target_advice
@@ -147,6 +148,16 @@ class StudyResult:
         caveats = "; ".join(dict.fromkeys(text for f in self.findings for text in f.caveats))
         note = f"Caveats: {caveats}." if caveats else ""
         return Table(self.study.question, ["Claim", "Verdict", "Effect"], rows, note)
+
+    def __repr__(self) -> str:
+        return f"{self.table()}\n{self.answer}"
+
+    def _exhibits(self, figures: Sequence[str] | None) -> Exhibits:
+        # Imported here, because the report is built on this class.
+        from ..report.ready_made import select_figures
+        from .report.page import study_exhibits
+
+        return select_figures(study_exhibits(self), figures)
 
     def _repr_html_(self) -> str:
         tables = [self.verdict_table(), *map(self.table, self.study.parts)]

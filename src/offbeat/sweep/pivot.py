@@ -6,12 +6,13 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from ..charts.summary import Summary, format_alike
 from ..compare.by_value import LEAST_TIME_RATIO
 from ..experiments.curves import PERCENT_METRICS
 from ..util.errors import Failure, failure_of
-from .results import SEED, Group, Row, swept_values
+from .results import SEED, Group, Row, grouped, swept_values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,10 +86,20 @@ def tabulated_metric(results: Sequence[Row]) -> str:
 
 
 def shows_times(results: Sequence[Row]) -> bool:
-    """Return whether times get a table, because a swept setting of the cluster changes them."""
+    """Return whether times get a table, because a swept cluster or method changes them."""
+    others = [name for name in results[0].values if not name.startswith("method")]
+    by_method = any(_times_differ(group.rows) for group in grouped(results, others).values())
+    return by_method or plots_times(results)
+
+
+def plots_times(results: Sequence[Row]) -> bool:
+    """Return whether times also get a figure, because a swept cluster changes them."""
+    return any(name.startswith("cluster") for name in results[0].values) and _times_differ(results)
+
+
+def _times_differ(results: Sequence[Row]) -> bool:
     times = [row.seconds for row in results if row.seconds > 0 and not row.error]
-    is_cluster = any(name.startswith("cluster") for name in results[0].values)
-    return is_cluster and max(times, default=0) > LEAST_TIME_RATIO * min(times, default=0)
+    return max(times, default=0) > LEAST_TIME_RATIO * min(times, default=0)
 
 
 def measuring(results: Sequence[Row], metric: str) -> list[Row]:
@@ -99,19 +110,25 @@ def measuring(results: Sequence[Row], metric: str) -> list[Row]:
 
 
 def format_groups(table: Pivot, metric: str) -> dict[tuple[str, str], str]:
-    """Format each group as "96.4 ±0.7", "96.4 ±0.7, missed the target" or "1 of 3 diverged".
+    """Like `format_cells`, but as "96.4 ±0.7", for the terminal."""
+    texts = format_cells(table.groups, metric)
+    return {place: text.replace("± ", "±") for place, text in texts.items()}
+
+
+def format_cells(groups: Mapping[Any, Group], metric: str) -> dict[Any, str]:
+    """Format each group as "96.4 ± 0.7", "96.4 ± 0.7, missed the target" or "1 of 3 diverged".
 
     `metric` is the one that the table's title names.
     """
-    texts = {place: failure_text(group) for place, group in table.groups.items()}
-    finished = {place: group for place, group in table.groups.items() if not group.failed}
+    texts = {place: failure_text(group) for place, group in groups.items()}
+    finished = {place: group for place, group in groups.items() if not group.failed}
     losses = [Summary(row.loss for row in group.rows) for group in finished.values()]
     for (place, group), text in zip(finished.items(), format_alike(losses, 3), strict=True):
         if not any(math.isnan(row.accuracy) for row in group.rows):
             text = Summary(100 * row.accuracy for row in group.rows).text(".1f")
         elif metric in PERCENT_METRICS:  # Only other problems in the table have an accuracy.
             text = f"loss {text}"
-        texts[place] = ", ".join(filter(None, [text.replace("± ", "±"), group.shortfall]))
+        texts[place] = ", ".join(filter(None, [text, group.shortfall]))
     return texts
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import Any
 from ..charts.summary import Summary
 from ..experiments.curves import budget_miss
 from ..experiments.metrics import COLUMNS
+from ..experiments.naming import without_replaced
 from ..experiments.notes import other_notes
 from ..experiments.outcome import stop_text, summarize_labels
 from ..experiments.runs import Run, load_run, read_metrics
@@ -132,6 +133,32 @@ def swept_values(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
     """Return the values of each swept setting, in order."""
     names = cells[0].values
     return {name: list(dict.fromkeys(cell.values[name] for cell in cells)) for name in names}
+
+
+def grouped(rows: Sequence[Row], names: Sequence[str]) -> dict[tuple[str, ...], Group]:
+    """Return the rows that share each combination of the named settings' values."""
+    by_values: dict[tuple[str, ...], list[Row]] = {}
+    for row in rows:
+        by_values.setdefault(tuple(row.values[name] for name in names), []).append(row)
+    return {values: Group(rows=members) for values, members in by_values.items()}
+
+
+def as_shown(rows: Sequence[Row], hidden: Collection[str] = ()) -> list[Row]:
+    """Return the rows without `hidden` settings, and without arguments that the sweep replaced."""
+
+    def shown(values: Mapping[str, str]) -> dict[str, str]:
+        kept = (name for name in values if name not in hidden)
+        return {name: without_replaced(name, values[name], values) for name in kept}
+
+    return [replace(row, values=shown(row.values)) for row in rows]
+
+
+def parse_numbers(texts: Sequence[str]) -> list[float]:
+    """Parse the texts if all are finite numbers, and otherwise return []."""
+    with suppress(ValueError):
+        numbers = list(map(float, texts))
+        return numbers if all(map(math.isfinite, numbers)) else []
+    return []
 
 
 def write_csv(rows: Sequence[Row], path: Path | str) -> None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import starmap
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Chart, Exhibits, Kind, Mark, Panel, Series, Table
 from ..charts.summary import Summary, format_alike
+from ..compare.entries import Entry
 from ..experiments.config_diff import is_within
 from ..experiments.curves import (
     LOG_METRICS,
@@ -27,16 +29,31 @@ from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text, training_text
 from ..util.errors import Failure, failure_of
+from .overview import long_table, wide_table
 from .pivot import (
     Pivot,
     failure_text,
-    format_groups,
+    format_cells,
     measuring,
     pivot,
+    plots_times,
     shows_times,
     tabulated_metric,
 )
-from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, csv_table, swept_values
+from .results import (
+    OTHER_METRICS,
+    ROW_METRICS,
+    SEED,
+    Group,
+    Row,
+    as_shown,
+    csv_table,
+    grouped,
+    parse_numbers,
+    swept_values,
+)
+from .runs import SweepRuns
+from .selection import NONE_REMAINS, Selection, best_rows
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -63,6 +80,7 @@ class Rows(list[Row]):
     rates = ""
     _training = ""
     stops_at_loss = False
+    _selection = Selection()
 
     def describe(self, read: Callable[[Row], Description]) -> None:
         """Set the attributes. `read` returns the settings of a row's cell."""
@@ -123,26 +141,141 @@ class Rows(list[Row]):
                 frame[name] = to_numeric(frame[name])
         return frame
 
+    def table(self, columns: Sequence[str] | None = None) -> Table:
+        """Return one row per combination of the settings, with a caption. A notebook displays it.
+
+        Args:
+            columns: metrics such as "loss" or "parameter_norm". Defaults to those that are printed.
+        """
+        columns = [columns] if isinstance(columns, str) else columns
+        metrics = self._require_metrics(columns or self._main_metrics)
+        titles = {name: self._quantity(name) for name in metrics}
+        caption = self._caption(self._groups.values())
+        return long_table(self._groups, self._varied, self._selection, titles, caption)
+
+    def best(self, *settings: str) -> Rows:
+        """Keep the best values of these settings, for each combination of the other settings.
+
+        Without names, keep the best combination. The mean accuracy over seeds decides, or else the
+        loss. Values with a run that failed or missed its target never win.
+
+        Returns:
+            A sweep in which the selected settings count as tuned. Its results are optimistic,
+            since the same runs selected them.
+
+        Raises:
+            ValueError: if a setting was not swept, or no values remain.
+        """
+        for name in settings:
+            _require_setting("best: a setting", name, self._varied)
+        names = settings or self._varied
+        groups = grouped(self, [name for name in self._varied if name not in names])
+        best = copy.copy(self)
+        best.clear()
+        for group in groups.values():
+            best += best_rows(grouped(group.rows, names).values())
+        if not best:
+            raise ValueError(f"best: {NONE_REMAINS}; sweep other values, or raise the budget")
+        tuned = {name: values for name, values in swept_values(self).items() if name in names}
+        best._selection = Selection({**self._selection.tuned, **tuned}, list(groups))
+        best.runs = self._runs_of(best)
+        return best
+
+    def _runs_of(self, rows: Sequence[Row]) -> Sequence[Run]:
+        cells = (row.cell for row in rows)
+        return self.runs.of_cells(cells) if isinstance(self.runs, SweepRuns) else ()
+
+    @property
+    def _varied(self) -> list[str]:
+        """The swept settings, without the seed and the tuned ones."""
+        return [name for name in self[0].values if name not in (SEED, *self._selection.tuned)]
+
+    @property
+    def _groups(self) -> dict[tuple[str, ...], Group]:
+        """The rows of each combination of `_varied`. There are none if `best` found no values."""
+        empty = dict.fromkeys(self._selection.combinations, Group(rows=[]))
+        return empty | grouped(self, self._varied)
+
+    @property
+    def _shown(self) -> Sequence[Row]:
+        """The rows as pivot tables and charts show them, where a tuned setting is no axis."""
+        if not self._is_one_sweep:
+            return self
+        return as_shown(self, self._selection.tuned if self._varied else ())
+
+    @property
+    def _metrics(self) -> list[str]:
+        """The names of all recorded metrics, with the main one first."""
+        extras = [name for row in self for name in row.extra]
+        recorded = [
+            name
+            for name in (*ROW_METRICS, *OTHER_METRICS)
+            if not all(math.isnan(r.get(name)) for r in self)
+        ]
+        return list(dict.fromkeys([tabulated_metric(self), "loss", *extras, *recorded]))
+
+    @property
+    def _main_metrics(self) -> list[str]:
+        """The metrics that get tables by default."""
+        names = [tabulated_metric(self)]
+        if self.stops_at_loss and "train_loss" in self._metrics:
+            names += ["loss", "train_loss"]
+        if shows_times(self):
+            names.append("seconds")
+        return list(dict.fromkeys(names))
+
+    def _require_metrics(self, names: Sequence[str]) -> list[str]:
+        known = self._metrics
+        names = list(recorded_names(names, known))
+        if unknown := [name for name in names if name not in known]:
+            raise not_recorded(unknown[0], known)
+        return names
+
+    def _as_entries(self) -> list[Entry]:
+        """Return an entry for each combination of the settings that has runs."""
+        names = [name for name in self[0].values if name not in (SEED, "method", LR_SETTING)]
+        return [
+            Entry(
+                label=group.rows[0].values.get("method", runs[0].description.label),
+                family=runs[0].description.family,
+                rate=runs[0].description.learning_rate,
+                at_edge=LR_SETTING in self._selection.edges_of(group.rows[0]),
+                trials=[],
+                runs=runs,
+                target=math.nan,
+                error=next((row.error for row in group.rows if row.error), None),
+                varying={name: group.rows[0].values[name] for name in names},
+                varied=[name for name in names if name in self._varied],
+            )
+            for group in grouped(as_shown(self), self._varied).values()
+            if (runs := list(self._runs_of(group.rows)))
+        ]
+
     def exhibits(
-        self, metrics: Sequence[str] | None = None, kind: Literal["heatmap"] | None = None
+        self,
+        metrics: Sequence[str] | None = None,
+        kind: Literal["heatmap"] | None = None,
+        *,
+        x: str | None = None,
+        y: str | None = None,
     ) -> Exhibits:
         """Return a chart and the pivot tables of each metric. "a+b" puts two in one chart.
 
         By default, the main metric (the accuracy, or else the loss) gets both, and the loss and
-        custom metrics get only charts.
+        custom metrics get only charts. `x` and `y` name the swept settings on the charts' axes, and
+        `y` implies a heat map.
 
         Raises:
             ValueError: if a metric was not recorded, or the sweep has no such `kind` of chart.
         """
         if kind not in (None, "heatmap"):
             raise ValueError(f"kind is {kind!r}; choose heatmap, or leave it out")
+        for axis, name in {"x": x, "y": y}.items():
+            if name is not None:
+                _require_setting(axis, name, self._shown[0].values)
+        is_map = kind is not None or y is not None
         main, extras = tabulated_metric(self), [name for row in self for name in row.extra]
-        recorded = [
-            name
-            for name in (*ROW_METRICS, *OTHER_METRICS)
-            if not all(math.isnan(r.get(name)) for r in self)
-        ]
-        known = dict.fromkeys([main, "loss", *extras, *recorded])
+        known = self._metrics
         charts: dict[str, Chart] = {}
         tables: dict[str, Table] = {}
 
@@ -150,23 +283,23 @@ class Rows(list[Row]):
             return "sweep" if names == [main] else "-".join(["sweep", *names])
 
         for text in metrics or dict.fromkeys([main, "loss", *extras]):
-            names = [text] if text in known else [*recorded_names(text.split("+"), known)]
-            if unknown := [name for name in names if name not in known]:
-                raise not_recorded(unknown[0], known)
-            if kind is None:
-                charts[stem(names)] = self.chart(*names)
+            names = [text] if text in known else self._require_metrics(text.split("+"))
+            if not is_map:
+                charts[stem(names)] = self.chart(*names, x=x)
             elif len(names) == 1:
-                charts[f"{stem(names)}-heatmap"] = self._heatmap(text)
+                charts[f"{stem(names)}-heatmap"] = self._heatmap(text, x, y)
             else:
                 raise ValueError(f"a heat map shows one metric; got {', '.join(names)}")
             for name in names if metrics or text == main else ():
                 tables |= self.tables(name, stem([name]))
         if self.stops_at_loss and "train_loss" in known:
             tables |= self.tables("train_loss", stem(["train_loss"]))
-        if not metrics and shows_times(self):
-            tables |= self.tables("seconds", stem(["seconds"]))
-            if kind is None:
-                charts[stem(["seconds"])] = replace(self.chart("seconds"), title=_SECONDS_TITLE)
+        for name in () if metrics else self._main_metrics:
+            tables |= self.tables(name, stem([name]))
+        if not (metrics or is_map) and plots_times(self):
+            charts[stem(["seconds"])] = replace(self.chart("seconds", x=x), title=_SECONDS_TITLE)
+        if self._selection.tuned:
+            tables["sweep-best"] = self.table()
         swept = [setting_label(name) for name in self[0].values if name != SEED]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self._training)
 
@@ -178,8 +311,8 @@ class Rows(list[Row]):
     def _numeric_settings(self) -> list[str]:
         return [
             name
-            for name, values in swept_values(self).items()
-            if name != SEED and len(values) > 1 and _parse_numbers(values)
+            for name, values in swept_values(self._shown).items()
+            if name != SEED and len(values) > 1 and parse_numbers(values)
         ]
 
     @property
@@ -191,35 +324,51 @@ class Rows(list[Row]):
     def __str__(self) -> str:
         if not self._is_one_sweep:
             return repr(self)
-        return "\n\n".join(f"{table.title}\n{table}" for table in self.exhibits().tables.values())
+        return "\n\n".join(f"{table.title}\n{table}" for table in self._printed_tables())
 
     def _repr_html_(self) -> str | None:
         if not self._is_one_sweep:
             return None
-        *others, last = self.exhibits().tables.values()
+        *others, last = self._printed_tables()
         return "".join(table.html() for table in others) + last.html(self.notes)
+
+    def _printed_tables(self) -> list[Table]:
+        """Return one table per main metric, with the caption below the last."""
+        if self._selection.tuned:
+            return [self.table()]
+        *others, last = (
+            wide_table(self._shown, self._varied, name, self._title(name))
+            if len(self._varied) > 2
+            else self.tables(name, name)[name]
+            for name in self._main_metrics
+        )
+        last = replace(last, note=last.note or self._caption(self._groups.values()))
+        return [*(replace(table, note="") for table in others), last]
+
+    def _title(self, metric: str) -> str:
+        return _SECONDS_TITLE if metric == "seconds" else f"Final {self._quantity(metric)}"
 
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
         pivots, tables = self._pivots(metric), dict[str, Table]()
         for k, grid in enumerate(pivots, 1):
             columns = [_column_label(grid, v) or metric_label(metric) for v in grid.column_values]
-            texts = format_groups(grid, metric)
+            texts = format_cells(grid.groups, metric)
             rows = [
                 [value_words(grid.rows, row)]
-                + [texts.get((row, v), "").replace(" ±", " ± ") for v in grid.column_values]
+                + [texts.get((row, v), "") for v in grid.column_values]
                 for row in grid.row_values
             ]
-            name = _SECONDS_TITLE if metric == "seconds" else f"Final {self._quantity(metric)}"
-            title = ", ".join(filter(None, [name, _fixed_text(grid)]))
-            table = Table(title, [setting_label(grid.rows), *columns], rows, self._caption(grid))
+            title = ", ".join(filter(None, [self._title(metric), _fixed_text(grid)]))
+            caption = self._caption(grid.groups.values())
+            table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
 
-    def chart(self, metric: str, *others: str) -> Chart:
-        """Return the final values of metrics against `axis`, or else the first swept setting."""
-        metrics, table = [metric, *others], self._pivots(metric)[0]
-        x_values = _parse_numbers(table.row_values)
+    def chart(self, metric: str, *others: str, x: str | None = None) -> Chart:
+        """Return the final values of metrics against `x`, `axis` or the first swept setting."""
+        metrics, table = [metric, *others], self._pivots(metric, x)[0]
+        x_values = parse_numbers(table.row_values)
         kind: Kind = "line" if x_values else "bar"
         seeds = len(swept_values(self).get(SEED, ()))
         if kind == "bar" and seeds > 1 and table.columns is None and len(table.row_values) > 1:
@@ -228,34 +377,41 @@ class Rows(list[Row]):
         return Chart(
             kind=kind,
             x=setting_label(table.rows),
-            panels=[panel for name in metrics for panel in self._panels(name, self._pivots(name))],
+            panels=[p for name in metrics for p in self._panels(name, self._pivots(name, x))],
             log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
             discrete=True,
             title=f"Final {' and '.join(map(self._quantity, metrics))}",
-            caption=self._caption(table, spread if kind == "paired" else _DEVIATION),
+            caption=self._caption(
+                table.groups.values(), spread if kind == "paired" else _DEVIATION
+            ),
         )
 
-    def _heatmap(self, metric: str) -> Chart:
-        """Return a metric over the first two numeric settings, with panels for the other ones."""
-        if len(numeric := self._numeric_settings()) < 2:
+    def _heatmap(self, metric: str, x: str | None, y: str | None) -> Chart:
+        """Return a metric over two settings, by default numeric, with panels for the other ones."""
+        numeric = self._numeric_settings()
+        unused = iter([name for name in numeric if name not in (x, y)])
+        x, y = x or next(unused, None), y or next(unused, None)
+        if x is None or y is None:
             raise ValueError(
                 "a heat map needs two swept settings with several numbers each, besides the seed; "
                 f"this sweep has {', '.join(numeric) or 'none'}"
             )
-        x, y, *_ = numeric
-        pivots = pivot(measuring(self, metric), x, y)
+        if x == y:
+            raise ValueError(f"x and y are both {x!r}; name two different settings")
+        pivots = pivot(measuring(self._shown, metric), x, y)
+        heights = _positions(y, pivots[0].column_values)
         panels = [
             replace(
                 panel,
                 y=setting_label(y),
                 series=[
-                    replace(series, name=float(value))
-                    for series, value in zip(panel.series, pivots[0].column_values, strict=True)
+                    replace(series, name=height)
+                    for series, height in zip(panel.series, heights, strict=True)
                 ],
             )
             for panel in self._panels(metric, pivots)
         ]
-        caption = self._caption(pivots[0], "Mean over {} seeds.")
+        caption = self._caption(pivots[0].groups.values(), "Mean over {} seeds.")
         if any(row.error for row in self):
             caption += " In the gray cells, runs diverged or did not finish."
         return Chart(
@@ -289,15 +445,14 @@ class Rows(list[Row]):
         is_log = lowest > 0 and (is_wide or metric in LOG_METRICS)
         return [replace(panel, log=is_log) for panel in panels]
 
-    def _pivots(self, metric: str) -> list[Pivot]:
-        return pivot(measuring(self, metric), self.axis)
+    def _pivots(self, metric: str, x: str | None = None) -> list[Pivot]:
+        return pivot(measuring(self._shown, metric), x or self.axis)
 
     def _quantity(self, metric: str) -> str:
         return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
 
-    def _caption(self, table: Pivot, spread: str = _DEVIATION) -> str:
+    def _caption(self, groups: Collection[Group], spread: str = _DEVIATION) -> str:
         """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
-        groups = table.groups.values()
         counts = {
             sum(not failure_of(row.error).is_exception for row in group.rows) for group in groups
         }
@@ -310,7 +465,16 @@ class Rows(list[Row]):
         if self.stops_at_loss and losses:
             ends = format_alike([Summary(losses[:1]), Summary(losses[-1:])], 3)
             sentences.append(f"Final training loss: {' to '.join(dict.fromkeys(ends))}.")
-        return " ".join(filter(None, [*sentences, self.shortfall]))
+        if count := sum(not group.rows for group in self._groups.values()):
+            total = len(self._groups)
+            sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
+        return " ".join(filter(None, [*sentences, self.shortfall, self._selection.note]))
+
+
+def _require_setting(argument: str, name: str, known: Collection[str]) -> None:
+    if name not in known:
+        choices = ", ".join(known) or "none is left"
+        raise ValueError(f"{argument} is {name!r}; choose a swept setting: {choices}")
 
 
 def _fixed_text(table: Pivot) -> str:
@@ -321,12 +485,8 @@ def _column_label(table: Pivot, value: str) -> str:
     return value_label(table.columns, value) if table.columns else ""
 
 
-def _parse_numbers(texts: Sequence[str]) -> list[float]:
-    """Parse the texts if all are finite numbers, and otherwise return []."""
-    with suppress(ValueError):
-        numbers = list(map(float, texts))
-        return numbers if all(map(math.isfinite, numbers)) else []
-    return []
+def _positions(setting: str, texts: Sequence[str]) -> list[float] | list[str]:
+    return parse_numbers(texts) or [value_words(setting, text) for text in texts]
 
 
 def _series(table: Pivot, column: str, scale: float, miss: str) -> Series:
@@ -342,9 +502,7 @@ def _series(table: Pivot, column: str, scale: float, miss: str) -> Series:
 
     marks: list[Mark] = []
     events: list[Mark] = []
-    positions = _parse_numbers(table.row_values) or [
-        value_words(table.rows, text) for text in table.row_values
-    ]
+    positions = _positions(table.rows, table.row_values)
     for x, row in zip(positions, table.row_values, strict=True):
         if group := table.groups.get((row, column)):
             note = failure_text(group).replace("diverged", "div.") or "n/a"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +26,22 @@ class SweepRuns(Sequence[Run]):
             weakref.finalize(self, shutil.rmtree, self.directory, ignore_errors=True)
         self.folders: list[Path] = []
         self._experiments: dict[Path, Experiment | None] = {}
+        self._whole: SweepRuns | None = None  # Keeps the temporary directory of a part alive.
 
     def add(self, folder: Path, experiment: Experiment | None) -> None:
         """Append the run in a cell's folder, if it has one."""
         if (folder / "run.json").is_file():
             self.folders.append(folder.absolute())
             self._experiments[folder.absolute()] = experiment
+
+    def of_cells(self, names: Iterable[str]) -> SweepRuns:
+        """Return the runs of these cells, in this order."""
+        by_name = {folder.name: folder for folder in self.folders}
+        part = SweepRuns(self.directory)
+        part.folders = [by_name[name] for name in names if name in by_name]
+        part.is_temporary, part._experiments = self.is_temporary, self._experiments
+        part._whole = self
+        return part
 
     def __len__(self) -> int:
         return len(self.folders)

@@ -26,7 +26,7 @@ from ...sweep import Cell, Row, pivot, run_cells, stable_rates
 from ...sweep.directory import is_done
 from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, shows_times, tabulated_metric
-from ...sweep.results import SEED, swept_values
+from ...sweep.results import SEED, as_shown, swept_values
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
 from ...util.errors import failure_of
 from ...util.files import write_text
@@ -159,12 +159,16 @@ def _check_experiments(cells: Sequence[Cell], backend: str) -> list[str]:
 
 
 def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
-    """Return the tables of the main metric, a training loss that ends runs, times and --stable."""
+    """Return the tables of the main metric, the losses if one ends runs, times and --stable."""
     experiment, metric = cells[0].experiment, tabulated_metric(rows)
     title = f"{experiment.evaluate_on} {metric}{', %' if metric == 'accuracy' else ''}"
+    rows = as_shown(rows)
     tables = _pivot_tables(parsed, rows, metric, title)
     if any(cell.experiment.budget.train_loss for cell in cells):
         tables += _pivot_tables(parsed, measuring(rows, "train_loss"), "loss", "training loss")
+        if metric != "loss":
+            title = f"{experiment.evaluate_on} loss"
+            tables += _pivot_tables(parsed, measuring(rows, "loss"), "loss", title)
     if shows_times(rows):
         tables += _pivot_tables(parsed, measuring(rows, "seconds"), "seconds", "simulated seconds")
     if parsed.stable is not None:

@@ -22,6 +22,7 @@ from ...util.call_syntax import require_keywords
 from ...util.errors import input_error_text
 from ...util.progress import progress_bar
 from ..runs.sources import NamedRun, Sources, named_runs
+from .design import record_design
 from .results import Member, Results
 
 
@@ -54,12 +55,13 @@ def analyze(results: Sources, *, progress: bool | None = None, **settings: Any) 
         shortfall = miss.label if (miss := budget_miss(each.run)) else ""
         final, seed = _final_metrics(each.run), each.run.description.seed
         found.members[each.name] = Member(
-            each.group.name, each.group.values, shortfall, final, seed
+            each.group.name, each.group.values, shortfall, final, seed, each.run.error
         )
         if each.directory is not None:
             found.directories[each.name] = str(each.directory)
     descriptions = [(each.run.description, each.run.mode) for each in named]
     found.setup = setup_text(descriptions, labels=[each.group.name for each in named])
+    record_design(found, results, named)
     _measure(named, found, progress)
     if not found.analyses:
         others = f" ({len(named) - 1} more runs cannot be analyzed either)" if named[1:] else ""

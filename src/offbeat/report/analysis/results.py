@@ -43,6 +43,9 @@ class Member(NamedTuple):
         values: the settings that distinguish that group from the others.
         shortfall: how the run fell short, such as "missed the target", or "".
         final: metrics of the run's last evaluation, by title.
+        varied: the settings that its sweep or comparison varied, as the user named them.
+        tuned: those that it tuned. Both are None for other runs, and in files of earlier releases.
+        edges: the tuned settings whose values are at the edge of their grids.
     """
 
     group: str
@@ -50,6 +53,10 @@ class Member(NamedTuple):
     shortfall: str
     final: dict[str, float]
     seed: int | None = None
+    error: str | None = None
+    varied: dict[str, str] | None = None
+    tuned: dict[str, str] | None = None
+    edges: list[str] | None = None
 
 
 @dataclass
@@ -69,6 +76,7 @@ class Results:
     notes: list[str] = field(default_factory=list[str])
     members: dict[str, Member] = field(default_factory=dict[str, Member])
     setup: str = ""
+    _baseline: str | None = None
 
     def member(self, name: str) -> Member:
         """Return a run's group. For files of earlier releases, it is derived from the name."""
@@ -180,6 +188,7 @@ class Results:
             "notes": self.notes,
             "members": {name: member._asdict() for name, member in self.members.items()},
             "setup": self.setup,
+            "baseline": self._baseline,
         }
         write_text(directory / "analysis.json", json.dumps(_to_json(document), indent=1) + "\n")
 
@@ -202,6 +211,7 @@ class Results:
                     for name, each in members.items()
                 },
                 saved.get("setup", ""),
+                saved.get("baseline"),
             )
         except FormatError:
             raise

@@ -9,7 +9,7 @@ from collections import Counter
 from ...charts.drawing import draw
 from ...charts.images import save_figure
 from ...charts.markup import markdown_text
-from ...charts.model import Exhibits
+from ...charts.model import Exhibits, Table
 from ...experiments.runs import versions
 from ...report.html.document import render_template
 from ...util.files import atomic_write
@@ -21,26 +21,35 @@ from .panels import study_charts
 from .tables import part_table, published_table, tuning_table
 
 
-def write_report(result: StudyResult) -> None:
-    """Write the files that present a study's results."""
+def study_exhibits(result: StudyResult) -> Exhibits:
+    """Return the charts and tables that `plot` and exports show."""
     study = result.study
-    charts = study_charts(result.data)
-    figures: list[tuple[str, Figure, str, float]] = []  # Name, figure, base64 PNG, inches wide.
-    for name, chart in charts.items():
-        plot = draw(chart)
-        image = base64.b64encode(save_figure(plot, result.directory / f"{name}.png").read_bytes())
-        figures.append((name, study.figures[name], image.decode(), plot.get_figwidth()))
-    built_in = study.path.parent == CATALOG
-    with locate_errors(study, "published"):
-        published = [published_table(result, table) for table in study.published]
+    charts, published = study_charts(result.data), _published_tables(result)
     tuning = {"tuning": tuning_table(result)} if result.searches else {}
     tables = {"verdicts": result.verdict_table()} if result.findings else {}
     tables |= {f"results-{name}": result.table(name) for name in study.parts} | tuning
     tables |= {f"published-{k}": table for k, table in enumerate(published, 1) if table.rows}
     verdicts = " ".join(f"{f.label.capitalize()}: {f.claim.rstrip('.')}." for f in result.headlines)
     summary = "\n".join(filter(None, [verdicts, study.description, " ".join(study.notes)]))
-    # `offbeat export` reads the charts and tables from this file.
-    Exhibits(charts, tables, study.question, summary).save(result.directory)
+    return Exhibits(charts, tables, study.question, summary)
+
+
+def _published_tables(result: StudyResult) -> list[Table]:
+    with locate_errors(result.study, "published"):
+        return [published_table(result, table) for table in result.study.published]
+
+
+def write_report(result: StudyResult) -> None:
+    """Write the files that present a study's results."""
+    study, exhibits = result.study, study_exhibits(result)
+    figures: list[tuple[str, Figure, str, float]] = []  # Name, figure, base64 PNG, inches wide.
+    for name, chart in exhibits.charts.items():
+        plot = draw(chart)
+        image = base64.b64encode(save_figure(plot, result.directory / f"{name}.png").read_bytes())
+        figures.append((name, study.figures[name], image.decode(), plot.get_figwidth()))
+    built_in = study.path.parent == CATALOG
+    tuning = [exhibits.tables["tuning"]] if result.searches else []
+    exhibits.save(result.directory)  # For `offbeat export`.
     context = {
         "study": study,
         "result": result,
@@ -54,8 +63,8 @@ def write_report(result: StudyResult) -> None:
         "statuses": Counter(run.record.status for run in result.data.all_runs()),
         "warnings": sum(bool(search.warning) for search in result.searches),
         "figures": figures,
-        "published": published,
-        "tables": [*(part_table(result, name) for name in study.parts), *tuning.values()],
+        "published": _published_tables(result),
+        "tables": [*(part_table(result, name) for name in study.parts), *tuning],
         "versions": versions(),
     }
     for name, template in (("report.md", "report.md"), ("report.html", "report.html.jinja")):

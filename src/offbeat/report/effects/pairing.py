@@ -1,0 +1,177 @@
+"""Set each value of a setting against the reference value, within each condition."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ...charts.summary import Summary
+from ...compare.by_value import TIE_TOLERANCE
+from ...compare.effects import MIN_SEEDS, estimate
+from ...experiments.naming import value_words, without_replaced
+from ...util.labels import label
+from ..runs.varied import Values
+from .design import Design, Variant
+
+_WORK_SETTINGS = ("problem.batch_size", "full_batch", "problem")
+"""The settings that change the work of a gradient, but not its simulated time."""
+
+
+@dataclass(frozen=True)
+class Line:
+    """One value of the setting, under one condition. Numbers that do not exist are NaN."""
+
+    condition: Values
+    value: str
+    summary: Summary
+    note: str
+    estimate: float = math.nan
+    lower: float = math.nan
+    upper: float = math.nan
+    verdict: str = ""
+
+
+def is_ratio(metric: str) -> bool:
+    return metric == "seconds" or metric.endswith("_to_target")
+
+
+class Pairing:
+    """The variants of a design, by condition and by their value of the setting `of`.
+
+    Raises:
+        ValueError: if `of` does not vary, lacks the value `reference`, or rows cannot be paired.
+    """
+
+    def __init__(self, design: Design, of: str, reference: object) -> None:
+        self.design, self.of = design, of
+        listed: dict[str, dict[str, None]] = {}  # The values of each setting, in order.
+        for variant in design.variants:
+            for name, text in variant.values.items():
+                listed.setdefault(name, {})[text] = None
+        self._varied = {name: list(texts) for name, texts in listed.items() if len(texts) > 1}
+        tuned = {name for variant in design.variants for name in variant.tuned}
+        self._replaced = {*listed, *tuned}
+        if of not in list(self._varied):
+            raise self._error(f"{of!r} {'was tuned' if of in list(tuned) else 'does not vary'}")
+        self.reference = self._find_reference(reference)
+        self._blocks = [(each, self._block(each)) for each in self._conditions()]
+        are_paired = [self.reference in block and len(block) > 1 for _, block in self._blocks]
+        if not (all if design.doubt else any)(are_paired):
+            raise self._error(f"the rows cannot be paired, since they differ in more than {of}")
+
+    def shown(self, name: str, text: str) -> str:
+        """Return a value without the arguments that were varied or tuned, if that is distinct."""
+        short = {each: without_replaced(name, each, self._replaced) for each in self._varied[name]}
+        return short[text] if len({*short.values()}) == len(short) else text
+
+    def lines(self, metric: str) -> list[Line]:
+        """Return the lines of all conditions, each with its reference first."""
+        return [
+            self._line(condition, block[value], block.get(self.reference), metric)
+            for condition, block in self._blocks
+            for value in sorted(block, key=lambda value: value != self.reference)
+        ]
+
+    def _error(self, cause: str) -> ValueError:
+        varied = ", ".join(self._varied) or "no setting"
+        return ValueError(f"effect: {cause}; these results vary {varied}{self.design.doubt}")
+
+    def _find_reference(self, given: object) -> str:
+        values = self._varied[self.of]
+        if given is None:
+            return (self.of == "method" and self.design.baseline) or values[0]
+        for text in values:
+            if label(given) in (text, value_words(self.of, self.shown(self.of, text))):
+                return text
+            with suppress(ValueError):  # The shell stores a number as it was typed.
+                if float(text) == float(label(given)):
+                    return text
+        raise ValueError(f"effect: reference is {label(given)}; choose from {'; '.join(values)}")
+
+    def _conditions(self) -> list[Values]:
+        others = {name: texts for name, texts in self._varied.items() if name != self.of}
+        if self.of == "method":
+            combinations = itertools.product(*others.values())
+            return [dict(zip(others, texts, strict=True)) for texts in combinations]
+        found = (self._condition_of(v) for v in self.design.variants if self.of in v.values)
+        return list({repr(condition): condition for condition in found}.values())
+
+    def _condition_of(self, variant: Variant) -> Values:
+        return {n: variant.values[n] for n in self._varied if n != self.of and n in variant.values}
+
+    def _block(self, condition: Values) -> dict[str, Variant]:
+        """Return the variants of a condition. One that lacks a setting matches all its values."""
+        block: dict[str, Variant] = {}
+        for variant in self.design.variants:
+            value = variant.values.get(self.of)
+            if value is not None and self._condition_of(variant).items() <= condition.items():
+                if value in block:
+                    raise self._error(f"several rows have {self.of} {value} and equal conditions")
+                block[value] = variant
+        return block
+
+    def _line(self, condition: Values, variant: Variant, base: Variant | None, metric: str) -> Line:
+        value = variant.values[self.of]
+        if failure := variant.failure(metric):
+            return Line(condition, value, Summary([]), failure)
+        ours = variant.by_seed(metric)
+        line = Line(condition, value, Summary(ours.values()), joined(*variant.warnings))
+        if variant is base:
+            return line
+        theirs = {} if base is None or base.failure(metric) else base.by_seed(metric)
+        pairs = np.array([(ours[seed], theirs[seed]) for seed in ours if seed in theirs])
+        if base is None or not len(pairs):
+            return _noting(line, "no shared seeds" if theirs else "no reference")
+        if metric in ("seconds", "seconds_to_target") and self.design.is_simulated:
+            _require_equal_work(variant, base, metric)
+        if len(pairs) < max(len(ours), len(theirs)):
+            line = _noting(line, f"shared seeds: {len(pairs)}")
+        gaps = [each.resolution.get(metric, 0) for each in (*variant.outcomes, *base.outcomes)]
+        return _with_estimate(line, metric, pairs[:, 0], pairs[:, 1], max(gaps))
+
+
+def joined(*phrases: str) -> str:
+    return ", ".join(filter(None, phrases))
+
+
+def _noting(line: Line, phrase: str) -> Line:
+    return replace(line, note=joined(phrase, line.note))
+
+
+def _require_equal_work(variant: Variant, base: Variant, metric: str) -> None:
+    ours, theirs = variant.values | variant.tuned, base.values | base.tuned
+    for name in _WORK_SETTINGS:
+        if ours.get(name) != theirs.get(name):
+            other = "epoch" if metric == "seconds" else "epochs_to_target"
+            raise ValueError(
+                f"effect: cannot compare {metric} across {name}, since a simulated gradient takes "
+                f'equally long at every batch size and for every model; pass on="{other}"'
+            )
+
+
+def _with_estimate(
+    line: Line, metric: str, ours: np.ndarray, theirs: np.ndarray, resolution: float
+) -> Line:
+    """Add the estimate, interval and verdict, from one pair of values per seed."""
+    if not is_ratio(metric):
+        found = estimate(ours - theirs)
+        center, lower, upper = found.estimate, found.lower, found.upper
+    elif min(*ours, *theirs) > 0:
+        found = estimate(np.log(ours / theirs))
+        center, lower, upper = ours.mean() / theirs.mean(), *np.exp([found.lower, found.upper])
+    else:
+        return _noting(line, "no ratio, since a value is 0")
+    if len(ours) < MIN_SEEDS:
+        return replace(line, estimate=center, verdict="unclear")
+    line = replace(line, estimate=center, lower=lower, upper=upper, verdict="unclear")
+    if found.lower <= 0 <= found.upper:
+        return line
+    if math.isclose(ours.mean(), theirs.mean(), rel_tol=TIE_TOLERANCE):
+        return _noting(line, "within rounding")
+    if abs(ours.mean() - theirs.mean()) <= resolution:
+        return _noting(line, "within one evaluation")
+    return replace(line, verdict="higher" if found.lower > 0 else "lower")

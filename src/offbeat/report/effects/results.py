@@ -1,0 +1,188 @@
+"""`effect`, and the tables and figures of its result."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import starmap
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ...charts.model import EMPTY_CELL, Chart, Exhibits, Interval, Panel, Series, Table
+from ...charts.summary import format_alike
+from ...compare import Comparison
+from ...compare.effects import MIN_SEEDS
+from ...experiments.naming import setting_label, value_label, value_words
+from ...sweep import Rows
+from .design import design_of
+from .pairing import Line, Pairing, is_ratio, joined
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
+    from ..analysis import Results
+
+
+def effect(
+    results: Rows | Comparison | Results | Path | str,
+    of: str,
+    on: str | Sequence[str] | None = None,
+    *,
+    reference: object = None,
+) -> Effects:
+    """Estimate what one setting does, with a 90% interval from runs that are paired by seed.
+
+    It trains nothing. Every other varied setting is a condition with its own lines, and a tuned
+    setting is none. Seconds and the metrics `*_to_target` get ratios, and all others differences.
+
+    Args:
+        results: a sweep, comparison or analysis, or its directory.
+        of: a setting that varies, such as "delay" or "optimizer.momentum", or "method".
+        on: one or several metrics. Defaults to the main one. For an analysis, name its measures,
+            such as "top_eigenvalue".
+        reference: the value of `of` that the others are compared with. Defaults to the first, or
+            for "method" to a comparison's baseline.
+
+    Raises:
+        ValueError: if `of` does not vary, the rows cannot be paired, or a metric is unknown.
+    """
+    design = design_of(results)
+    pairing = Pairing(design, of, reference)
+    lines: dict[str, list[Line]] = {}
+    for metric in [on] if isinstance(on, str) else on or [design.main]:
+        if metric is None or metric not in design.titles:
+            advice = f"choose from {', '.join(design.titles)}"
+            if design.main and str(metric).endswith("_to_target"):
+                advice = f"set a target with compare_runs(results, target=...), or {advice}"
+            raise ValueError(f"effect: on is {metric!r}; {advice}")
+        lines[metric] = pairing.lines(metric)
+    return Effects(pairing, lines)
+
+
+class Effects:
+    """The result of `offbeat.effect`. Print it, or pass it to `plot` or `export_results`."""
+
+    def __init__(self, pairing: Pairing, lines: dict[str, list[Line]]) -> None:
+        self._pairing, self._design, self._of = pairing, pairing.design, pairing.of
+        self._lines = lines
+
+    def to_dataframe(self) -> DataFrame:
+        """Return one row per line and metric.
+
+        The columns are the settings as text, `metric`, `mean`, `estimate`, `lower`, `upper`,
+        `verdict` and `note`. Accuracies are fractions, and a number that does not exist is NaN.
+        """
+        from pandas import DataFrame
+
+        fields = ("estimate", "lower", "upper", "verdict", "note")
+        return DataFrame(
+            {**line.condition, self._of: line.value, "metric": metric, "mean": line.summary.mean}
+            | {name: getattr(line, name) for name in fields}
+            for metric, lines in self._lines.items()
+            for line in lines
+        )
+
+    def __repr__(self) -> str:
+        return "\n\n".join(map(repr, self._printed_tables()))
+
+    def _repr_html_(self) -> str:
+        return "".join(table.html() for table in self._printed_tables())
+
+    def _printed_tables(self) -> list[Table]:
+        *others, last = map(self._table, self._lines)
+        return [*(replace(table, note="") for table in others), last]
+
+    def _exhibits(self, figures: Sequence[str] | None) -> Exhibits:
+        """Return the tables, and one chart of all metrics or one for each of `figures`."""
+        named = {f"effect-{text}": text.split("+") for text in figures or ()}
+        charts = {
+            stem: self._chart(metrics)
+            for stem, metrics in (named or {"effect": list(self._lines)}).items()
+        }
+        tables = {f"effect-{metric}": self._table(metric) for metric in self._lines}
+        return Exhibits(charts, tables, f"Effect of {setting_label(self._of)}")
+
+    def _title(self, metrics: Sequence[str]) -> str:
+        titles = " and ".join(self._design.titles[metric] for metric in metrics)
+        return f"Effect of {setting_label(self._of)} on {titles}"
+
+    def _label(self, name: str, text: str) -> str:
+        return value_label(name, self._pairing.shown(name, text))
+
+    def _caption(self, statistics: str) -> str:
+        """Describe the setup and the pairing. `statistics` takes the number of seeds."""
+        seeds = max(len(variant.outcomes) for variant in self._design.variants)
+        sentences = [
+            self._design.caption.strip(),
+            statistics.format(seeds) if seeds > 1 else "",
+            f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
+            "Without any effect, one line in ten would still look clear.",
+            "An interval needs three shared seeds." if seeds < MIN_SEEDS else "",
+        ]
+        return " ".join(filter(None, sentences))
+
+    def _table(self, metric: str) -> Table:
+        lines, is_percent = self._lines[metric], metric in self._design.percent
+        names = [*dict.fromkeys(name for line in lines for name in line.condition), self._of]
+        summaries = [line.summary for line in lines]
+        means = [s.text(".1%") for s in summaries] if is_percent else format_alike(summaries, 3)
+        rows: list[list[str]] = []
+        for line, mean in zip(lines, means, strict=True):
+            values = {**line.condition, self._of: line.value}
+            words = {n: value_words(n, self._pairing.shown(n, text)) for n, text in values.items()}
+            row = [words.get(name, EMPTY_CELL) for name in names]
+            row.append(mean if line.summary.values else EMPTY_CELL)
+            row += _estimate_cells(line, metric, 100 if is_percent else 1)
+            rows.append([*row, joined(line.verdict, line.note)])
+        head = [*map(setting_label, names), self._design.titles[metric]]
+        head += ["ratio" if is_ratio(metric) else "difference", "90% interval", "effect"]
+        caption = self._caption("Mean ± standard deviation over {} seeds.")
+        return Table(self._title([metric]), head, rows, caption, len(names))
+
+    def _chart(self, metrics: Sequence[str]) -> Chart:
+        if unknown := [name for name in metrics if name not in self._lines]:
+            known = ", ".join(self._lines)
+            raise ValueError(f"this effect is on {known}; pass on={unknown[0]!r} to effect")
+        return Chart(
+            kind="interval",
+            x="",
+            panels=list(map(self._panel, metrics)),
+            title=self._title(metrics),
+            caption=self._caption("Estimates with 90% intervals, from {} seeds."),
+        )
+
+    def _panel(self, metric: str) -> Panel:
+        """Return a position for each condition and a series for each value, or else one series."""
+        scale, reference = 100 if metric in self._design.percent else 1, self._pairing.reference
+        series: dict[str, Series] = {}
+        for line in (line for line in self._lines[metric] if line.value != reference):
+            value = self._label(self._of, line.value)
+            condition = ", ".join(starmap(self._label, line.condition.items()))
+            name, bounds = value if condition else "", (scale * line.lower, scale * line.upper)
+            mark = Interval(condition or value, [scale * line.estimate], line.note, bounds=bounds)
+            series.setdefault(name, Series(name, [])).marks.append(mark)
+            if line.note and line.verdict:
+                series[name].events.append(mark)
+        quantity = (
+            f"{'ratio of' if is_ratio(metric) else 'difference in'} {self._design.titles[metric]}"
+        )
+        return Panel(
+            y=f"{quantity} (points)" if scale > 1 else quantity,
+            series=list(series.values()),
+            references={f"same as {self._label(self._of, reference)}": float(is_ratio(metric))},
+        )
+
+
+def _estimate_cells(line: Line, metric: str, scale: float) -> list[str]:
+    """Format the estimate and its interval, with two significant digits in the largest of them."""
+    if math.isnan(line.estimate):
+        return ["", ""]
+    center, lower, upper = (scale * number for number in (line.estimate, line.lower, line.upper))
+    size = abs(center) if math.isnan(lower) else max(abs(lower), abs(upper))
+    form = ".2g"
+    if 1e-4 <= size < 1e6:
+        least = 2 if is_ratio(metric) else 1 if size < 100 else 0
+        form = f",.{max(least, 1 - math.floor(math.log10(size)))}f"
+    text = f"{center:{form}}\u00d7" if is_ratio(metric) else f"{center:z{form}}"
+    return [text, "" if math.isnan(lower) else f"{lower:{form}} to {upper:{form}}"]
