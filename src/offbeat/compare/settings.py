@@ -187,7 +187,7 @@ def with_batch_size(problem: Problem, size: Any) -> Problem:
             "problem in a function with an argument such as `batch_size: int = 64`"
         )
     config = config | {"init_args": config["init_args"] | {"batch_size": int(size)}}
-    return experiment_of({"problem": config}, f"{BATCH_SIZE}={size}").problem
+    return experiment_of({"method": "AsyncSGD", "problem": config}, f"{BATCH_SIZE}={size}").problem
 
 
 def settings_as_text(settings: Settings) -> dict[str, str]:
