@@ -97,7 +97,12 @@ class Plan:
             else:
                 changes[name] = value
         optimizer = functools.partial(optimizer_class(base.optimizer), **keywords)
-        return replaced(base, changes | {"method": method, "optimizer": optimizer})
+        try:
+            return replaced(base, changes | {"method": method, "optimizer": optimizer})
+        except TypeError as error:
+            if not settings:
+                raise
+            raise ValueError(f"cannot tune {dict(settings)}: {error}; check the types") from error
 
     def _with_batch_size(self, problem: Problem, size: Any) -> Problem:
         if (key := (id(problem), repr(size))) not in self._problems:
