@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.optim import SGD, Adam
-from torch.optim.lr_scheduler import OneCycleLR, StepLR
+from torch.optim.lr_scheduler import CyclicLR, OneCycleLR, StepLR
 from torch.utils.data import TensorDataset
 
 from offbeat import Budget, Cluster, compare_methods
@@ -17,6 +17,7 @@ from offbeat.cli import main
 from offbeat.compare import HALF_DECADES
 from offbeat.compare.entries import Trial
 from offbeat.compare.search import HalfDecadeSearch, best_rate, default_rates, score_rate
+from offbeat.experiments.training.schedulers import overrides_learning_rate
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.schedule import TorchSchedule
@@ -150,6 +151,32 @@ def test_a_row_whose_scheduler_overrides_the_rate_tries_only_its_own():
     for text in (result.answer, result.table().note, " ".join(result.remarks)):
         assert "not tuned in 1 of 2 rows; a scheduler such as OneCycleLR" in text
         assert "max_lr" in text
+
+
+class ConstantWarmup(StepLR):
+    def get_lr(self):
+        return [1e-5] if self.last_epoch < 100 else self.base_lrs
+
+
+@pytest.mark.parametrize(
+    ("factory", "overrides"),
+    [
+        (lambda o: OneCycleLR(o, 0.1, total_steps=9), True),
+        (lambda o: OneCycleLR(o, min(0.1, o.defaults["lr"]), total_steps=9), False),
+        (lambda o: CyclicLR(o, 0.01, 0.1), True),
+        (lambda o: CyclicLR(o, 0, o.defaults["lr"]), False),
+        (lambda o: ConstantWarmup(o, 1), False),
+    ],
+)
+def test_only_a_cycle_with_fixed_bounds_overrides_the_rate(factory, overrides):
+    assert overrides_learning_rate(TorchSchedule(factory, every="step")) is overrides
+
+
+def test_optuna_keeps_its_trials_if_the_scheduler_overrides_the_rate():
+    cycle = TorchSchedule(partial(CyclicLR, base_lr=0, max_lr=1, cycle_momentum=False), "step")
+    search = {"over": {"schedule.factory.max_lr": [0.1, 0.2, 0.3]}, "tune": "optuna", "trials": 2}
+    (entry,) = tuned(regression(), schedule=cycle, budget=Budget(samples=16), **search).entries
+    assert (tried(entry), len(entry.trials)) == ([0.1], 2 * 3)
 
 
 def test_extend_limits_the_growth_and_an_exception_prevents_it():
