@@ -30,6 +30,14 @@ def test_optuna_search_is_repeatable():
     assert search.selected == {"lr": pytest.approx(0.8, abs=0.2), "batch": 1}
 
 
+@pytest.mark.parametrize(
+    ("low", "high", "first"),
+    [(0.7, 0.95, 0.837), (-1.0, 1.0, 0.0976), (0.999, 0.9999, 0.999494), (0.5, 0.5, 0.5)],
+)
+def test_only_a_narrow_range_gives_more_than_three_digits(low, high, first):
+    assert searched({"lr": Range(low, high)}, samples=1).selected == {"lr": first}
+
+
 def test_scores_sort_by_failures_then_missed_targets_then_the_mean():
     outcomes = [([-1e300, 1], 0), ([5, 5], 0), ([1e300] * 2, 0), ([1, inf], 0), ([2, nan], 0)]
     scores = [Score.of(*outcome) for outcome in (*outcomes, ([0, 0], 1))]

@@ -13,7 +13,7 @@ from offbeat.studies import StudyError, Verdict, check_study, load_study, run_st
 from offbeat.studies.cells import Planner
 from offbeat.studies.schema import Tuning
 from offbeat.studies.store import open_store
-from offbeat.studies.tuning import Search
+from offbeat.studies.tuning import Search, plan_searches
 from offbeat.studies.validation import example_cells
 from tests.docs.pages import ROOT
 
@@ -155,6 +155,14 @@ def test_a_setting_that_diverges_with_one_seed_is_not_selected():
     results = {1: ([0.2] * 3, 0), 2: ([0.3] * 3, 0), 3: ([0.9, 0.9, 0.1], 1)}
     run_searches([search], lambda asked: [s.record(v, *results[v["lr"]]) for s, v in asked])
     assert (search.best, search.warning) == (({"lr": 2}, pytest.approx(0.3)), "")
+
+
+def test_a_few_optuna_trials_leave_the_middle_of_their_range(write):
+    tune = "    tune: {over: {optimizer.momentum: {low: 0.0, high: 0.9}}, trials: 6}\n"
+    study = load_study(write(STUDY.replace("claims:", f"{tune}claims:")))
+    search, _ = plan_searches(Planner(study), "main")
+    run_searches([search], lambda asked: [s.record(v, [*v.values()], 0) for s, v in asked])
+    assert search.selected["optimizer.momentum"] < 0.3
 
 
 def test_a_file_without_a_quick_scale_keeps_its_names_and_laptop_values(write):

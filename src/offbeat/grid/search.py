@@ -236,10 +236,13 @@ def _suggest(trial: Any, name: str, values: list[Any] | Range) -> Any:
     low, high = values.low, values.high
     if isinstance(low, int) and isinstance(high, int):
         return trial.suggest_int(name, low, high, log=values.log)
-    value = _round_off(trial.suggest_float(name, low, high, log=values.log))
+    drawn = trial.suggest_float(name, low, high, log=values.log)
+    # The values of a narrow range, such as 0.999 to 0.9999, differ only after their first digits.
+    shared_digits = int(math.log10(max(abs(low), abs(high)) / (high - low))) if low < high else 0
+    value = _round_off(drawn, shared_digits)
     return min(max(value, low), high)
 
 
-def _round_off(value: float) -> float:
-    """Round to three digits, so that the value in a table is the one that ran."""
-    return float(f"{value:.3g}")
+def _round_off(value: float, extra_digits: int = 0) -> float:
+    """Round to three digits by default, so that the value in a table is the one that ran."""
+    return float(f"{value:.{3 + extra_digits}g}")

@@ -79,6 +79,9 @@ def plan_searches(planner: Planner, name: str) -> list[Search]:
         if isinstance(part.axes[axis], dict) and values[0] not in list(part.axes[axis]):
             raise unknown(axis, values[0], part.axes[axis])
         at[axis] = values[0]
+    # The sampler's first random draws all lie near the middle of a range. A search that would end
+    # with them draws only two, which leaves TPE the other trials to explore with.
+    startup = Search.startup if (part.tune.trials or 0) > Search.startup else 2
     by_point: dict[str, Search] = {}
     for target in points(part):
         # `target` is tuned at `point`. Targets with the same `point` share one search.
@@ -91,6 +94,7 @@ def plan_searches(planner: Planner, name: str) -> list[Search]:
         search = Search(
             space={key: _parse_space(key, values, part.tune) for key, values in tunable.items()},
             samples=part.tune.trials,
+            startup=startup,
             extend=part.tune.extend,
             coordinates=part.tune.coordinates,
             part=name,
