@@ -1,7 +1,9 @@
 """Tests that read back what the loggers wrote."""
 
+import os
+import runpy
 import sys
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -9,7 +11,8 @@ from tensorboard.plugins.hparams import metadata
 
 from offbeat import Budget, Cluster, simulate
 from offbeat.cli import main
-from offbeat.loggers import TensorBoard, WeightsAndBiases, settings
+from offbeat.cli.training import train_and_save
+from offbeat.loggers import SubprocessLogger, TensorBoard, WeightsAndBiases, settings
 from offbeat.methods import SGD, LocalSGD
 from offbeat.problems import LeastSquares
 
@@ -61,7 +64,10 @@ def test_log_option_writes_into_the_run_directory(tmp_path):
     stored = events_of(tmp_path / "run/tensorboard")
     assert stored.Scalars("loss")
     assert stored.Tags()["tensors"] == ["settings/text_summary"]
-    content = stored.PluginTagToContent("hparams")[metadata.SESSION_START_INFO_TAG]
+    summaries = stored.PluginTagToContent("hparams")
+    # With an experiment summary, the table would have the columns of only one run.
+    assert set(summaries) == {metadata.SESSION_START_INFO_TAG, metadata.SESSION_END_INFO_TAG}
+    content = summaries[metadata.SESSION_START_INFO_TAG]
     hyperparameters = metadata.parse_session_start_info_plugin_data(content).hparams
     assert hyperparameters["cluster.workers"].number_value == 2
     assert hyperparameters["method"].string_value.endswith("SGD")
@@ -110,3 +116,45 @@ def test_wandb_mode_is_online_only_with_log_wandb_online(log, mode, tmp_path, mo
     options = ["--problem", "LeastSquares", "--budget.samples", "640", "--log", log]
     assert main(["simulate", "--method", "SGD", *options, "--out", str(tmp_path / "run")]) == 0
     assert wandb.init.call_args.kwargs["mode"] == mode
+    wandb.init().finish.assert_called_once_with(exit_code=0)
+
+
+@pytest.mark.parametrize(
+    ("given", "variable", "project"), [(None, "", "offbeat"), (None, "b", "b"), ("a", "b", "a")]
+)
+def test_wandb_project_defaults_to_the_environment_variable(given, variable, project, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    monkeypatch.setenv("WANDB_PROJECT", variable)
+    WeightsAndBiases(given)
+    assert wandb.init.call_args.kwargs["project"] == project
+
+
+def test_a_run_that_returns_an_error_is_not_logged_as_a_success(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    run = simulate(SGD(), LeastSquares(), **SMALL)
+
+    def fail(experiment, progress, directory):
+        progress(run.metrics[0])
+        return Mock(metrics=[], error="a worker raised")
+
+    for log in ("wandb", "tensorboard"):
+        train_and_save(fail, run.experiment, tmp_path, log)
+    wandb.init().finish.assert_called_once_with(exit_code=1)
+    summaries = events_of(tmp_path / "tensorboard").PluginTagToContent("hparams")
+    assert set(summaries) == {metadata.SESSION_START_INFO_TAG}
+
+
+@pytest.mark.filterwarnings("ignore:'offbeat.loggers' found in sys.modules")
+def test_an_exception_marks_the_wandb_run_of_a_subprocess_as_failed(tmp_path, monkeypatch):
+    def prepare_child(command, stdin, **_):
+        monkeypatch.setattr(sys, "argv", command[-3:])
+        monkeypatch.setattr(sys, "stdin", os.fdopen(os.dup(stdin)))
+        return MagicMock(wait=Mock(return_value=0))
+
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    monkeypatch.setattr("subprocess.Popen", prepare_child)
+    with pytest.raises(KeyError), SubprocessLogger("wandb", tmp_path):
+        raise KeyError
+    with sys.stdin:  # The child's code runs here, because a new process would take seconds.
+        runpy.run_module("offbeat.loggers", run_name="__main__")
+    wandb.init().finish.assert_called_once_with(exit_code=1)

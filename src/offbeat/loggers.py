@@ -34,10 +34,15 @@ _SCRIPT_VARIABLES = (
 )
 """Prefixes of environment variables about the script's own run, which `SubprocessLogger` hides."""
 _CHILD_TIMEOUT_SECONDS = 60.0
+_FAILURE_LINE = "failed\n"
+"""What `SubprocessLogger` sends after the last row of a run that failed."""
 
 
 class Logger(ABC):
     """Base class for loggers, which are called at each evaluation and closed after the run."""
+
+    _has_run_failed: bool = False
+    """Whether the run ended with an error, which `close` records."""
 
     @abstractmethod
     def __call__(self, row: Metrics) -> None:
@@ -50,7 +55,9 @@ class Logger(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        if error_type is not None:
+            self._has_run_failed = True
         self.close()
 
 
@@ -71,6 +78,7 @@ class TensorBoard(Logger):
     def __init__(self, directory: Path | str, experiment: Experiment | None = None) -> None:
         _import_extra("tensorboard", "tensorboard")
         self._directory, self._experiment = directory, experiment
+        self._success_summary: Any = None
 
     @cached_property
     def _writer(self) -> Any:
@@ -87,11 +95,11 @@ class TensorBoard(Logger):
     def __call__(self, row: Metrics) -> None:
         is_first_row = "_writer" not in self.__dict__  # `cached_property` stores it there.
         if self._experiment is not None and is_first_row:
-            self._log_hyperparameters(self._experiment, row)
+            self._log_hyperparameters(self._experiment)
         for name, value in _finite_metrics(row).items():
             self._writer.add_scalar(name, value, row.samples, walltime=row.seconds)
 
-    def _log_hyperparameters(self, experiment: Experiment, row: Metrics) -> None:
+    def _log_hyperparameters(self, experiment: Experiment) -> None:
         """Log the settings in this run. `SummaryWriter.add_hparams` would create a second run."""
         from torch.utils.tensorboard.summary import hparams
 
@@ -99,10 +107,15 @@ class TensorBoard(Logger):
             name: value if isinstance(value, int | float | str) else str(value)
             for name, value in settings(experiment).items()
         }
-        for summary in hparams(values, dict.fromkeys((*LOGGED_METRICS, *row.extra))):
-            self._writer.file_writer.add_summary(summary, walltime=0)
+        # Omit the experiment summary. TensorBoard takes its columns from just one run that has it,
+        # and otherwise from all runs.
+        _, start, self._success_summary = hparams(values, {})
+        self._writer.file_writer.add_summary(start, walltime=0)
 
     def close(self) -> None:
+        if self._success_summary is not None and not self._has_run_failed:
+            self._writer.file_writer.add_summary(self._success_summary, walltime=0)
+            self._success_summary = None
         if "_writer" in self.__dict__:
             self._writer.close()
 
@@ -110,10 +123,11 @@ class TensorBoard(Logger):
 class WeightsAndBiases(Logger):
     """Log to a Weights & Biases run, with samples or seconds as the x-axis.
 
-    The logger creates its own run. A run that is already active is left untouched.
+    The logger creates its own run. A run that is already active is left untouched. If the
+    `with` block raises, the run is marked as failed.
 
     Args:
-        project: The project name.
+        project: The project name. Default: `WANDB_PROJECT` if it is set, and otherwise "offbeat".
         mode: "offline" saves under `directory` for a later `wandb sync`; "online" uploads.
         directory: Directory for wandb's files. Default: the working directory.
         experiment: If given, its settings become the run's config.
@@ -124,7 +138,7 @@ class WeightsAndBiases(Logger):
 
     def __init__(
         self,
-        project: str = "offbeat",
+        project: str | None = None,
         *,
         mode: Literal["offline", "online"] = "offline",
         directory: Path | str | None = None,
@@ -132,7 +146,7 @@ class WeightsAndBiases(Logger):
     ) -> None:
         wandb: Any = _import_extra("wandb", "wandb")
         self._run = wandb.init(
-            project=project,
+            project=project or os.environ.get("WANDB_PROJECT") or "offbeat",
             mode=mode,
             reinit="create_new",
             dir=None if directory is None else str(directory),
@@ -148,7 +162,7 @@ class WeightsAndBiases(Logger):
         self._run.log({"samples": row.samples, "seconds": row.seconds, **_finite_metrics(row)})
 
     def close(self) -> None:
-        self._run.finish()
+        self._run.finish(exit_code=int(self._has_run_failed))
 
 
 class SubprocessLogger(Logger):
@@ -188,6 +202,8 @@ class SubprocessLogger(Logger):
             return
         with self._socket, self._child_stderr, self._process:
             with suppress(OSError, subprocess.TimeoutExpired):
+                if self._has_run_failed:
+                    self._socket.sendall(_FAILURE_LINE.encode())
                 # Signal the end with `shutdown`, because forked processes may hold the socket too.
                 self._socket.shutdown(socket.SHUT_WR)
                 self._process.wait(_CHILD_TIMEOUT_SECONDS)
@@ -243,4 +259,7 @@ def _import_extra(package: str, extra: str) -> Any:
 if __name__ == "__main__":
     with open_logger(sys.argv[1], Path(sys.argv[2])) as logger:
         for line in sys.stdin:
-            logger(Metrics.from_dict(json.loads(line)))
+            if line == _FAILURE_LINE:
+                logger._has_run_failed = True
+            else:
+                logger(Metrics.from_dict(json.loads(line)))

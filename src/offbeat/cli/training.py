@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -120,14 +120,16 @@ def prepare_jobs(jobs: int, experiment: Experiment) -> None:
         start_fork_server_early(experiment.device, experiment.problem.imports)
 
 
-@contextmanager
-def _evaluation_callback(
-    log: str | None, experiment: Experiment, directory: Path, report: Progress | None
-) -> Generator[Progress | None]:
-    """Yield the callback for each evaluation, which calls `report` and the logger of `--log`."""
+def _execute_with_log(
+    execute: Execute,
+    experiment: Experiment,
+    directory: Path,
+    log: str | None,
+    report: Progress | None,
+) -> Run:
+    """Train, and pass each evaluation to `report` and to the logger of `--log`."""
     if log is None:
-        yield report
-        return
+        return execute(experiment, report, directory)
     # Imported here: most runs are not logged.
     from ..loggers import open_logger
 
@@ -139,7 +141,9 @@ def _evaluation_callback(
             report(row)
 
     with logger:
-        yield log_and_report
+        run = execute(experiment, log_and_report, directory)
+        logger._has_run_failed = run.error is not None
+    return run
 
 
 def train_and_save(
@@ -156,11 +160,7 @@ def train_and_save(
     `notes` are added to the run. `on_success` is called after a run without errors
     is saved, before any interrupt is handled.
     """
-
-    def train(report: Progress | None) -> Run:
-        with _evaluation_callback(log, experiment, directory, report) as progress:
-            return execute(experiment, progress, directory)
-
+    train = partial(_execute_with_log, execute, experiment, directory, log)
     result = with_progress(train, experiment, progress=True, transient=True)
     if not result.metrics:  # Training never began, because of an error or else an interrupt.
         if result.error is None:

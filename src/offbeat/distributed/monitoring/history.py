@@ -138,6 +138,7 @@ class RunDirectory:
                 self._save_all()
             logger, self._logger, self._save_at = self._logger, None, math.inf
         if logger is not None:
+            logger._has_run_failed = run.error is not None
             with suppress(Exception) if self._error_guard.has_failed else self._log_guard:
                 logger.close()
         if run.metrics and not (self._error_guard.has_failed or self._log_guard.has_failed):
