@@ -52,7 +52,8 @@ class _PipeSafeConsole(Console):
 def console(least: int = 80) -> Console:
     """Return a console for stdout: at least `least` columns on a terminal, and otherwise 130."""
     default = Console()
-    return _PipeSafeConsole(width=max(default.width, least) if default.is_terminal else 130)
+    width = max(default.width, least) if default.is_terminal else 130
+    return _PipeSafeConsole(width=width, emoji=False)  # The `:b:` in a path is not an emoji code.
 
 
 def print_summary(run: Run, directory: Path | None, command: str | None) -> None:
