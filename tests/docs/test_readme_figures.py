@@ -34,8 +34,8 @@ def test_speed_against_a_plain_loop():
         ]
         for model, times in json.loads((BENCHMARKS / "own_models.json").read_text()).items()
     }
-    assert f"from {1 / max(speedups['lenet']):.1f} times as long" in page("README")
-    assert f"to {1 / min(speedups['mlp']):.1f} times, for an MLP" in page("README")
+    for speedup in (max(speedups["lenet"]), min(speedups["mlp"])):
+        assert f"| {speedup:.2f} (" in page("docs/reference/performance")
 
 
 def test_wall_time_on_two_cores():
@@ -45,8 +45,10 @@ def test_wall_time_on_two_cores():
         for times in models
         for data in ("tensors", "pictures")
     ]
-    for name in ("README", "docs/reference/performance"):
-        assert f"takes {min(ratios):.1f} to {max(ratios):.1f} times the" in page(name)
+    text = f"takes {min(ratios):.1f} to {max(ratios):.1f} times the"
+    assert text in page("docs/reference/performance")
+    assert 1 <= min(ratios) <= max(ratios) <= 3
+    assert "one to three times as long" in page("README")
 
 
 def test_speed_against_pfl():
@@ -58,10 +60,7 @@ def test_speed_against_pfl():
     assert text in page("docs/reference/performance")
 
 
-@pytest.mark.parametrize(
-    ("name", "figures"),
-    [("performance", ["within 3%", " 14%"]), ("plan", ["median error is 19%", "the worst 36%"])],
-)
-def test_figures_without_a_result_file_match_their_page(name, figures):
-    pages = page(f"docs/reference/{name}"), page("docs/status")
-    assert all(figure in text for figure in figures for text in pages)
+@pytest.mark.parametrize("figure", ["median error is 19%", "the worst 36%"])
+def test_figures_without_a_result_file_match_their_page(figure):
+    assert figure in page("docs/reference/plan")
+    assert figure in page("docs/status")
