@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pandas as pd
@@ -18,6 +18,8 @@ from .grid import axis_of, points
 from .measures import Measurements
 from .schema import Study
 from .tuning import Search
+
+_PRINTED_ROWS = 60
 
 
 def reported_measures(study: Study, part: str) -> list[str]:
@@ -150,7 +152,11 @@ class StudyResult:
         return Table(self.study.question, ["Claim", "Verdict", "Effect"], rows, note)
 
     def __repr__(self) -> str:
-        return f"{self.table()}\n{self.answer}"
+        table = self.table()
+        if len(table.rows) > _PRINTED_ROWS:
+            note = f"{_PRINTED_ROWS} of {len(table.rows)} rows; table() has all. {table.note}"
+            table = replace(table, rows=table.rows[:_PRINTED_ROWS], note=note)
+        return f"{table}\n{self.answer}"
 
     def _exhibits(self, figures: Sequence[str] | None) -> Exhibits:
         # Imported here, because the report is built on this class.

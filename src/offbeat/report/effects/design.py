@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -125,7 +125,7 @@ def design_of(results: Any) -> Design:
         return _of_comparison(results)
     is_path = isinstance(results, Path | str)
     if is_path and Path(results, "comparison.csv").is_file():
-        return _of_comparison(_load_comparison(Path(results)))
+        return _of_saved_comparison(Path(results))
     from ..analysis import Results  # Imported here, because that is slow.
 
     if is_path and Path(results, "analysis.json").is_file():
@@ -175,15 +175,15 @@ def _cell_spacing(sweep: Rows, cell: str) -> dict[str, float]:
     return _spacing(read_metrics(path)) if path.is_file() else {}
 
 
-def _load_comparison(directory: Path) -> Comparison:
+def _of_saved_comparison(directory: Path) -> Design:
     folders = find_runs([directory])
     comparison = compare_runs(folders, varying=[SEED])
     order = {name: k for k, name in enumerate(listed_order(directory))}
-    entries = sorted(comparison.entries, key=lambda e: order.get(e.key or e.label, len(order)))
-    return replace(comparison, entries=entries, interrupted=bool(unfinished_notes(folders)))
+    comparison.entries.sort(key=lambda entry: order.get(entry.key or entry.label, len(order)))
+    return _of_comparison(comparison, unfinished_notes(folders))
 
 
-def _of_comparison(comparison: Comparison) -> Design:
+def _of_comparison(comparison: Comparison, unfinished: Sequence[str] = ()) -> Design:
     table, entries = comparison.ranked, comparison.entries
     variants = [
         Variant(varied, tuned, _outcomes(entry), [LR_SETTING] if entry.at_edge else [])
@@ -196,7 +196,7 @@ def _of_comparison(comparison: Comparison) -> Design:
         for name, value in outcome.metrics.items()
         if not math.isnan(value) and name not in _TO_TARGET.values()
     }
-    notes = [*table.unfinished, *table.comparison_notes, *comparison.notes]
+    notes = [*unfinished, *table.unfinished, *table.comparison_notes, *comparison.notes]
     if any(entry.trials for entry in entries):
         notes.insert(0, "Each line is tuned separately")
     if table.goal and table.has_target:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import starmap
 from pathlib import Path
+from statistics import median
 from typing import TYPE_CHECKING
 
 from ...charts.model import EMPTY_CELL, Chart, Exhibits, Interval, Panel, Series, Table
@@ -127,14 +128,14 @@ class Effects:
         names = [*dict.fromkeys(name for line in lines for name in line.condition), self._of]
         summaries = [line.summary for line in lines]
         means = [s.text(".1%") for s in summaries] if is_percent else format_alike(summaries, 3)
+        estimates = _estimate_cells(lines, metric, 100 if is_percent else 1)
         rows: list[list[str]] = []
-        for line, mean in zip(lines, means, strict=True):
+        for line, mean, cells in zip(lines, means, estimates, strict=True):
             values = {**line.condition, self._of: line.value}
             words = {n: value_words(n, self._pairing.shown(n, text)) for n, text in values.items()}
             row = [words.get(name, EMPTY_CELL) for name in names]
             row.append(mean if line.summary.values else EMPTY_CELL)
-            row += _estimate_cells(line, metric, 100 if is_percent else 1)
-            rows.append([*row, joined(line.verdict, line.note)])
+            rows.append([*row, *cells, joined(line.verdict, line.note)])
         head = [*map(setting_label, names), self._design.titles[metric]]
         head += ["ratio" if is_ratio(metric) else "difference", "90% interval", "effect"]
         caption = self._caption("Mean ± standard deviation over {} seeds.")
@@ -174,15 +175,16 @@ class Effects:
         )
 
 
-def _estimate_cells(line: Line, metric: str, scale: float) -> list[str]:
-    """Format the estimate and its interval, with two significant digits in the largest of them."""
-    if math.isnan(line.estimate):
-        return ["", ""]
-    center, lower, upper = (scale * number for number in (line.estimate, line.lower, line.upper))
-    size = abs(center) if math.isnan(lower) else max(abs(lower), abs(upper))
-    form = ".2g"
-    if 1e-4 <= size < 1e6:
-        least = 2 if is_ratio(metric) else 1 if size < 100 else 0
-        form = f",.{max(least, 1 - math.floor(math.log10(size)))}f"
-    text = f"{center:{form}}\u00d7" if is_ratio(metric) else f"{center:z{form}}"
-    return [text, "" if math.isnan(lower) else f"{lower:{form}} to {upper:{form}}"]
+def _estimate_cells(lines: Sequence[Line], metric: str, scale: float) -> Iterator[list[str]]:
+    """Format each estimate and interval, with equally many decimals unless a line needs more."""
+    numbers = [(scale * line.estimate, scale * line.lower, scale * line.upper) for line in lines]
+    sizes = [max(map(abs, each)) for each in numbers]  # NaN only without an estimate.
+    typical = median([size for size in sizes if size > 0] or [1])
+    for (center, lower, upper), size in zip(numbers, sizes, strict=True):
+        decimals = 1 - math.floor(math.log10(min(typical, 10 * size or typical)))
+        least = 2 if is_ratio(metric) else int(typical < 100)
+        form = ".2g" if decimals > 5 or size > 1e6 else f",.{max(least, decimals)}f"
+        yield [
+            "" if math.isnan(center) else f"{center:z{form}}",
+            "" if math.isnan(lower) else f"{lower:{form}} to {upper:{form}}",
+        ]
