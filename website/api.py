@@ -30,7 +30,7 @@ TASKS = {
     "compare": Page(
         "compare",
         "[Compare methods](../how-to/compare-and-sweep.md) with equal budgets and equal tuning.",
-        "compare_methods Comparison compare_runs compare.*",
+        "compare_methods Comparison compare_runs effect Effects compare.*",
     ),
     "sweeps": Page(
         "Sweeps",
