@@ -69,7 +69,7 @@ def test_a_problems_function_is_given_the_tuned_batch_size():
 def test_the_answer_says_why_delay_compensation_cannot_help(strength, delay):
     result = compared(AsyncSGD(), DelayCompensatedSGD(strength=strength), delay=delay, tune="none")
     assert ('over={"method.strength"' in result.answer) == (strength == 0.04)
-    assert (". DelayCompensatedSGD can see only the staleness" in result.answer) == bool(delay)
+    assert (". DelayCompensatedSGD can see the staleness" in result.answer) == bool(delay)
     assert not any(run.shortfall for run in result.summary.runs)
 
 

@@ -6,7 +6,6 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 
-from ..experiments.config_diff import settings
 from ..experiments.curves import failure_label
 from ..methods import DelayCompensatedSGD
 from ..methods.capabilities import UNSEEN_DELAY
@@ -85,13 +84,11 @@ class Standings:
         unaware = {r.description.method for r in runs if any(UNSEEN_DELAY in n for n in r.notes)}
         notes = [f"{' and '.join(sorted(unaware))} {UNSEEN_DELAY}"] if unaware else []
         name, default = DelayCompensatedSGD.__name__, DelayCompensatedSGD.strength
-        strengths = {
-            settings(run.description.config).get("method.strength")
-            for run in runs
-            if run.description.method == name and run.description.workers > 1
-        }
+        own = [run.description for run in runs if run.description.method == name]
+        labels = {each.label for each in own if each.workers > 1}  # They omit default settings.
+        is_default = labels and not any("strength=" in label for label in labels)
         is_compared = len(self.table.entries) > 1 or self.table.entries[0].trials
-        if strengths == {default} and is_compared and "method.strength" not in self.table.varying:
+        if is_default and is_compared and "method.strength" not in self.table.varying:
             notes.append(
                 f"{name} has its default strength of {default}, which often has no effect; tune it "
                 'with over={"method.strength": [1, 4, 16]} or --over method.strength=1,4,16'

@@ -93,7 +93,9 @@ class Plan:
             elif owner == "optimizer":
                 keywords[path] = value
             elif owner == "problem":
-                changes[owner] = self._with_batch_size(base.problem, value)
+                if (key := (id(base.problem), repr(value))) not in self._problems:
+                    self._problems[key] = with_batch_size(base.problem, value)
+                changes[owner] = self._problems[key]
             else:
                 changes[name] = value
         optimizer = functools.partial(optimizer_class(base.optimizer), **keywords)
@@ -103,11 +105,6 @@ class Plan:
             if not settings:
                 raise
             raise ValueError(f"cannot tune {dict(settings)}: {error}; check the types") from error
-
-    def _with_batch_size(self, problem: Problem, size: Any) -> Problem:
-        if (key := (id(problem), repr(size))) not in self._problems:
-            self._problems[key] = with_batch_size(problem, size)
-        return self._problems[key]
 
 
 def run_label(label: str, seed: int, seeds: Sequence[int]) -> str:

@@ -37,10 +37,9 @@ ALL_GATHER_METHODS = ("CompressedAllReduceSGD", "DeMo", "SparseLoCo")
 """These send the same message to every worker, and its size depends only on the model."""
 GOSSIP_MESSAGES = ("sgp.Share", "d_psgd.Weighted", "gradient_tracking.WeightedPair")
 """Messages of (d,) tensors that a worker sends to each neighbor in every round."""
-UNSEEN_DELAY = (
-    "can see only the staleness of workers, not that of delay; about delay + 1 workers give as "
-    "much staleness"
-)
+DELAY_METHODS = ("DelayCompensatedSGD", "AdaptiveDelayCompensatedSGD", "DelayAdaptiveSGD")
+"""These correct for staleness, so a run with `delay` gets the following note."""
+UNSEEN_DELAY = "can see the staleness of workers, not of delay; use about delay + 1 workers instead"
 OFFLOADING_METHODS = ("DiLoCo", "StreamingDiLoCo", "SparseLoCo")
 """These and their subclasses can keep their outer state in host memory."""
 PLAIN_LOCAL_STEP_METHODS = ("BMUF", "DiLoCo", "LocalSGD", "PostLocalSGD", "SparseLoCo")
@@ -128,12 +127,6 @@ def untuned_note(method: Method) -> str | None:
         f"on small models; to tune them, list variants such as '{kind.__name__}(outer_lr=1.0, "
         "outer_momentum=0.7)' in offbeat compare, and include lower learning rates in --rates"
     )
-
-
-def delay_notes(method: Method, delay: int) -> list[str]:
-    """Return a note if a method corrects for staleness, since it cannot see that of `delay`."""
-    names = ("DelayCompensatedSGD", "AdaptiveDelayCompensatedSGD", "DelayAdaptiveSGD")
-    return [f"the method {UNSEEN_DELAY}"] if delay and is_one_of(method, names) else []
 
 
 def allows_backend(method: Method, *, tolerate_failures: bool) -> bool:

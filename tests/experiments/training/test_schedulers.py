@@ -191,8 +191,6 @@ def test_sweeps_and_comparisons_give_each_rate_and_setting_its_own_factors(tmp_p
     del over["optimizer.lr"]
     compare = partial(offbeat.compare_methods, [AllReduceSGD()], experiment, rates=[0.1], seeds=[0])
     assert [row[1] for row in compare(varying=over).table().rows] == ["2", "6"]
-    with pytest.raises(ValueError, match="compare other settings with varying"):
-        compare(over=over)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
-from ...methods.capabilities import delay_notes
+from ...methods.capabilities import DELAY_METHODS, UNSEEN_DELAY, is_one_of
 from ...schedule import Schedule, TorchSchedule, _Decay
 from ..experiment import Experiment
 
@@ -104,7 +104,7 @@ def overrides_learning_rate(schedule: Schedule) -> bool:
     if not isinstance(schedule, TorchSchedule):
         return False
 
-    def bounds(rate: float) -> list[float]:
+    def bounds(rate: float) -> list[object]:
         optimizer = torch.optim.SGD([torch.zeros(1)], lr=rate)
         scheduler = schedule.factory(optimizer)
         if type(scheduler) is OneCycleLR:  # A subclass may compute other rates.
@@ -120,7 +120,8 @@ def overrides_learning_rate(schedule: Schedule) -> bool:
 
 def sampling_notes(experiment: Experiment) -> list[str]:
     """Return notes on a delay that the method cannot see, and on steps that count idle workers."""
-    notes = delay_notes(experiment.method, experiment.delay)
+    is_unseen = experiment.delay and is_one_of(experiment.method, DELAY_METHODS)
+    notes = [f"the method {UNSEEN_DELAY}"] if is_unseen else []
     schedule, workers = experiment.schedule, experiment.cluster.workers
     is_per_step = isinstance(schedule, TorchSchedule) and schedule.every == "step"
     if not is_per_step or (active := experiment.method.active_workers(workers)) == workers:
