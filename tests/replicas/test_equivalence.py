@@ -21,6 +21,7 @@ from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.schedule import Cosine
 from offbeat.testing import Quadratic, fingerprint
 from offbeat.testing.replicas import assert_replicas_match
+from offbeat.testing.resumption import is_same_run, run_with_resumptions
 
 from .cases import cells, mlp, problem
 
@@ -48,14 +49,31 @@ def test_replicas_match_for_each_optimizer_with_shards_and_a_schedule(name):
     assert_replicas_match(cells(methods.DANA(servers=2), settings, optimizer, schedule=schedule))
 
 
-@pytest.mark.parametrize("optimizer", [optim.Adam, LAMB])
+@pytest.mark.parametrize(
+    ("optimizer", "delay"), [(optim.Adam, 0), (LAMB, 0), (partial(optim.SGD, momentum=0.5), 3)]
+)
 @pytest.mark.parametrize("method", [methods.SlowMo(period=2), methods.SoftsyncSGD(splitting=4)])
-def test_replicas_match_for_methods_that_reset_or_scale_the_optimizer(method, optimizer):
-    assert_replicas_match(cells(method, (0.05, 0.0, 0.01), optimizer))
+def test_replicas_match_for_methods_that_reset_or_scale_the_optimizer(method, optimizer, delay):
+    assert_replicas_match(cells(method, (0.05, 0.0, 0.01), optimizer, delay=delay))
 
 
-def test_replicas_match_with_delayed_gradients():
+def test_replicas_match_with_random_delays():
     assert_replicas_match(cells(delay=2, delay_std=1.0))
+
+
+def test_delayed_replicas_resume_from_the_separate_optimizers_of_earlier_releases(monkeypatch):
+    group = cells(rates=MOMENTA, delay=2, workers=2)
+    monkeypatch.setattr("offbeat.replicas.optimizers._BATCHED", {})
+    expected = ReplicaSimulation(group).run_all()
+
+    def make():
+        simulation = ReplicaSimulation(group)
+        monkeypatch.undo()  # Only the first simulation is that of an earlier release.
+        return simulation
+
+    runs, resumptions = run_with_resumptions(make, ReplicaSimulation.run_all, 0.03)
+    assert resumptions
+    assert all(map(is_same_run, runs, expected))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,13 +2,15 @@
 
 The vector holds several copies of the model, or *replicas* (see `Stack`). For plain SGD, Adam and
 AdamW, `Batched` applies PyTorch's update rule with each hyperparameter as a vector that has one
-value per coordinate. Any other optimizer runs once per replica, in `SeparateOptimizers`.
+value per coordinate. Any other optimizer, and any with a random delay, runs once per replica, in
+`SeparateOptimizers`.
 """
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
@@ -20,6 +22,7 @@ from torch.optim import SGD, Adam, AdamW
 from ..encoding import decode, encode
 from ..experiments.experiment import Experiment
 from ..experiments.training.optimizers import Attributes, make_optimizer
+from ..optim.delayed import Delayed
 from ..tensors.fast_paths import has_unmodified_step, is_user_factory
 from ..tensors.flat_optimizer import OptimizerFactory, ParameterOptimizer
 from ..tensors.mixed_precision import MixedPrecisionOptimizer
@@ -45,8 +48,9 @@ class ReplicaOptimizer(ABC):
         self._update(gradient)
 
     @property
+    @abstractmethod
     def delay(self) -> int:
-        return 0
+        """The number of steps by which the gradient of the latest step is applied late."""
 
     @property
     def lr(self) -> float:
@@ -70,6 +74,10 @@ class ReplicaOptimizer(ABC):
     def _update(self, gradient: Tensor) -> None: ...
 
 
+Factory = Callable[[Tensor], ReplicaOptimizer]
+"""Creates the optimizer for a node's stacked parameters."""
+
+
 class Settings:
     """The replicas' hyperparameters by coordinate, shared by all nodes with the same layout."""
 
@@ -87,14 +95,36 @@ class Settings:
 
 
 class Batched(ReplicaOptimizer):
-    """Updates all replicas with the same few tensor operations."""
+    """Updates all replicas with the same few tensor operations.
 
-    def __init__(self, settings: Settings, parameters: Tensor) -> None:
+    Args:
+        delay: the number of steps for which each gradient waits, as in `Delayed`.
+        separate: creates the equivalent `SeparateOptimizers`, for a checkpoint that holds those.
+    """
+
+    def __init__(
+        self, settings: Settings, delay: int, separate: Factory, parameters: Tensor
+    ) -> None:
         super().__init__(parameters)
         self._settings = settings
+        self._delay = delay
+        self._separate = separate
+        self._queue = deque[Tensor]()
+        """The stacked gradients that are not yet due. `reset` keeps them."""
         self._buffers: list[Tensor] = []
         """Empty before the first step; then SGD's velocity, if any, or Adam's two moments."""
         self._steps = 0
+
+    def step(self, gradient: Tensor, scale: float = 1.0) -> None:
+        self._scale = scale
+        # Clone a gradient that has to wait, because the caller may reuse its memory.
+        self._queue.append(gradient.clone() if self._delay else gradient)
+        if len(self._queue) > self._delay:
+            self._update(self._queue.popleft())
+
+    @property
+    def delay(self) -> int:
+        return self._delay
 
     @property
     def rates(self) -> Tensor:
@@ -102,7 +132,7 @@ class Batched(ReplicaOptimizer):
 
     @property
     def step_scales_with_gradient(self) -> bool:
-        return isinstance(self, BatchedSGD)
+        return isinstance(self, BatchedSGD) and not self._delay  # As in a single run.
 
     def reset(self) -> None:
         self._buffers, self._steps = [], 0
@@ -218,7 +248,7 @@ def optimizer_factory(
     like: Tensor,
     running: Sequence[int],
     attributes: Attributes,
-) -> Callable[[Tensor], ReplicaOptimizer]:
+) -> Factory:
     """Return a function that creates the optimizer for a node's stacked parameters.
 
     Args:
@@ -232,11 +262,13 @@ def optimizer_factory(
         partial(make_optimizer, each, model, attributes=attributes) for each in experiments
     ]
     kind = optimizer_class(experiments[0].optimizer)
-    if kind in _BATCHED:
+    separate = partial(SeparateOptimizers, factories, stack, running, isolate=is_user_factory(kind))
+    if kind in _BATCHED and not experiments[0].delay_std:
         # Build each optimizer on one scalar, so that PyTorch validates its settings and fills in
         # the defaults.
         scalar = Layout(("x",), ((1,),))
         probes = [ParameterOptimizer(like.new_zeros(1), scalar, make).inner for make in factories]
+        probes = [probe.optimizer if isinstance(probe, Delayed) else probe for probe in probes]
         groups = [probe.param_groups[0] for probe in probes]
         first = groups[0]
         first.setdefault("decoupled_weight_decay", kind is AdamW)  # Absent in PyTorch 2.6.
@@ -247,22 +279,29 @@ def optimizer_factory(
             and not (first["maximize"] or first.get("amsgrad"))
             and all(group.get("betas") == first.get("betas") for group in groups)
         ):
-            return partial(_BATCHED[kind], Settings(groups, stack, like))
-    return partial(SeparateOptimizers, factories, stack, running, isolate=is_user_factory(kind))
+            settings = Settings(groups, stack, like)
+            return partial(_BATCHED[kind], settings, experiments[0].delay, separate)
+    return separate
 
 
 def save_optimizer(optimizer: ReplicaOptimizer) -> bytes:
     if isinstance(optimizer, Batched):
-        return encode((optimizer._scale, (optimizer._buffers, optimizer._steps)))
+        return encode((optimizer._scale, (optimizer._buffers, optimizer._steps, *optimizer._queue)))
     assert isinstance(optimizer, SeparateOptimizers)
     optimizers = vars(optimizer).get("_optimizers", ())  # They are created on first use.
     return encode((optimizer._scale, [OptimizerState.of(single) for single in optimizers]))
 
 
-def load_optimizer(optimizer: ReplicaOptimizer, data: bytes) -> None:
-    optimizer._scale, saved = decode(data, device=optimizer._parameters.device)
+def load_optimizer(optimizer: ReplicaOptimizer, data: bytes) -> ReplicaOptimizer:
+    """Return the saved optimizer, which is `optimizer` unless another kind was saved."""
+    scale, saved = decode(data, device=optimizer._parameters.device)
+    if isinstance(optimizer, Batched) and isinstance(saved, list):  # With a delay, up to 0.10.0.
+        optimizer = optimizer._separate(optimizer._parameters)
+    optimizer.scale(scale)
     if isinstance(optimizer, Batched):
-        optimizer._buffers, optimizer._steps = saved
+        optimizer._buffers, optimizer._steps, *waiting = saved
+        optimizer._queue = deque(waiting)
     elif isinstance(optimizer, SeparateOptimizers) and saved:
         for state, single in zip(saved, optimizer._optimizers, strict=True):
             state.restore(single)
+    return optimizer

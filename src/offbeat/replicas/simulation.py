@@ -128,7 +128,8 @@ class ReplicaSimulation(Simulation):
         return save_optimizer(cast(ReplicaOptimizer, node.optimizer))
 
     def load_optimizer_state(self, node: Node, state: bytes) -> None:
-        load_optimizer(cast(ReplicaOptimizer, node.optimizer), state)
+        optimizer: Any = load_optimizer(cast(ReplicaOptimizer, node.optimizer), state)
+        node.take_optimizer(optimizer)
 
     def all_reduce(
         self, node: Node, values: Dense, group: Group, tag: tuple[int, int]

@@ -20,6 +20,7 @@ from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import AllReduceSGD, AsyncSGD, CompressedAllReduceSGD
 from offbeat.problems import Split, Supervised, evaluation
+from offbeat.replicas import group_experiments, optimizers, simulate_group
 from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.runtime.recording.journal import LEGACY_MAGIC, MAGIC
 
@@ -198,10 +199,15 @@ def plain_loop(experiment):
     model.train()
     inputs, _ = problem.test.batch(torch.arange(len(CLASSES)))
     optimizer = experiment.optimizer(model.parameters())
+    queue = []
     for indices in map(batches.indices, range(STEPS)):
         optimizer.zero_grad()
         problem.loss_function(model(inputs[indices]), CLASSES[indices]).backward()
-        optimizer.step()
+        queue.append([parameter.grad for parameter in model.parameters()])
+        if len(queue) > experiment.delay:
+            for parameter, gradient in zip(model.parameters(), queue.pop(0), strict=True):
+                parameter.grad = gradient
+            optimizer.step()
     with torch.no_grad():
         for layer in model.modules():  # A run's statistics are those of the training set.
             if isinstance(layer, nn.BatchNorm1d) and layer.num_batches_tracked and layer.momentum:
@@ -253,6 +259,24 @@ def test_one_worker_equals_a_plain_loop(model, loss, backend):
     else:
         for run, experiment in runs_on(backend, MODELS[model], LOSSES[loss]):
             assert_equals_plain_loop(run, experiment)
+
+
+@pytest.mark.parametrize(
+    ("model", "loss", "optimizer"),
+    [
+        ("batch norm", "cross-entropy", partial(torch.optim.SGD, momentum=0.5)),
+        ("plain", "squared error", torch.optim.AdamW),
+    ],
+)
+def test_delayed_replicas_are_batched_and_equal_a_plain_loop(model, loss, optimizer, monkeypatch):
+    # Remove both fallbacks.
+    monkeypatch.setattr(optimizers.SeparateOptimizers, "_update", None)
+    monkeypatch.setattr("offbeat.replicas.execute._simulate", None)
+    base = experiment_of(MODELS[model], LOSSES[loss], delay=2)
+    group = [dataclasses.replace(base, optimizer=partial(optimizer, lr=lr)) for lr in (0.04, 0.02)]
+    assert group_experiments(group) == [[0, 1]]
+    for run, experiment in zip(simulate_group(group), group, strict=True):
+        assert_equals_plain_loop(run, experiment)
 
 
 class Computed(Dataset):
