@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import time
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,7 +28,6 @@ from .experiments.simulator.run_directory import (
     simulate_in,
     warn_of_replacement,
 )
-from .experiments.simulator.speed_advice import advise_on_speed
 from .experiments.tracked import Tracked
 from .experiments.training.experiment_setup import Progress
 from .problems import Partition, Problem
@@ -120,7 +118,7 @@ def simulate(
         ValueError: If the configuration is invalid.
         KeyboardInterrupt: On Ctrl-C, after saving. Its `run` attribute is the partial run.
     """
-    experiment, began = _experiment_of("simulate", locals()), time.monotonic()
+    experiment = _experiment_of("simulate", locals())
     if optimizer is None:
         experiment = with_stable_learning_rate(experiment)
     result = simulate_experiment(
@@ -129,7 +127,6 @@ def simulate(
     print_failure_and_notes(result)
     if result.error is None and result.stop != "interrupted":
         note_gradient_time([experiment])
-        advise_on_speed(experiment, began)
     return result
 
 

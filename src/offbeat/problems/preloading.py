@@ -18,7 +18,11 @@ from offbeat.util.random_state import comparable_random_state, keeping_random_st
 MAX_BYTES = 2 << 30
 """The largest split that is preloaded."""
 CHUNK_SIZE = 256
-"""The number of samples that are read at a time, and that are read twice to detect randomness."""
+"""The most samples that are read at a time."""
+CHUNK_BYTES = 16 << 20
+"""The largest size of those samples, unless one alone is larger."""
+CHECKED_SAMPLES = 256
+"""The number of samples that are read twice to detect randomness."""
 _RANDOM = "it has a random transform; to preload it, apply that transform in `augment` instead"
 
 _copies = WeakKeyDictionary[Samples, DatasetSplit | None]()
@@ -48,47 +52,49 @@ def preloaded(name: str, split: Samples) -> Samples:
         return split
     if split not in _copies:
         try:
-            _copies[split] = _read_all(split)
+            with keeping_random_state():
+                _copies[split] = _read_all(split)
         except NotPreloadable as error:
             _copies[split] = None
             say(f"preload: the {name} set is read on demand, because {error}")
     return _copies[split] or split
 
 
-def first_chunk(split: Samples) -> Batch:
-    """Return a chunk of samples after checking that the split can be preloaded.
-
-    Raises:
-        NotPreloadable: if it cannot.
-    """
+def _read_all(split: Samples) -> DatasetSplit:
+    """Return a copy of the split in memory, or raise NotPreloadable."""
     if not is_lazy_dataset(split):
         raise NotPreloadable("it is a stream or a custom split; pass a map-style Dataset")
     if split.collate_fn is not None:
         raise NotPreloadable("it has a collate_fn; pad the samples in the dataset instead")
-    chunk = private_copy(split).sample(CHUNK_SIZE)
-    with keeping_random_state():
-        first, second = (_read(chunk, torch.arange(len(chunk))) for _ in range(2))
-    if not are_identical(first, second):
-        raise NotPreloadable(_RANDOM)
-    if (size := len(split) * sum(part.nbytes for part in first) / len(chunk)) > MAX_BYTES:
+    checked = private_copy(split).sample(CHECKED_SAMPLES)
+    first = _read(checked, torch.arange(1))
+    sample_bytes = max(1, sum(part.nbytes for part in first))
+    if (size := len(split) * sample_bytes) > MAX_BYTES:
         raise NotPreloadable(
             f"it would take {size / 2**30:.1f} GiB, and the limit is 2; use a subset, or return "
             "uint8 images and convert them in the model"
         )
-    return first
-
-
-def _read_all(split: Samples) -> DatasetSplit:
-    wholes = [part.new_empty(len(split), *part.shape[1:]) for part in first_chunk(split)]
-    assert isinstance(split, DatasetSplit)
+    chunk_size = max(1, min(CHUNK_SIZE, CHUNK_BYTES // sample_bytes))
+    if not _is_repeatable(checked, first, chunk_size):
+        raise NotPreloadable(_RANDOM)
+    wholes = [part.new_empty(len(split), *part.shape[1:]) for part in first]
     source = private_copy(split)
-    with keeping_random_state():
-        for indices in torch.arange(len(split)).split(CHUNK_SIZE):
-            for whole, part in zip(wholes, _read(source, indices), strict=True):
-                if (part.shape[1:], part.dtype) != (whole.shape[1:], whole.dtype):
-                    raise NotPreloadable("its samples differ in shape or dtype; make them equal")
-                whole[indices] = part
+    for indices in torch.arange(len(split)).split(chunk_size):
+        for whole, part in zip(wholes, _read(source, indices), strict=True):
+            if (part.shape[1:], part.dtype) != (whole.shape[1:], whole.dtype):
+                raise NotPreloadable("its samples differ in shape or dtype; make them equal")
+            whole[indices] = part
     return DatasetSplit(Preloaded(split, *wholes))
+
+
+def _is_repeatable(split: Samples, first: Batch, chunk_size: int) -> bool:
+    """Return whether two reads of each sample agree. `first` is one read of the first sample."""
+    agree = are_identical(first, _read(split, torch.arange(1)))
+    # Never stop early, so that the draws from a transform's generator do not depend on the chunks.
+    for start in range(1, len(split), chunk_size):
+        indices = torch.arange(start, min(start + chunk_size, len(split)))
+        agree &= are_identical(_read(split, indices), _read(split, indices))
+    return agree
 
 
 def _read(split: Samples, indices: Tensor) -> Batch:

@@ -78,7 +78,7 @@ def test_a_table_of_the_user_gets_the_notice(tmp_path, capsys):
 
 
 def test_a_failed_measurement_keeps_the_run(monkeypatch):
-    monkeypatch.setattr(gradient_time, "measure_batch", lambda experiment: 1 / 0)
+    monkeypatch.setattr(gradient_time, "_measure", lambda experiment: 1 / 0)
     assert simulate(make()).error is None
 
 

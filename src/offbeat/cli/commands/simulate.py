@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -15,7 +14,6 @@ from ...experiments.simulator.checkpoints import Checkpointing
 from ...experiments.simulator.default_rate import with_stable_learning_rate
 from ...experiments.simulator.gradient_time import note_gradient_time
 from ...experiments.simulator.run_directory import clean_up, finished_run, simulate_in
-from ...experiments.simulator.speed_advice import advise_on_speed
 from ...experiments.training.checkpoint import checkpoints
 from ...util.notices import say
 from ..directories import existing_directory, lock_directory, locked_output_directory
@@ -76,7 +74,7 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
         resume_command = shlex.join(["offbeat", "simulate", "--resume", str(directory)])
         if checkpointing is not None and resumed is None and parsed.out is None:
             say(f"if this run is killed, resume it with `{resume_command}`")
-        execute, began = partial(simulate_in, checkpointing=checkpointing), time.monotonic()
+        execute = partial(simulate_in, checkpointing=checkpointing)
         result = train_and_save(execute, experiment, directory, parsed.log)
         clean_up(result, checkpointing)
     code = print_outcome("simulate", result, directory, plots=parsed.plots)
@@ -84,8 +82,6 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
         say(f"resume this run with `{resume_command}`")
     if code == 0 and not arguments.sets_gradient_time:
         note_gradient_time([experiment])
-    if code == 0:
-        advise_on_speed(experiment, began)
     return code
 
 

@@ -40,7 +40,7 @@ def note_gradient_time(experiments: list[Experiment]) -> None:
     dismiss_gradient_time()
     # The finished runs must not be lost, for example if only a Ray cluster has their device.
     with suppress(Exception, KeyboardInterrupt):
-        seconds = float(f"{measure_batch(own[0])[0]:.2g}")
+        seconds = float(f"{_measure(own[0]):.2g}")
         say(
             f"simulated times assume the default of {format_seconds(DEFAULT_SECONDS)} per "
             f"gradient, and a minibatch gradient of your model took {format_seconds(seconds)} "
@@ -55,23 +55,19 @@ def _is_from_user(problem: Problem) -> bool:
     return is_own_problem(problem) or isinstance(problem, CSV | ImageFolder | CausalLM)
 
 
-def measure_batch(experiment: Experiment) -> tuple[float, float]:
-    """Return the seconds of the fastest of a few plain gradients, and of reading a batch."""
+def _measure(experiment: Experiment) -> float:
+    """Return the shortest of a few forward and backward passes in plain PyTorch, in seconds."""
     problem, device, times = experiment.problem, torch.device(experiment.device), list[float]()
     # Use the run's threads. On busy cores, more of them can be a hundred times slower.
     with seeded(0, device), torch.enable_grad(), using_threads(experiment.threads):
         module = Models(problem, experiment.seed, device).make(plain=True)
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         train = private_copy(problem.data().train).to(experiment.device)
-        batches = train.batches(problem.batch_size)
-        inputs, targets = next(batches)
-        began = time.perf_counter()
-        next(batches, None)  # The first batch may have opened files.
-        read_seconds = time.perf_counter() - began
+        inputs, targets = next(train.batches(problem.batch_size))
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
             began = time.perf_counter()
             gradients(problem.loss(call_model(module, inputs), targets), parameters)
             if device.type != "cpu":
                 torch.accelerator.synchronize(device)
             times.append(time.perf_counter() - began)
-    return min(times), read_seconds
+    return min(times)
