@@ -2,6 +2,7 @@
 
 import gc
 import pickle
+import threading
 import time
 import weakref
 from dataclasses import dataclass, replace
@@ -16,7 +17,7 @@ from torch.utils.data import Dataset, IterableDataset, Subset, default_collate
 
 import offbeat
 from offbeat.experiments.input_record import record_inputs
-from offbeat.experiments.simulator import speed_advice
+from offbeat.experiments.simulator import gradient_time, speed_advice
 from offbeat.experiments.training import kept_batches
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Dirichlet, Supervised, preloading
@@ -234,30 +235,55 @@ def test_the_error_for_a_pil_image_names_to_tensor():
         simulate(problem_of(lambda: Points(lambda x: Image.new("L", (2, 2)))))
 
 
-@pytest.mark.parametrize(
-    ("make", "read_seconds", "seconds", "jobs", "advice"),
-    [
-        (problem_of, 2, 11, 1, ["preload=True"]),
-        (problem_of, 2, 1, 1, []),
-        (problem_of, 0.5, 11, 1, ["--jobs"]),
-        (problem_of, 0.5, 11, 2, []),
-        (partial(problem_of, with_global_generator), 2, 11, 0, []),
-        (partial(problem_of, preload=True), 2, 11, 1, ["--jobs"]),
-    ],
-)
-def test_long_work_is_told_the_one_argument_that_helps(
-    make, read_seconds, seconds, jobs, advice, capsys, monkeypatch
-):
-    monkeypatch.setattr(speed_advice, "LONG_SECONDS", 10)
-    monkeypatch.setattr(speed_advice, "measure_batch", lambda _: (1, read_seconds))
+@pytest.mark.parametrize(("seconds", "jobs", "lines"), [(1000, 1, 1), (0, 1, 0), (1000, 2, 0)])
+def test_a_long_grid_names_jobs_once_and_reads_no_data(seconds, jobs, lines, capsys, monkeypatch):
+    monkeypatch.setattr(speed_advice, "LONG_SECONDS", 999)
     monkeypatch.setattr(speed_advice, "available_cores", lambda: 2)
     say_once.cache_clear()
-    experiment = small_experiment(AsyncSGD(), problem=make())
+    experiment = small_experiment(AsyncSGD(), problem=problem_of())
     for _ in range(2):
         speed_advice.advise_on_speed(experiment, time.monotonic() - seconds, jobs)
-    lines = capsys.readouterr().err.splitlines()
-    assert len(lines) == len(advice)
-    assert all(text in line for text, line in zip(advice, lines, strict=True))
+    assert capsys.readouterr().err.count("--jobs") == lines
+    assert experiment.problem.train.dataset.cache_of_reads == []
+
+
+def test_timing_a_gradient_reads_one_batch():
+    problem = problem_of()
+    gradient_time._measure(small_experiment(AsyncSGD(), problem=problem))
+    assert len(problem.train.dataset.cache_of_reads) == problem.batch_size
+
+
+@pytest.mark.parametrize(("limit", "largest", "total"), [(100, 1, 1), (10_000, 10, 3 * len(X))])
+def test_preloading_sizes_one_sample_and_reads_bounded_chunks(limit, largest, total, monkeypatch):
+    sizes = []
+
+    class Counted(Points):
+        def __getitems__(self, indices):
+            sizes.append(len(indices))
+            return [self[index] for index in indices]
+
+    monkeypatch.setattr(preloading, "MAX_BYTES", limit)
+    monkeypatch.setattr(preloading, "CHUNK_BYTES", 240)  # A sample has 24 bytes.
+    problem_of(train=Counted(), preload=True).data()
+    assert (max(sizes), sum(sizes)) == (largest, total)
+
+
+class Opening(Points):
+    def __getitem__(self, index):
+        self.handle = threading.Lock()  # Like an open file, it cannot be pickled.
+        return super().__getitem__(index)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_dataset_that_opens_its_file_on_first_use_works_with_jobs(is_open, capsys):
+    problem = problem_of(Opening)
+    if is_open:
+        problem.train.dataset[0]
+    options = {"rates": [0.1, 0.01], "seeds": [0, 1], "jobs": 2}
+    (entry,) = offbeat.compare_methods([AsyncSGD()], problem, **options, **SETTINGS).entries
+    assert [run.experiment.problem.train for run in entry.runs] == [problem.train] * 2
+    assert capsys.readouterr().err.count("using one job") == is_open
 
 
 @pytest.mark.slow

@@ -128,8 +128,5 @@ found["swept"] = [
 ]
 
 SCALE = threading.Lock()
-found["errors"] = [
-    error_of(offbeat.run, Swap(), Regression(), **settings),
-    error_of(compare, {"swap": Swap()}, experiment, jobs=2),
-]
+found["error"] = error_of(offbeat.run, Swap(), Regression(), **settings)
 print(json.dumps(found))

@@ -35,8 +35,7 @@ def test_notebook_definitions_work_in_child_processes(tmp_path):
     assert found["same class"]
     assert found["scale"] == 0.5
 
-    for error in found["errors"]:
-        assert "cannot be sent to worker processes (cannot pickle '_thread.lock'" in error
+    assert "cannot be sent to worker processes (cannot pickle '_thread.lock'" in found["error"]
 
 
 @pytest.mark.parametrize(("file", "by_value"), [("train.py", []), (None, ["Model"])])

@@ -19,6 +19,7 @@ import torch
 
 from ..system.cores import available_cores
 from ..system.parallel import ParallelMap, parallel_map
+from ..system.pickling import Call
 from ..util.notices import say
 from .imported_code import Code, code_of, differing_definition
 from .tasks import Batch
@@ -112,10 +113,11 @@ def local_pool(jobs: int, progress: Callable[[float], None] | None = None) -> Ge
         def submit(batches: Sequence[Batch]) -> Finished:
             nonlocal pool_map
             experiments = [experiment for batch in batches for experiment in batch.experiments]
+            is_parallel = pool_map is not None or (jobs > 1 and len(batches) > 1)
+            if not (is_parallel and _can_send(batches, say_once)):
+                yield from run_here(batches, progress)
+                return
             if pool_map is None:
-                if jobs == 1 or len(batches) == 1:
-                    yield from run_here(batches, progress)
-                    return
                 imports = {module for each in experiments for module in each.problem.imports}
                 imports |= {type(batch.tasks[0]).__module__ for batch in batches}
                 environments = _environment_per_gpu(batches)
@@ -131,6 +133,16 @@ def local_pool(jobs: int, progress: Callable[[float], None] | None = None) -> Ge
                 yield batch, results
 
         yield submit
+
+
+def _can_send(batches: Sequence[Batch], notify: Callable[[str], None]) -> bool:
+    """Return whether the batches can be pickled. An earlier run may have opened their files."""
+    try:
+        Call(run_here, batches)
+    except ValueError as error:
+        notify(f"using one job, because {error}")
+        return False
+    return True
 
 
 def _run_if_same_code(code: Code, batch: Batch) -> list[Any] | str:

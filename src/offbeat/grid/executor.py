@@ -102,11 +102,11 @@ class Executor:
         return self._with_progress(self._early_stopping.run(tasks, self._run))
 
     def advise_on_speed(self, experiment: Experiment) -> None:
-        """Name the argument that would speed up a long grid of such experiments, if any."""
+        """Say if more jobs would speed up a long grid of such experiments."""
         jobs = self.execution.jobs
         could_use_more = self.execution.backend == "local" and jobs < self._most_batches
-        if self.computed:
-            advise_on_speed(experiment, self._began, jobs if could_use_more else 0)
+        if self.computed and could_use_more:
+            advise_on_speed(experiment, self._began, jobs)
 
     def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
@@ -150,7 +150,7 @@ class Executor:
         submit = run_here if any(task.exclusive for task in missing) else self._submit
         for batch, results in submit(batches):
             self.computed += len(results)
-            yield from zip(batch.missing, results, strict=True)
+            yield from batch.paired(results)
 
     def _groups(self, tasks: Sequence[Task[Any]]) -> list[list[Task[Any]]]:
         """Group the tasks that can share a simulation."""

@@ -11,7 +11,7 @@ import os
 import shutil
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -103,7 +103,10 @@ class Batch:
         save: Callable[[Path], AbstractContextManager[Path]] | None = None,
         progress: Callable[[float], None] | None = None,
     ) -> list[Any]:
-        """Return the results of the missing tasks.
+        """Return the results of the missing tasks, to be passed to `paired`.
+
+        A run among them lacks its experiment, whose dataset may by now hold an open file, which
+        cannot be sent to another process.
 
         Args:
             save: replaces `atomic_folder` on a machine that cannot access the cells' folders. It
@@ -125,7 +128,17 @@ class Batch:
                 results.append(task.finish(outcomes.get(task, Outcome()), folder))
         if checkpoints is not None:
             shutil.rmtree(checkpoints, ignore_errors=True)
+        for result in results:
+            if isinstance(result, Run):
+                vars(result).update(experiment=None, _described=None)
         return results
+
+    def paired(self, results: Sequence[Any]) -> Iterator[tuple[Task[Any], Any]]:
+        """Yield each missing task with its result, after giving a run the task's experiment."""
+        for task, result in zip(self.missing, results, strict=True):
+            if isinstance(result, Run) and task.experiment:
+                result.experiment = task.experiment
+            yield task, result
 
     def _checkpoint_folder(self) -> Path | None:
         """Return this batch's own checkpoint folder, or None if it saves or simulates nothing."""

@@ -121,7 +121,8 @@ def pickling_errors() -> Generator[None]:
         reason = " ".join(str(error).split())
         raise ValueError(
             f"the experiment cannot be sent to worker processes ({reason}): create locks, open "
-            "files and generators where they are used, not in fields or global variables"
+            "files and generators where they are used, not in fields or global variables, or omit "
+            "them in __getstate__"
         ) from error
 
 

@@ -26,7 +26,7 @@ class SharedExperiment:
     def __init__(self, experiment: Experiment) -> None:
         self._fd = memfd_create("offbeat-experiment")
         try:
-            with os.fdopen(self._fd, "wb", closefd=False) as file:
+            with os.fdopen(self._fd, "wb", closefd=False) as file, pickling.pickling_errors():
                 # torch's default pickle protocol is too old to represent every name.
                 torch.save(experiment, file, pickling, pickle_protocol=pickle.DEFAULT_PROTOCOL)
         except BaseException:
