@@ -32,7 +32,7 @@ def by_definition(edges: list[set[int]]) -> tuple[int, float, float]:
 
 
 @settings(deadline=None, max_examples=100)
-@given(st.lists(st.sets(st.integers(0, 7), min_size=1, max_size=4), min_size=1, max_size=12))
+@given(st.lists(st.sets(st.integers(0, 7), max_size=4), min_size=1, max_size=12).filter(any))
 def test_sparsity_statistics_match_their_definitions(edges):
     found = hypergraph(edges, 8).sparsity()
     assert (found.omega, found.delta, found.rho) == pytest.approx(by_definition(edges))
@@ -67,11 +67,11 @@ def test_rho_can_be_set_independently_of_delta(rho):
     assert found.rho == pytest.approx(count_differences(pattern, 1000) / 1000)
 
 
-@pytest.mark.parametrize("edges", [[[1, 0]], [[0, 1], [2, 2]], [[0], []]])
-def test_empty_or_unsorted_edges_are_rejected(edges):
+@pytest.mark.parametrize("edges", [[[1, 0]], [[0, 1], [2, 2]], [[], [1, 0], []]])
+def test_unsorted_edges_are_rejected(edges):
     offsets = np.cumsum([0, *map(len, edges)])
     vertices = np.array([v for edge in edges for v in edge], np.int32)
-    with pytest.raises(ValueError, match="at least one vertex, in increasing order"):
+    with pytest.raises(ValueError, match="must be in increasing order"):
         Hypergraph(offsets=offsets, vertices=vertices, count=3)
 
 

@@ -56,6 +56,15 @@ def test_simulated_schemes_reach_the_serial_objective(scheme):
     assert found.objective == pytest.approx(serial.objective, rel=0.02)
 
 
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_rows_without_features_update_nothing(tmp_path, scheme):
+    (path := tmp_path / "rows").write_text("-1\n" * 5 + "+1 1:1\n-1 2:1\n")
+    problem = SparseSVM(train=str(path), l2=0)
+    settings = Settings(scheme=scheme, workers=1, epochs=1, step=0.5)
+    assert simulate(problem, settings).x.tolist() == [0.5, -0.5]
+    assert train(problem, settings).x.tolist() == [0.5, -0.5]
+
+
 def test_the_time_of_one_worker_matches_the_closed_form():
     times = AccessTimes(jitter=0.3)
     settings = Settings(scheme="serial", workers=1, epochs=1, delay=1e-7)

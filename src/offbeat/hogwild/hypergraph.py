@@ -49,7 +49,7 @@ class Sparsity:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Hypergraph:
-    """A hypergraph stored as one list of vertices per edge.
+    """A hypergraph stored as one list of vertices per edge. An edge may be empty.
 
     Args:
         offsets: start of each edge in `vertices`, then the end of the last; (|E| + 1,) int64.
@@ -57,7 +57,7 @@ class Hypergraph:
         count: number of vertices.
 
     Raises:
-        ValueError: if an edge is empty or its vertices are not increasing.
+        ValueError: if the offsets decrease, or an edge's vertices are not increasing.
     """
 
     offsets: NDArray[np.int64]
@@ -65,13 +65,13 @@ class Hypergraph:
     count: int
 
     def __post_init__(self) -> None:
-        message = "each edge must have at least one vertex, in increasing order"
-        if (np.diff(self.offsets) < 1).any():
+        message = "the offsets, and the vertices of each edge, must be in increasing order"
+        if (np.diff(self.offsets) < 0).any():
             raise ValueError(message)
-        continues_edge = np.ones(len(self.vertices), bool)
+        continues_edge = np.ones(len(self.vertices) + 1, bool)
         continues_edge[self.offsets[:-1]] = False
         # Require increasing vertices, because threads lock them in this order to avoid deadlock.
-        if (continues_edge[1:] & (np.diff(self.vertices) <= 0)).any():
+        if (continues_edge[1:-1] & (np.diff(self.vertices) <= 0)).any():
             raise ValueError(message)
 
     @property
@@ -90,7 +90,7 @@ class Hypergraph:
         incident = np.repeat(np.arange(self.edges), sizes)[np.argsort(self.vertices, kind="stable")]
         starts = np.concatenate([[0], np.cumsum(degrees)])
         # An edge intersects at most itself and the other edges of each of its vertices.
-        bounds = np.add.reduceat(degrees[self.vertices], self.offsets[:-1]) - sizes + 1
+        bounds = sum_by_edge(self, degrees[self.vertices]) - sizes + 1
         bounds = np.minimum(bounds, self.edges)
         order = np.argsort(-bounds, kind="stable")
         intersections, exact = _max_intersections(
@@ -102,6 +102,15 @@ class Hypergraph:
             rho=intersections / self.edges,
             exact=bool(exact),
         )
+
+
+def sum_by_edge(hypergraph: Hypergraph, values: NDArray[Any]) -> NDArray[Any]:
+    """Return the sum of each edge's `values` (entries,), shape (|E|,)."""
+    sums = np.zeros(hypergraph.edges, values.dtype)
+    # For an empty edge, `reduceat` would give the first value of the next one.
+    nonempty = np.flatnonzero(np.diff(hypergraph.offsets))
+    sums[nonempty] = np.add.reduceat(values, hypergraph.offsets[nonempty])
+    return sums
 
 
 @compiled

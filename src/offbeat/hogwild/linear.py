@@ -14,8 +14,9 @@ from numpy.typing import DTypeLike, NDArray
 
 from ..problems.libsvm import DATASETS, Name, files_of
 from ..problems.svmlight import SparseRows, read_svmlight_files
+from ..textio.text import DataError
 from ..util.arguments import require_at_least
-from .hypergraph import Hypergraph, circulant, pattern_for, random_edges
+from .hypergraph import Hypergraph, circulant, pattern_for, random_edges, sum_by_edge
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
 from .problem import Errors, Instance, SparseProblem
 
@@ -32,9 +33,8 @@ class Samples:
     labels: NDArray[np.float64]
 
     def scores(self, x: NDArray[Any]) -> NDArray[Any]:
-        """Return each sample's dot product with `x`, shape (N,). No sample may be empty."""
-        products = self.values * x[self.hypergraph.vertices]
-        return np.add.reduceat(products, self.hypergraph.offsets[:-1])
+        """Return each sample's dot product with `x`, shape (N,)."""
+        return sum_by_edge(self.hypergraph, self.values * x[self.hypergraph.vertices])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +126,9 @@ class LinearProblem(SparseProblem):
 
     def _read(self, paths: list[Path], features: int | None) -> tuple[Samples, Samples | None]:
         """Read the training file, and the test file if `paths` has a second one."""
-        parts = read_svmlight_files(paths, features, empty=False, binary=True)
+        parts = read_svmlight_files(paths, features, binary=True)
+        if not parts[0].matrix.nnz:
+            raise DataError(f"{paths[0]} has only labels; expected lines such as `-1 3:0.5 17:1`")
         feature_count = max(part.features for part in parts)
         rng = np.random.default_rng(self.seed)
         samples = [_shuffle_into_samples(part, feature_count, rng) for part in parts]
@@ -156,7 +158,7 @@ class LinearProblem(SparseProblem):
     ) -> Samples:
         """Draw feature values of unit norm for each sample, and label it with a noisy score."""
         values = rng.standard_exponential(len(edges.vertices))
-        lengths = np.sqrt(np.add.reduceat(values**2, edges.offsets[:-1]))
+        lengths = np.sqrt(sum_by_edge(edges, values**2))
         values /= np.repeat(lengths, np.diff(edges.offsets))
         samples = Samples(hypergraph=edges, values=values, labels=np.empty(0))
         scores = samples.scores(true_weights)

@@ -202,13 +202,15 @@ def read(costs: Any, x: Any, locked: int, times: Any, memory: Any, workers: Any,
         me.first = begin(costs, edge)
         me.touched = end(costs, edge) - me.first
         me.before = workers.state[me.cluster].finished
-    vertex = me.base + costs.vertices[me.first + j]
-    for k in range(per_vertex):
-        workers.seen[w, j * per_vertex + k] = x[vertex * per_vertex + k]
-    workers.stamps[w, j] = memory[vertex].stores
-    next_time = me.time + times.read + times.transfer * is_in_other_cache(memory[vertex], me)
-    me.vertex = j + 1
-    if j + 1 == me.touched:
+    next_time = me.time
+    if me.touched:  # An empty edge has nothing to read.
+        vertex = me.base + costs.vertices[me.first + j]
+        for k in range(per_vertex):
+            workers.seen[w, j * per_vertex + k] = x[vertex * per_vertex + k]
+        workers.stamps[w, j] = memory[vertex].stores
+        next_time = me.time + times.read + times.transfer * is_in_other_cache(memory[vertex], me)
+        me.vertex = j + 1
+    if me.vertex == me.touched:
         me.moves = gradient(costs, edge, workers.seen[w], workers.change[w])
         next_time += times.compute * me.touched * workers.slower[me.place] + times.delay
         me.vertex = 0
@@ -228,10 +230,10 @@ def enter(
     vertices: Any, locked: int, times: Any, memory: Any, counts: Any, me: Any, now: float
 ) -> float:
     """Acquire a lock or the round-robin turn. Return the next event's time, or NEVER if blocked."""
-    vertex = vertices[me.first + me.vertex]
     if locked == LOCK_EDGE:
-        lock, is_free = vertex, memory[vertex].holder == NO_WORKER
-        next_time = now + times.lock + times.transfer * is_in_other_cache(memory[vertex], me)
+        lock = vertices[me.first + me.vertex]
+        is_free = memory[lock].holder == NO_WORKER
+        next_time = now + times.lock + times.transfer * is_in_other_cache(memory[lock], me)
     else:
         if locked == LOCK_ROUND_ROBIN:
             lock, is_free = TURN, counts.left == me.turn
@@ -245,7 +247,7 @@ def enter(
         me.waits_for = lock
         return NEVER
     if locked == LOCK_EDGE:
-        memory[vertex].holder = me.number
+        memory[lock].holder = me.number
         me.vertex += 1
         if me.vertex < me.touched:
             return next_time

@@ -79,7 +79,7 @@ def linear_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
     for k in range(size):
         score += costs.values[first + k] * seen[k]
     slope = _loss_slope(costs.loss, costs.labels[edge], score)
-    may_be_nonzero = slope != 0 or costs.penalized
+    may_be_nonzero = size > 0 and (slope != 0 or costs.penalized)
     if may_be_nonzero:
         for k in range(size):
             change[k] = slope * costs.values[first + k] + costs.shrinkage[first + k] * seen[k]
