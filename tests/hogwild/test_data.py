@@ -52,6 +52,7 @@ def test_ratings_are_read_in_every_movielens_format(tmp_path, text):
         (TABBED + "7\teight\t3\t1\n", r"line 4: expected a number in column 1"),
         (TABBED + "7.5\t8\t3\t1\n", r"line 4: '7.5' is not a valid user or item ID"),
         (TABBED + "196\t242\t4\t1\n", r"line 4: user 196 already rated item 242 on line 1"),
+        (COLONS.replace("::", "~"), r"line 2: found fewer .* '186~302~3~891717742'; separate"),
         ("", "has no ratings"),
         ("\n\n", "has no ratings"),
         (COMMAS.splitlines()[0] + "\n", "has no ratings"),
@@ -196,6 +197,13 @@ def test_libsvm_train_and_test_files_are_read(tmp_path):
     assert set(instance.errors(instance.start)) == {"train error", "test error"}
 
 
+def test_rows_with_only_a_label_count_with_a_score_of_zero(tmp_path):
+    (path := tmp_path / "rows").write_text("-1\n-1\n+1 1:1\n+1 2:1\n+1\n")
+    instance = SparseSVM(train=str(path), test=str(path), l2=0).instance()
+    assert instance.errors(instance.start + 1) == {"train error": 0.2, "test error": 0.2}
+    assert instance.objective(instance.start + 1) == 0.6
+
+
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -204,7 +212,7 @@ def test_libsvm_train_and_test_files_are_read(tmp_path):
         (GOOD + "+1 2:1 2:1\n", r"line 4: index 2 is repeated"),
         (GOOD + "3 2:1\n", r"line 4: label 3 is neither"),
         ("+1 1:1\n+1 2:1\n", r"only one label, 1"),
-        (GOOD + "# nothing\n+1\n", r"line 5: the sample has no features"),
+        ("+1\n-1\n", "has only labels"),
         ("", "no samples"),
     ],
 )

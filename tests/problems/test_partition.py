@@ -151,6 +151,7 @@ def test_top_up_takes_samples_from_the_end_of_the_currently_largest_shard():
             r"^partition Dirichlet splits by class, but the targets are float32 of "
             r"shape \(8,\), not one class index per sample: use partition IID$",
         ),
+        (Dirichlet(), torch.zeros(8, 1, dtype=torch.int64), r"flatten them to shape \(N,\)$"),
         (
             ByLabel(),
             torch.zeros(8, 5, dtype=torch.int64),

@@ -33,6 +33,7 @@ def test_read_text_handles_encodings_line_endings_and_compression(tmp_path, name
     [
         (b"PK\x03\x04", "is a workbook"),
         (b"a\0b\0", "is not a text file"),
+        (b"a,b\r\n1,2\0\r\n", "line 2: found a NUL character"),
         ("é\n".encode() + b"\xff", "line 2: not valid UTF-8"),
         ("привет".encode("cp1251"), "line 1: not valid UTF-8"),
     ],

@@ -16,7 +16,7 @@ from ..charts.summary import Summary
 from ..util.errors import Failure, failure_of
 from .config_diff import settings
 from .description import SCRIPT_SPLIT, default_of
-from .metrics import Metrics, ceiling_of, higher_is_better
+from .metrics import Metrics, advice_on_missing, ceiling_of, higher_is_better
 from .outcome import (
     History,
     Shortfall,
@@ -181,7 +181,7 @@ def recorded_names(names: Sequence[str], available: Collection[str]) -> Sequence
 
 def not_recorded(name: str, available: Collection[str]) -> ValueError:
     """Return the error for a missing metric, which names the entry of `track` that records it."""
-    advice = f"choose from {', '.join(available)}"
+    advice = advice_on_missing(name, available)
     if entry := _TRACK_ENTRIES.get(name):
         advice = f'train with track=["{entry}"] (--track {entry}), or {advice}'
     return ValueError(f"{name!r} was not recorded; {advice}")

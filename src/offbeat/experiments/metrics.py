@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -96,6 +96,14 @@ def ceiling_of(name: str) -> float | None:
     """Return a metric's upper bound, judging by its name: 1 for accuracy or F1, and else None."""
     is_fraction = higher_is_better(name) and not re.search("bleu|chrf|psnr|reward", name.lower())
     return 1 if is_fraction else None
+
+
+def advice_on_missing(name: str, available: Iterable[str]) -> str:
+    """Return what to do about a metric that was not recorded."""
+    advice = f"choose from {', '.join(available)}"
+    if name in ("accuracy", "train_accuracy"):
+        advice += "; if your class labels have shape (N, 1), flatten them to get an accuracy"
+    return advice
 
 
 def higher_is_better(name: str) -> bool:

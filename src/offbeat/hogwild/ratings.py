@@ -79,6 +79,12 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
 
 def _columns(table: Table) -> list[int]:
     """Return the positions of user, item and rating: by name, or else the first three."""
+    if len(table.names) < 3:
+        raise table.error(
+            0,
+            f"found fewer than three columns, starting with {table.text(0)[0][:40]!r}; separate "
+            "user, item and rating with a comma, semicolon, tab, space, '|' or '::'",
+        )
     by_name = [
         table.find("userId", "user"),
         table.find("movieId", "itemId", "productId", "movie", "item", "product"),

@@ -399,10 +399,12 @@ def _by_class(
 ) -> list[Tensor]:
     """Return the sample indices of each class, shuffled."""
     if not are_class_indices(targets):
+        is_column = targets.shape[1:] == (1,) and are_class_indices(targets.flatten())
+        advice = "flatten them to shape (N,)" if is_column else "use partition IID"
         raise ValueError(
             f"partition {type(partition).__name__} splits by class, but the targets "
             f"are {str(targets.dtype).removeprefix('torch.')} of shape {tuple(targets.shape)}, "
-            "not one class index per sample: use partition IID"
+            f"not one class index per sample: {advice}"
         )
     order = torch.from_numpy(generator.permutation(len(targets)))
     _, classes = targets.unique(return_inverse=True)  # Renumbered from 0, without gaps.

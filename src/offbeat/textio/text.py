@@ -81,7 +81,7 @@ def _decode(content: bytes, name: str) -> str:
         (e for mark, e in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), None
     )
     if bom_encoding is None and b"\0" in content:
-        raise DataError(f"{name} is not a text file; save it as UTF-8")
+        raise _nul_error(content, name)
     try:
         return content.decode(bom_encoding or "utf-8")
     except UnicodeDecodeError as error:
@@ -96,3 +96,11 @@ def _decode(content: bytes, name: str) -> str:
             ) from error
         say(f"{name} is not UTF-8; reading it as Windows-1252")
         return text
+
+
+def _nul_error(content: bytes, name: str) -> DataError:
+    # UTF-16 and UTF-32 have NULs between characters. Binary files have control or invalid bytes.
+    if re.search(r"\0[^\0]\0|[\x01-\x08\ufffd]", content.decode(errors="replace")):
+        return DataError(f"{name} is not a text file; save it as UTF-8")
+    line = len(content[: content.index(0) + 1].splitlines())
+    return DataError(f"{name}, line {line}: found a NUL character (byte 0); remove it")

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from offbeat.cli.output import summary_lines
+from offbeat.experiments.curves import not_recorded
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, Hogwild, LocalSGD
 from offbeat.optim import Delayed, NormalDelay
@@ -14,6 +15,11 @@ from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.report.html.summary import runs_view
 from offbeat.report.runs.ranking import rankings
 from offbeat.testing import simulated, small_experiment
+
+
+def test_only_a_missing_accuracy_advises_flat_labels():
+    assert "(N, 1), flatten" in str(not_recorded("accuracy", ["loss"]))
+    assert str(not_recorded("f1", ["loss"])).endswith("choose from loss")
 
 
 def test_staleness_includes_the_delay():
