@@ -124,7 +124,8 @@ def _arrange_panels(chart: Chart) -> tuple[list[Panel], int]:
 
 
 def _has_many_categories(chart: Chart) -> bool:
-    return any(chart.is_categorical(p) and len(p.positions) > 9 for p in chart.panels)
+    most = 3 if chart.kind == "interval" else 9  # The names of conditions are long.
+    return any(chart.is_categorical(p) and len(p.positions) > most for p in chart.panels)
 
 
 def _wrap(text: str, width: int) -> str:

@@ -36,6 +36,10 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
         return {}
     trials = _read_trials(folder, _read_target(folder) or Target.parse("accuracy"))
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
+    is_searched = False  # Whether a row tries several rates unless its scheduler overrides them.
+    with suppress(ValueError):  # There is no valid manifest.
+        manifest = read_flat(folder / MANIFEST)
+        is_searched = "default_rates" in manifest and manifest.get("trials") != 1
     entries: dict[str, Entry] = {}
     for row in rows:
         name, seed, rate = _entry_name(row), row.get("seed"), row.get("rate")
@@ -49,6 +53,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
             rate=float(rate) if rate else None,
             at_edge=row.get("rate_at_edge", "").lower() == "true",
             trials=[trial for trial in trials if trial.label == name],
+            _is_untuned=is_searched and len({t.rate for t in trials if t.label == name}) == 1,
             runs=[],
             target=math.nan,
             error=errors.get(name) or None,

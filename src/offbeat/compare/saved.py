@@ -210,6 +210,7 @@ def _build_entry(
         family=description.family,
         rate=description.learning_rate,
         at_edge=stored is not None and stored.at_edge,
+        _is_untuned=stored is not None and stored._is_untuned,
         trials=stored.trials if stored else [],
         runs=runs,
         target=goal.value,

@@ -19,7 +19,7 @@ from ..experiments.curves import (
     metric_label,
     recorded_columns,
 )
-from ..experiments.metrics import higher_is_better
+from ..experiments.metrics import advice_on_missing, higher_is_better
 from ..experiments.outcome import TARGET_STOPS
 from ..experiments.reaching import sustained_scores, time_to_target
 from ..experiments.runs import Metrics, Run
@@ -187,7 +187,7 @@ class Target:
         if self.metric not in names and not any(self.metric in row.extra for row in rows):
             raise MissingMetric(
                 f"the target metric {self.metric!r} is not recorded for this problem; "
-                f"choose from {', '.join(names)}"
+                f"{advice_on_missing(self.metric, names)}"
             )
 
     def _scores(self, run: Run) -> tuple[list[Metrics], list[float]]:

@@ -28,7 +28,7 @@ class Column:
     @property
     def width(self) -> int:
         lines = [line for cell in (self.title, *self.cells) for line in cell.split("\n")]
-        return max(cell_len(Text.from_markup(line).plain) for line in lines)
+        return max(cell_len(Text.from_markup(line, emoji=False).plain) for line in lines)
 
 
 def fit_tables(head: Sequence[Column], columns: Sequence[Column], width: int) -> list[Table]:

@@ -7,10 +7,9 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from ..charts.look import Labels
-from ..charts.model import Exhibits
 from ..experiments.description import Description, describe_saved
 from ..experiments.naming import without_replaced
 from ..experiments.parsing.config_file import read_settings
@@ -23,7 +22,7 @@ from ..sweep.runs import SweepRuns
 from ..textio.csv_output import read_rows
 
 
-def is_sweep(results: object) -> bool:
+def is_sweep(results: object) -> TypeGuard[Rows | Path | str]:
     """Return whether this is a sweep's result or its directory."""
     is_path = isinstance(results, Path | str)
     return Path(results, MANIFEST).is_file() if is_path else isinstance(results, Rows)
@@ -44,10 +43,6 @@ def with_shown_names(labels: Labels | None, results: Any) -> Labels | None:
             if (short := without_replaced(name, text, swept)) != text:
                 shown[text] = shown[f"{name}={text}"] = short
     return {shown.get(old, old): new for old, new in labels.items()}
-
-
-def sweep_exhibits(directory: Path) -> Exhibits:
-    return load_sweep(directory).exhibits()
 
 
 def load_sweep(sweep: Rows | Path | str) -> Rows:

@@ -8,7 +8,6 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
-from ...methods.capabilities import DELAY_METHODS, UNSEEN_DELAY, is_one_of
 from ...schedule import Schedule, TorchSchedule, _Decay
 from ..experiment import Experiment
 
@@ -119,17 +118,14 @@ def overrides_learning_rate(schedule: Schedule) -> bool:
 
 
 def sampling_notes(experiment: Experiment) -> list[str]:
-    """Return notes on a delay that the method cannot see, and on steps that count idle workers."""
-    is_unseen = experiment.delay and is_one_of(experiment.method, DELAY_METHODS)
-    notes = [f"the method {UNSEEN_DELAY}"] if is_unseen else []
+    """Return a note if a scheduler's step counts workers that the method leaves idle."""
     schedule, workers = experiment.schedule, experiment.cluster.workers
     is_per_step = isinstance(schedule, TorchSchedule) and schedule.every == "step"
     if not is_per_step or (active := experiment.method.active_workers(workers)) == workers:
-        return notes
+        return []
     return [
-        *notes,
         f"schedule: a step is one batch from each of {workers} workers, but only {active} train "
-        "at a time, so the scheduler steps less often than they do; use every='epoch'",
+        "at a time, so the scheduler steps less often than they do; use every='epoch'"
     ]
 
 

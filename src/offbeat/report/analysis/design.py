@@ -12,7 +12,7 @@ from ...compare.baselines import choose_baseline
 from ...experiments.naming import LR_SETTING
 from ...sweep import Rows
 from ...sweep.runs import SweepRuns
-from ..runs.ranking import _find_tuning
+from ..runs.ranking import find_tuning
 from ..runs.sources import NamedRun
 from ..runs.varied import settings_of_entries
 from ..sweep import is_sweep, load_sweep
@@ -29,7 +29,7 @@ def record_design(results: Results, source: Any, named: Sequence[NamedRun]) -> N
         return
     directories = [each.directory for each in named if each.directory]
     comparison = source if isinstance(source, Comparison) else None
-    _, entry_of = _find_tuning(named, directories, comparison)
+    _, entry_of = find_tuning(named, directories, comparison)
     if len(entry_of) < len(named) or len({path.parent for path in directories}) > 1:
         return
     entries = {each.group.name: replace(entry_of[each.run], runs=[each.run]) for each in named}

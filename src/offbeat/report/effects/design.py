@@ -16,7 +16,7 @@ from ...compare.kept import listed_order
 from ...experiments.curves import PERCENT_METRICS, caveats, is_percent, metric_label
 from ...experiments.metrics import Metrics
 from ...experiments.naming import LR_SETTING, setting_label
-from ...experiments.outcome import MISSED_TARGET, summarize_labels
+from ...experiments.outcome import MISSED_TARGET, barely_trained, summarize_labels
 from ...experiments.runs import read_metrics
 from ...grid.storage import CELLS_FOLDER
 from ...sweep import Rows
@@ -197,18 +197,23 @@ def _of_comparison(comparison: Comparison, unfinished: Sequence[str] = ()) -> De
         if not math.isnan(value) and name not in _TO_TARGET.values()
     }
     notes = [*unfinished, *table.unfinished, *table.comparison_notes, *comparison.notes]
+    notes += comparison._standings()._staleness_notes()
     if any(entry.trials for entry in entries):
         notes.insert(0, "Each line is tuned separately")
     if table.goal and table.has_target:
         goal = table.goal.describe(table.split)
         titles |= {name: metric_label(name).replace("target", goal) for name in _TO_TARGET.values()}
+    methods = [variant.values["method"] for variant in variants]
+    is_named = len(set(methods)) > 1 or table.setup.startswith("Method")
+    method = "" if is_named else f"Method: {methods[0]}"
+    sentences = filter(None, [method, table.setup, table.training, *notes])
     return Design(
         variants=variants,
         titles=titles,
-        caption=" ".join([table.setup, *(f"{note.rstrip('.')}." for note in notes)]),
+        caption=" ".join(f"{text.rstrip('.')}." for text in sentences),
         main=table.measure,
         percent=[name for name in titles if is_percent(name, table.runs)],
-        baseline=variants[entries.index(choose_baseline(entries, None))].values["method"],
+        baseline=methods[entries.index(choose_baseline(entries, None))],
         is_simulated=any(run.mode == "simulated" for run in table.runs),
     )
 
@@ -221,6 +226,8 @@ def _outcomes(entry: Entry) -> list[Outcome]:
         resolution |= spacing if run.stop == "accuracy" else {}
         metrics = final_metrics(run).as_dict() | entry.row(run)
         labels = [caveat.label for caveat in caveats(run)]
+        if entry.trials and (untrained := barely_trained(run)):
+            labels.append(untrained.label)
         outcomes.append(Outcome(run.description.seed, metrics, run.error, labels, resolution))
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.
         return [Outcome(None, {}, entry.error, [])]

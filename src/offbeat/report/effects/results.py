@@ -161,10 +161,10 @@ class Effects:
             value = self._label(self._of, line.value)
             condition = ", ".join(starmap(self._label, line.condition.items()))
             name, bounds = value if condition else "", (scale * line.lower, scale * line.upper)
-            mark = Interval(condition or value, [scale * line.estimate], line.note, bounds=bounds)
+            mark = Interval(condition or value, [scale * line.estimate], bounds=bounds)
             series.setdefault(name, Series(name, [])).marks.append(mark)
             if line.note and line.verdict:
-                series[name].events.append(mark)
+                series[name].events.append(replace(mark, note="has a note in the table"))
         quantity = (
             f"{'ratio of' if is_ratio(metric) else 'difference in'} {self._design.titles[metric]}"
         )

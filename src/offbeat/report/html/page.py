@@ -30,7 +30,7 @@ from ...textio import yaml12
 from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import NamedRun, Sources
-from ..sweep import is_sweep, sweep_exhibits
+from ..sweep import is_sweep, load_sweep
 from ..tables import rate_notes
 from .document import json_in_html, render_template
 from .network import network_data
@@ -90,7 +90,7 @@ def _sweep_figure(sweep: Sources) -> dict[str, str] | None:
     if not is_sweep(sweep) or (isinstance(sweep, Rows) and not sweep._is_one_sweep):
         return None
     try:
-        exhibits = sweep.exhibits() if isinstance(sweep, Rows) else sweep_exhibits(Path(str(sweep)))
+        exhibits = load_sweep(sweep).exhibits()
     except ValueError:
         return None
     chart, image = next(iter(exhibits.charts.values())), io.BytesIO()

@@ -130,7 +130,7 @@ def _rank_problem(
     preferred = given or (comparison.goal if comparison else target_from_tables(directories))
     asked, notes = usable_target(preferred, runs), list[str]()
     target = asked.resolve(runs)
-    tuned, tuning_of = _find_tuning(named, directories, comparison)
+    tuned, tuning_of = find_tuning(named, directories, comparison)
     entries = [
         Entry(
             label=name,
@@ -171,7 +171,7 @@ def _rank_problem(
     )
 
 
-def _find_tuning(
+def find_tuning(
     named: Sequence[NamedRun], directories: Sequence[Path], comparison: Comparison | None
 ) -> tuple[list[Entry], dict[Run, Entry]]:
     """Return the comparison entries that record how the runs were tuned, and each run's entry.
