@@ -208,10 +208,10 @@ def test_symlinks_in_an_archive_are_not_followed(tmp_path):
         link.type, link.linkname = tarfile.SYMTYPE, "/etc/hostname"
         tar.addfile(link)
     with pytest.raises(DataError, match=r"a.tar: f is not a regular file"):
-        cifar.read_member(path, "f")
+        list(cifar.read_members(path, {"f": "f"}))
     path.write_bytes(b"no archive")
     with pytest.raises(DataError, match=r"a.tar cannot be read: "):
-        cifar.read_member(path, "f")
+        list(cifar.read_members(path, {"f": "f"}))
 
 
 def test_an_archive_is_downloaded_once_to_the_cache(site, home):

@@ -43,7 +43,7 @@ def share(path, colour):
 
 
 def test_the_accuracy_plot_has_a_curve_per_method(asynchronous, synchronous, tmp_path):
-    path = plot_metric({"a": [asynchronous], "b": [synchronous]}, tmp_path, target=0.5)
+    path = plot_metric({"a": [asynchronous], "b": [synchronous]}, tmp_path)
     assert path == tmp_path / "accuracy.png"
     assert [share(path, color) > 5e-4 for color in COLORS[:3]] == [True, True, False]
     assert 0.5 < share(path, "white") < 0.99

@@ -342,11 +342,6 @@ def parse(content: bytes, records: int, labels: tuple[int, ...], path: Path) -> 
     return Split(rows[:, len(labels) :].reshape(-1, *SHAPE), rows[:, len(labels) - 1].clone())
 
 
-def read_member(archive: Path, name: str) -> bytes:
-    """Return the contents of one regular file in a tar archive; see `read_members`."""
-    return dict(read_members(archive, {name: name}))[name]
-
-
 def read_members(archive: Path, keys: Mapping[str, str]) -> Iterator[tuple[str, bytes]]:
     """Yield the key and contents of each file in `keys`, from one pass over a tar archive.
 

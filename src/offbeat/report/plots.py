@@ -19,7 +19,6 @@ from ..charts.drawing import draw
 from ..charts.images import PAGE_WIDTH, STYLE, escape_label, save_figure
 from ..charts.palette import VERMILION
 from ..compare import Comparison
-from ..compare.target import Target
 from ..experiments.curves import recorded_columns
 from ..experiments.runs import Run
 from ..util.labels import file_name
@@ -51,15 +50,10 @@ def plot_comparison(comparison: Comparison, directory: Path | str) -> list[Path]
     return paths
 
 
-def plot_metric(
-    runs: Mapping[str, Sequence[Run]], directory: Path | str, target: float | str | None = None
-) -> Path:
-    """Write METRIC.png: the target's metric (by default accuracy, or else loss) against time."""
+def plot_metric(runs: Mapping[str, Sequence[Run]], directory: Path | str) -> Path:
+    """Write METRIC.png: the accuracy, or else the loss, against time."""
     rows = [row for seed_runs in runs.values() for run in seed_runs for row in run.metrics]
-    if target is None or Target.parse(target).metric not in recorded_columns(rows):
-        target = next(
-            (name for name in ("accuracy", "loss") if name in recorded_columns(rows)), None
-        )
+    target = next((name for name in ("accuracy", "loss") if name in recorded_columns(rows)), None)
     ranking = rankings(runs, target)[0]
     return _save_metric(ranking, directory, ranking.target.metric)
 

@@ -31,25 +31,18 @@ def append_row(path: Path, row: Iterable[object]) -> None:
         csv.writer(file).writerow(map(_escape, row))
 
 
-def read_rows(
-    path: Path, required: Iterable[str] = (), *, complete: bool = False
-) -> list[dict[str, str]]:
+def read_rows(path: Path, required: Iterable[str] = ()) -> list[dict[str, str]]:
     """Read a file that `write_rows` wrote, with the original text of each cell.
 
     Raises:
-        DataError: if the file is missing or malformed, lacks a `required` column, or has an empty
-            cell although it should be `complete`.
+        DataError: if the file is missing or malformed, or lacks a `required` column.
     """
     table = read_table(path, header=True)
     names = [unescape(name) for name in table.names]
     if missing := [name for name in required if name not in names]:
         raise DataError(f"missing columns {', '.join(missing)}")
     table.load_text(range(len(names)))
-    rows = list(zip(*(table.text(k) for k in range(len(names))), strict=True))
-    for k, row in enumerate(rows):
-        if complete and "" in row:
-            count = len(row) - row.count("")
-            raise DataError(f"line {table.line(k)} has {count} values; expected {len(names)}")
+    rows = zip(*(table.text(k) for k in range(len(names))), strict=True)
     return [dict(zip(names, map(unescape, row), strict=True)) for row in rows]
 
 

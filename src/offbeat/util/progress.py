@@ -105,13 +105,13 @@ class Counter:
 
 @contextmanager
 def counting_progress(
-    label: str, total: int = 0, unit: str = "run", *, transient: bool = True, log: bool = False
+    label: str, total: int = 0, unit: str = "run", *, log: bool = False
 ) -> Generator[Callable[[str], None]]:
     """Yield a callback that takes the name of each finished unit and advances a progress bar.
 
     If no bar is shown and `log` is set, a line is printed at most every `LOG_SECONDS`.
     """
-    with progress_bar(label, transient=transient) as show:
+    with progress_bar(label, transient=True) as show:
         yield Counter(show, total, unit, log)
 
 
