@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
 
 from ....methods.elastic import min_workers_of
 from ....runtime.recording.journal import journal_name
@@ -112,15 +111,12 @@ def release_agents(state: RunState, members: Members, error: str | None, timeout
     for agent in remote.agents:
         members.channel.send(agent, ended)
     remote.last_message = time.monotonic()
-    with (
-        remind_while_waiting("waiting for other machines to finish")
-        if remote.agents
-        else nullcontext()
-    ):
-        while remote.agents and time.monotonic() < remote.last_message + timeout:
-            members.poll(0.02)
-            if state.interrupted:
-                break
+    if remote.agents:
+        with remind_while_waiting("waiting for other machines to finish"):
+            while remote.agents and time.monotonic() < remote.last_message + timeout:
+                members.poll(0.02)
+                if state.interrupted:
+                    break
     if state.journals is None:
         return
     state.journals.delete_nodes(rank for m in members.all if m.is_outdated for rank in m.ranks)

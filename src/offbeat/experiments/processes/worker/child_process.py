@@ -32,7 +32,6 @@ from ....runtime.engine.status import Status
 from ....runtime.host.devices import own_device, set_current_device
 from ....runtime.host.elastic import ElasticHost, abandon_round
 from ....runtime.host.host import Host
-from ....runtime.host.real import Watch
 from ....runtime.host.router import COORDINATOR
 from ....system.allocator import keep_freed_memory
 from ....system.forks import exit_immediately
@@ -102,7 +101,7 @@ class Child:
             on_tick=self._on_tick,
             journals=assignment.journals,
             all_reduce=self.experiment.cluster.all_reduce,
-            watch=_fault_watcher(assignment.chaos),
+            watch=None if assignment.chaos is None else FaultInjector.parse(assignment.chaos).watch,
         )
         router = self.host.router
         router.on_command, router.will_be_replaced = self._on_command, self._causes_restart
@@ -384,12 +383,6 @@ class Child:
             self._reported_at = now
             self._last_status = status
             self.send(control.Report(status=status))
-
-
-def _fault_watcher(chaos: str | None) -> Watch | None:
-    if chaos is None:
-        return None
-    return FaultInjector.parse(chaos).watch
 
 
 def is_closed(pipe: Any, seconds: float | None = 0.0) -> bool:

@@ -30,15 +30,12 @@ class DelayInjector:
         self.slowdown = 1.0
         """The factor of the slow fault currently in effect."""
         self.delay_counts: dict[int, DelayCounts] = {}
-        self._inject = experiment.inject
         self._compute_times = experiment.compute_times
         self._times: dict[int, Iterator[float]] = {}
         self._disabled = threading.Event()
 
-    def injected(self, rank: int) -> int | None:
-        """Draw the duration of the next gradient in nanoseconds, or None without injection."""
-        if not self._inject:
-            return None
+    def injected(self, rank: int) -> int:
+        """Draw the duration of the next gradient in nanoseconds."""
         if rank not in self._times:
             self._times[rank] = self._compute_times(rank)
             self.delay_counts[rank] = DelayCounts()
