@@ -115,7 +115,10 @@ def test_a_selected_setting_is_no_condition_and_the_first_value_stays_the_refere
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"of": "seed"}, "'seed' does not vary; these results vary problem.batch_size, delay$"),
+        (
+            {"of": "seed"},
+            "'seed' names no varied setting; these results vary problem.batch_size, delay$",
+        ),
         ({"of": "delay", "reference": 3}, "reference is 3; choose from 0; 4$"),
         ({"of": "delay", "on": "los"}, "on is 'los'; choose from accuracy, loss, seconds$"),
         ({"of": "delay", "on": "seconds_to_target"}, "set a target with compare_runs"),
@@ -191,7 +194,9 @@ def test_an_analysis_stores_what_was_varied_and_tuned(compared, tmp_path):
     )
     assert found.iloc[:, :3].equals(expected.iloc[:, :3])
     np.testing.assert_allclose(found["estimate"], expected["estimate"], atol=1e-6)
-    with pytest.raises(ValueError, match="on is None; choose from loss, parameter_norm"):
+    with pytest.raises(
+        ValueError, match="requires the argument on; choose from loss, parameter_norm"
+    ):
         effect(tmp_path, "method")
     saved = json.loads((tmp_path / "analysis.json").read_text())
     for member in saved["members"].values():
@@ -206,6 +211,9 @@ def test_the_readers_of_a_selected_sweep_keep_the_names_of_its_settings():
     over = {"optimizer.lr": [0.01, 0.1], "schedule": [Cosine(warmup_epochs=0.1), Constant()]}
     options = {"cluster": offbeat.Cluster(workers=1), "optimizer": partial(torch.optim.Adam)}
     best = offbeat.run_sweep(SGD(), PROBLEM, over, **options, **SETTINGS).best("optimizer.lr")
+    assert offbeat.compare_runs(offbeat.compare_runs(best).runs).notes == [
+        "schedule differs between runs"
+    ]
     for source in (offbeat.analyze(best, measures=["sensitivity"]), offbeat.compare_runs(best)):
         result = effect(source, "schedule", "parameter_norm")
         frame = result.to_dataframe()

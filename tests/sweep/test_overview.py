@@ -58,6 +58,7 @@ def test_best_selects_by_the_mean_and_never_a_failure():
     assert "No best value in 1 of 3" in best.table().note
     assert "optimistic" in str(best)
     assert (best.axis, best.chart("loss").names, len(sweep)) == ("delay", [""], 18)
+    assert best.chart("loss").panels[0].series[0].marks[2].note == "failed"
     assert [row.cell for row in sweep.best()] == ["(2, 0, 0)", "(2, 0, 1)"]
     assert sweep.best().exhibits().tables["sweep-best"].rows == best.best().table().rows
     with pytest.raises(ValueError, match=r"'lr'; choose a swept setting: optimizer\.lr, delay$"):

@@ -223,7 +223,8 @@ def _draw_panel(
         if len(missing) and chart.kind != "curve":
             # Bars are offset sideways, so their crosses can share a row.
             cross_rows = _mark_missing(axes, missing, style, cross_rows, chart.has_categories)
-            symbols[MISSING_LEGEND] = Line2D([], [], ls="", marker="x", color=GREY)
+            legend = "no estimate; see the table" if chart.kind == "interval" else MISSING_LEGEND
+            symbols[legend] = Line2D([], [], ls="", marker="x", color=GREY)
     for name, height in panel.references.items():
         symbols[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
     return handles

@@ -52,7 +52,7 @@ def compare_runs(
 
     Args:
         directories: runs, comparisons, sweeps or their directories, or a dict of runs such as
-            `comparison.runs`. Its keys name the rows, unless you pass `varying`.
+            `comparison.runs`. Without `varying`, its keys name the rows, which may differ freely.
         target: as in `compare`. Defaults to the comparison's own target, if it has one.
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
@@ -63,6 +63,7 @@ def compare_runs(
         ValueError: if the runs cannot be read or are not comparable.
     """
     goal = check_goals(target, seconds)
+    varying = [varying] if isinstance(varying, str) else varying
     given = Given(directories, uses_keys=not varying)
     loaded = _load(given.runs)
     folders = [saved.where for saved in loaded if isinstance(saved.where, Path)]
@@ -83,7 +84,9 @@ def compare_runs(
     stored |= {s.run: by_folder[Path(s.where)] for s in loaded if s.where in by_folder}
     # Settings that a comparison or sweep varied or tuned may differ too.
     saved_varying = [name for entry in stored.values() for name in entry.varying]
-    _require_alike(loaded, [*varying, *saved_varying])
+    unlisted = unexpected_differences([saved.run for saved in loaded], [*varying, *saved_varying])
+    if varying or not isinstance(directories, Mapping):
+        _require_alike(loaded, unlisted)
     varying = [name for name in varying if not any(name in e.varying for e in given.entries)]
     groups, versions = _group_by_experiment(loaded, given.labels)
     edits = edit_notes([saved.run for saved in loaded], any(versions))
@@ -109,6 +112,7 @@ def compare_runs(
         for name in MINOR_SETTINGS
         if len({str(saved.flat.get(name)) for saved in loaded}) > 1 and name not in varied_names
     ]
+    differences = [*minor_differences, *unlisted]
     return Comparison(
         entries=entries,
         experiment=held_experiment(first.run),
@@ -120,7 +124,7 @@ def compare_runs(
         _is_default_target=goal.is_default,
         judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
-        notes=[f"{name} differs between runs" for name in minor_differences] + edits + given.notes,
+        notes=[f"{name} differs between runs" for name in differences] + edits + given.notes,
     )
 
 
@@ -151,10 +155,10 @@ def unexpected_differences(runs: Sequence[Run], varying: Sequence[str]) -> dict[
     return differences
 
 
-def _require_alike(loaded: Sequence[_SavedRun], varying: Sequence[str]) -> None:
-    """Raise ValueError if the runs differ in a setting that is not free, minor or in `varying`."""
+def _require_alike(loaded: Sequence[_SavedRun], found: Mapping[str, list[int]]) -> None:
+    """Raise ValueError if the runs have `unexpected_differences`."""
     differences: dict[str, str] = {}
-    for name, indices in unexpected_differences([saved.run for saved in loaded], varying).items():
+    for name, indices in found.items():
         places = (f"{format_setting(loaded[k].flat, name)} in {loaded[k].where}" for k in indices)
         differences[name] = f"{name} is {' and '.join(places)}"
     if differences:

@@ -228,7 +228,7 @@ def search_spaces(
             hint = full_name_hint(setting.removeprefix("schedule."), *parts)
             raise ValueError(
                 f"cannot tune {setting}; name a setting that the method, optimizer or schedule "
-                f"has, such as optimizer.momentum, or {BATCH_SIZE} without full_batch; give "
+                f"has, or {BATCH_SIZE} without full_batch; give "
                 f"learning rates as rates{hint}"
             )
         _require_distinct(setting, values)

@@ -19,7 +19,7 @@ from .measures import Measurements
 from .schema import Study
 from .tuning import Search
 
-_PRINTED_ROWS = 60
+_PRINTED_ROWS = 24
 
 
 def reported_measures(study: Study, part: str) -> list[str]:
@@ -152,10 +152,11 @@ class StudyResult:
         return Table(self.study.question, ["Claim", "Verdict", "Effect"], rows, note)
 
     def __repr__(self) -> str:
-        table = self.table()
+        claims = self.study.claims  # The first one answers the question, so show its part.
+        table = self.table(part := self.study.part_of(claims[0].of if claims else {}))
         if len(table.rows) > _PRINTED_ROWS:
-            note = f"{_PRINTED_ROWS} of {len(table.rows)} rows; table() has all. {table.note}"
-            table = replace(table, rows=table.rows[:_PRINTED_ROWS], note=note)
+            note = f"{_PRINTED_ROWS} of {len(table.rows)} rows; table({part!r}) has all."
+            table = replace(table, rows=table.rows[:_PRINTED_ROWS], note=f"{note} {table.note}")
         return f"{table}\n{self.answer}"
 
     def _exhibits(self, figures: Sequence[str] | None) -> Exhibits:

@@ -201,7 +201,17 @@ class Rows(list[Row]):
         """The rows as pivot tables and charts show them, where a tuned setting is no axis."""
         if not self._is_one_sweep:
             return self
-        return as_shown(self, self._selection.tuned if self._varied else ())
+        if not (self._selection.tuned and self._varied):
+            return as_shown(self)
+        groups, rows = self._groups, list[Row]()
+        seeds = next(group.rows for group in groups.values() if group.rows)
+        for key, group in groups.items():  # A combination without a best value shows as failed.
+            values = dict(zip(self._varied, key, strict=True))
+            failed = [
+                Row(cell="", values={**r.values, **values}, error=NONE_REMAINS) for r in seeds
+            ]
+            rows += group.rows or failed
+        return as_shown(rows, self._selection.tuned)
 
     @property
     def _metrics(self) -> list[str]:

@@ -36,12 +36,15 @@ class Selection:
         return {name: row.values[name] for name in self.tuned}
 
     def edges_of(self, row: Row) -> list[str]:
-        """Return the tuned settings whose value in a row is the lowest or highest swept number."""
+        """Return the tuned settings whose value in a row is the lowest or highest swept number.
+
+        Zero is no edge, since a setting such as the momentum has no lower value.
+        """
         grids = {name: parse_numbers(texts) for name, texts in self.tuned.items()}
         return [
             name
             for name, grid in grids.items()
-            if grid and float(row.values[name]) in (min(grid), max(grid))
+            if grid and float(row.values[name]) in {min(grid), max(grid)} - {0}
         ]
 
 

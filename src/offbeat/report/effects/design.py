@@ -19,6 +19,7 @@ from ...experiments.naming import LR_SETTING, setting_label
 from ...experiments.outcome import MISSED_TARGET, barely_trained, summarize_labels
 from ...experiments.runs import read_metrics
 from ...grid.storage import CELLS_FOLDER
+from ...methods.capabilities import UNSEEN_DELAY
 from ...sweep import Rows
 from ...sweep.results import SEED
 from ...sweep.runs import SweepRuns
@@ -105,6 +106,7 @@ class Design:
         percent: the metrics that are fractions.
         baseline: the default reference among the methods.
         doubt: advice for an error, if tuned settings cannot be told from varied ones.
+        time_notes: caveats that apply only to the metrics `*_to_target`.
     """
 
     variants: list[Variant]
@@ -115,6 +117,7 @@ class Design:
     baseline: str | None = None
     is_simulated: bool = True
     doubt: str = ""
+    time_notes: Sequence[str] = ()
 
 
 def design_of(results: Any) -> Design:
@@ -163,7 +166,9 @@ def _of_sweep(sweep: Rows) -> Design:
         edges = selection.edges_of(group.rows[0]) if outcomes else []
         variants.append(Variant(dict(zip(sweep._varied, key, strict=True)), tuned, outcomes, edges))
     titles = {name: metric_label(name, sweep.split) for name in names}
-    caption = f"{sweep.setup} {selection.note}"
+    caption = f"{sweep.setup} {selection.note}".strip()
+    if any(UNSEEN_DELAY in note for row in sweep for note in row.notes):
+        caption += f" A method {UNSEEN_DELAY}."
     return Design(variants=variants, titles=titles, caption=caption, main=names[0])
 
 
@@ -197,7 +202,8 @@ def _of_comparison(comparison: Comparison, unfinished: Sequence[str] = ()) -> De
         if not math.isnan(value) and name not in _TO_TARGET.values()
     }
     notes = [*unfinished, *table.unfinished, *table.comparison_notes, *comparison.notes]
-    notes += comparison._standings()._staleness_notes()
+    standings = comparison._standings()
+    notes += standings._staleness_notes()
     if any(entry.trials for entry in entries):
         notes.insert(0, "Each line is tuned separately")
     if table.goal and table.has_target:
@@ -215,6 +221,7 @@ def _of_comparison(comparison: Comparison, unfinished: Sequence[str] = ()) -> De
         percent=[name for name in titles if is_percent(name, table.runs)],
         baseline=methods[entries.index(choose_baseline(entries, None))],
         is_simulated=any(run.mode == "simulated" for run in table.runs),
+        time_notes=standings._tuning_notes(),
     )
 
 

@@ -56,7 +56,9 @@ class Pairing:
         tuned = {name for variant in design.variants for name in variant.tuned}
         self._replaced = {*listed, *tuned}
         if of not in list(self._varied):
-            raise self._error(f"{of!r} {'was tuned' if of in list(tuned) else 'does not vary'}")
+            raise self._error(
+                f"{of!r} {'was tuned' if of in list(tuned) else 'names no varied setting'}"
+            )
         self.reference = self._find_reference(reference)
         self._blocks = [(each, self._block(each)) for each in self._conditions()]
         are_paired = [self.reference in block and len(block) > 1 for _, block in self._blocks]

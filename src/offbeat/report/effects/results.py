@@ -40,8 +40,8 @@ def effect(
     Args:
         results: a sweep, comparison or analysis, or its directory.
         of: a setting that varies, such as "delay" or "optimizer.momentum", or "method".
-        on: one or several metrics. Defaults to the main one. For an analysis, name its measures,
-            such as "top_eigenvalue".
+        on: one or several metrics. Defaults to the final value of the main one. For an analysis,
+            name its measures, such as "top_eigenvalue".
         reference: the value of `of` that the others are compared with. Defaults to the first, or
             for "method" to a comparison's baseline.
 
@@ -56,7 +56,8 @@ def effect(
             advice = f"choose from {', '.join(design.titles)}"
             if design.main and str(metric).endswith("_to_target"):
                 advice = f"set a target with compare_runs(results, target=...), or {advice}"
-            raise ValueError(f"effect: on is {metric!r}; {advice}")
+            cause = f"on is {metric!r}" if metric else "an analysis requires the argument on"
+            raise ValueError(f"effect: {cause}; {advice}")
         lines[metric] = pairing.lines(metric)
     return Effects(pairing, lines)
 
@@ -114,8 +115,10 @@ class Effects:
     def _caption(self, statistics: str) -> str:
         """Describe the setup and the pairing. `statistics` takes the number of seeds."""
         seeds = max(len(variant.outcomes) for variant in self._design.variants)
+        is_timed = any(metric.endswith("_to_target") for metric in self._lines)
         sentences = [
-            self._design.caption.strip(),
+            self._design.caption,
+            *(f"{note}." for note in self._design.time_notes if is_timed),
             statistics.format(seeds) if seeds > 1 else "",
             f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
             "Without any effect, one line in ten would still look clear.",
@@ -178,12 +181,13 @@ class Effects:
 def _estimate_cells(lines: Sequence[Line], metric: str, scale: float) -> Iterator[list[str]]:
     """Format each estimate and interval, with equally many decimals unless a line needs more."""
     numbers = [(scale * line.estimate, scale * line.lower, scale * line.upper) for line in lines]
-    sizes = [max(map(abs, each)) for each in numbers]  # NaN only without an estimate.
+    # Resolve the width of the interval, or else the estimate. `max` skips a width of NaN.
+    sizes = [max(abs(center) / 2, upper - lower) for center, lower, upper in numbers]
     typical = median([size for size in sizes if size > 0] or [1])
     for (center, lower, upper), size in zip(numbers, sizes, strict=True):
         decimals = 1 - math.floor(math.log10(min(typical, 10 * size or typical)))
         least = 2 if is_ratio(metric) else int(typical < 100)
-        form = ".2g" if decimals > 5 or size > 1e6 else f",.{max(least, decimals)}f"
+        form = ".3g" if decimals > 5 or size > 1e6 else f",.{max(least, decimals)}f"
         yield [
             "" if math.isnan(center) else f"{center:z{form}}",
             "" if math.isnan(lower) else f"{lower:{form}} to {upper:{form}}",
