@@ -276,9 +276,7 @@ class Mesh:
                 elif peer.has_left:
                     self.lose(peer, graceful=True)
                     return
-                if self.reactor.stopping:
-                    return
-                if peer.is_drained:
+                if self.reactor.stopping or peer.is_drained:
                     return
             self._serve_pending(peer)
         except BlockingIOError:

@@ -105,12 +105,8 @@ class Peer:
         """Monotonic time at which a local peer last sent part of a frame."""
         self._reactor = reactor
         self._on_frames = functools.partial(on_frames, self)
-        scheduled_socket = stream.scheduled_socket
-        self._ingress = (
-            None
-            if scheduled_socket is None
-            else Ingress(scheduled_socket, ingress, stream.resume_reading)
-        )
+        sock = stream.scheduled_socket
+        self._ingress = None if sock is None else Ingress(sock, ingress, stream.resume_reading)
 
     # Receiving
 

@@ -10,7 +10,6 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from types import TracebackType
 from typing import Self
 
 from torch import Tensor
@@ -135,12 +134,7 @@ class Transport:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None:
             self.close()
         else:
@@ -178,13 +172,10 @@ class Transport:
                 deadline - time.monotonic(),
             )
             if absent := missing():
-                why = (
-                    "did not connect before this transport was closed"
-                    if self._mesh.leaving or self._mesh.ended
-                    else f"did not connect within {timeout} s"
-                )
+                is_closed = self._mesh.leaving or self._mesh.ended
+                when = "before this transport was closed" if is_closed else f"within {timeout} s"
                 names = ", ".join(f"process {h} at {addresses[h]}" for h in absent)
-                raise PeerTimeoutError(f"process {self.host}: {names} {why}")
+                raise PeerTimeoutError(f"process {self.host}: {names} did not connect {when}")
 
     def _dial(self, host: int, address: str, deadline: float, *, retry: bool) -> None:
         """Connect to a peer, and hand the connection to the mesh in the transport thread."""

@@ -93,11 +93,8 @@ def listen(
                     raise
         raise OSError(errno.EADDRINUSE, f"cannot listen at {address}: all ports are in use")
     family, target = socket_address(address)  # `target` is (ip, port) for TCP, or else a path.
-    if (
-        not anywhere
-        and isinstance(target, tuple)
-        and ipaddress.ip_address(target[0]).is_unspecified
-    ):
+    is_wildcard = isinstance(target, tuple) and ipaddress.ip_address(target[0]).is_unspecified
+    if is_wildcard and not anywhere:
         raise ValueError(f"peers cannot connect to {address!r}; use a specific interface address")
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
