@@ -62,7 +62,7 @@ class Work(dist.Work):
 class Backend:
     def __init__(self, store, rank, size, ip="127.0.0.1", *_):
         self._store, self._size = store, size
-        self._gloo = BACKEND_FACTORIES["gloo"](store, rank, size, ip)
+        self._gloo = BACKEND_FACTORIES["gloo"](store, rank, size, ip, None, None)
         self._stream, self._jobs = torch.Stream(DEVICE), queue.SimpleQueue()
         self._thread = self._group = None
         threading.Thread(target=self._work, daemon=True).start()

@@ -191,7 +191,10 @@ def test_gloo_works_with_the_interface_of_torch_2_6(monkeypatch):
     def reduce(rank):
         means[rank] = groups[rank].mean(torch.full((4,), float(rank))).tolist()
 
-    makers = [functools.partial(process_groups._gloo, store, k, 2, "127.0.0.1") for k in range(2)]
+    makers = [
+        functools.partial(process_groups._gloo, store, k, 2, "127.0.0.1", None, None)
+        for k in range(2)
+    ]
     groups = [
         process_groups.ProcessGroup(make, k, 2, process_groups.Runner())
         for k, make in enumerate(makers)
@@ -213,4 +216,5 @@ def test_nccl_has_the_same_timeout_as_gloo(monkeypatch):
             self.timeout = options._timeout
 
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", Nccl, raising=False)
-    assert process_groups._nccl(None, 0, 2, "127.0.0.1").timeout == process_groups.TRANSFER_TIMEOUT
+    backend = process_groups._nccl(None, 0, 2, "127.0.0.1", None, None)
+    assert backend.timeout == process_groups.TRANSFER_TIMEOUT

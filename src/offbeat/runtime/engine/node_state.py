@@ -8,7 +8,6 @@ checkpoints use `capture_round`, and verify a resumed node with `checksum`.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -233,16 +232,15 @@ def restore(scheduler: Scheduler, state: NodeState) -> None:
     mailbox.counts = dict(state.received)
     mailbox.by_type = {}
     for source, number, message in state.unread:
-        mailbox.by_type.setdefault(type(message), deque()).append((source, message, number))
+        mailbox.put(source, message, number)
 
 
 def restore_training(node: Node, state: NodeState) -> None:
     """Load the parameters, optimizers, method state and counters, which may be another rank's."""
     _require_layout(node, state.parameters)
     node.changes += 1
-    for view, (_, saved) in zip(
-        node.layout.views(node.parameters), state.parameters.items(), strict=True
-    ):
+    views = node.layout.views(node.parameters)
+    for view, saved in zip(views, state.parameters.values(), strict=True):
         view.copy_(saved)
     node.versions[:] = state.versions
     if node.shared is not None:

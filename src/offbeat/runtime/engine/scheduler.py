@@ -85,12 +85,15 @@ class Scheduler:
     def cancel(self, task: Task) -> None:
         """Stop a task that is not running and that nothing awaits, unless it has finished."""
         if task.outcome is None:
-            rank = task.node.rank
-            if task in self._receivers[rank]:
-                self._receivers[rank].remove(task)
-            self.tasks[rank].remove(task)
+            self.stop_receiving(task)
+            self.tasks[task.node.rank].remove(task)
             task.waiting, task.outcome = None, (None, None)
             task.close()
+
+    def stop_receiving(self, task: Task) -> None:
+        """Deliver no more messages to a task, if it is waiting for one."""
+        if task in (receivers := self._receivers[task.node.rank]):
+            receivers.remove(task)
 
     def remove(self, rank: int) -> list[tuple[int, Any]]:
         """Close a departed node's tasks and return its unread messages."""
@@ -132,10 +135,6 @@ class Scheduler:
             task.waiting = None
             task.fresh = False
             self._ready.append((task, value, error, cause))
-
-    def answer(self, task: Task, source: int, message: Any, cause: Cause | None = None) -> None:
-        """Resume a task with the message that it is waiting for."""
-        self.resume(task, [(source, message)], cause=cause)  # See `Receive` for the list.
 
     def proceed(self, task: Task) -> None:
         """Resume a role that the executor paused between two rounds."""

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from ...collectives import sharded_step
+from ...collectives.algorithm import Tag
 from ...core.method import Method
 from ...core.node import Node
 from ...core.suspensions import Gradient, GradientRequest, Group, Receive
@@ -565,26 +566,14 @@ class Host:
         return source, message
 
     def all_reduce(
-        self,
-        node: Node,
-        values: Dense,
-        group: Group,
-        tag: tuple[int, int],
-        *,
-        read_only: bool = False,
+        self, node: Node, values: Dense, group: Group, tag: Tag, *, read_only: bool = False
     ) -> Awaitable[Tensor]:
         # Copy the input if another task of the node could modify it during the reduction.
-        if not self._has_single_task(node):
+        if len(self.scheduler.tasks[node.rank]) != 1:
             values = as_flat_tensor(values).detach().clone()
         return self.reductions.all_reduce(node, values, group, tag, read_only=read_only)
 
-    def _has_single_task(self, node: Node) -> bool:
-        """Return whether the node has a single task, so its state cannot change during an await."""
-        return len(self.scheduler.tasks[node.rank]) == 1
-
-    async def apply_mean(
-        self, node: Node, gradient: Gradient, group: Group, tag: tuple[int, int]
-    ) -> None:
+    async def apply_mean(self, node: Node, gradient: Gradient, group: Group, tag: Tag) -> None:
         """Step with the group's mean gradient. With shared parameters, update only one shard."""
         if node.part is None:
             read_only = node.optimizer.only_reads

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor, distributed
 
 from ...collectives import Chunk, chunk_bounds
+from ...collectives.algorithm import Tag
 from ...collectives.exchange import exchange
 from ...core.messages import message
 from ...core.node import Node, stable_hash
@@ -38,8 +39,6 @@ from ...transport.wire.addresses import socket_address
 from ...util.torch_private import gloo_options
 from .streams import has_streams, own_stream, synchronize
 
-Tag = tuple[int, int]
-"""Identifies a collective: a hash of its members and key, and its sequence number."""
 CONNECT_TIMEOUT = timedelta(seconds=60)
 """The timeout for the members of a process group to connect, once all have arrived."""
 TRANSFER_TIMEOUT = timedelta(days=1)
@@ -142,16 +141,13 @@ class ProcessGroup:
         sizes = [stop - start for start, stop in pairwise(bounds)]
         own_sizes = [sizes[here]] * n
         terms = x.new_empty(n, sizes[here])  # This member's chunk of every member's vector.
-        self._all_to_all(terms.view(-1), x, own_sizes, sizes)
+        self._backend.alltoall_base(terms.view(-1), x, own_sizes, sizes).wait()
         # Sum in the same order as the ring algorithm, starting at the chunk's owner.
         mean = mean_of([*terms[here:], *terms[:here]])
         result = torch.empty_like(x)
-        self._all_to_all(result, mean.repeat(n), sizes, own_sizes)
+        self._backend.alltoall_base(result, mean.repeat(n), sizes, own_sizes).wait()
         synchronize(x.device)
         return result
-
-    def _all_to_all(self, out: Tensor, x: Tensor, out_sizes: list[int], x_sizes: list[int]) -> None:
-        self._backend.alltoall_base(out, x, out_sizes, x_sizes).wait()
 
 
 @dataclass(frozen=True, eq=False)
@@ -309,7 +305,7 @@ class ProcessGroups:
             store.publish = publish
             index, size = group.index(node.rank), len(group)
             factory, device = BACKEND_FACTORIES[self._backend], node.parameters.device
-            make = functools.partial(factory, store, index, size, self._ip, device)
+            make = functools.partial(factory, store, index, size, self._ip, device, None)
             # NCCL groups share one thread, so that all ranks issue their operations in one order.
             existing = None if self._backend == "gloo" else next(iter(self._groups.values()), None)
             runner = Runner() if existing is None else existing.runner
@@ -324,12 +320,7 @@ def ip_of(address: str) -> str:
 
 
 def _gloo(
-    store: Any,
-    index: int,
-    size: int,
-    ip: str,
-    device: torch.device | None = None,
-    timeout: timedelta | None = None,
+    store: Any, index: int, size: int, ip: str, device: torch.device, timeout: timedelta | None
 ) -> Any:
     gloo_class = distributed.ProcessGroupGloo
     has_set_timeout = hasattr(gloo_class, "set_timeout")  # Not in torch 2.6.
@@ -343,12 +334,7 @@ def _gloo(
 
 
 def _nccl(
-    store: Any,
-    index: int,
-    size: int,
-    ip: str,
-    device: torch.device | None = None,
-    timeout: timedelta | None = None,
+    store: Any, index: int, size: int, ip: str, device: torch.device, timeout: timedelta | None
 ) -> Any:
     return nccl_backend(store, index, size, device, timeout or TRANSFER_TIMEOUT)
 

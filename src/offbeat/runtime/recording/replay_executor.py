@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from ...collectives import algorithm_for
+from ...collectives.algorithm import Tag
 from ...core.messages import codec_of
 from ...core.method import Method
 from ...core.node import Node
@@ -46,9 +47,6 @@ class ReplayScheduler(Scheduler):
     """A scheduler whose mailbox lookups succeed only where the journal says that they did."""
 
     executor: ReplayExecutor
-
-    def deliver(self, to: int, source: int, message: Any) -> None:
-        self.executor.put(to, source, message)
 
     def take(self, task: Task, request: Receive[Any]) -> tuple[int, Any, int] | None:
         reader = self.executor.readers[task.node.rank]
@@ -284,10 +282,10 @@ class ReplayExecutor(Executor):
             self.scheduler.resume(task, Gradient(vector, request.versions, loss))
         elif cause.kind is Kind.MESSAGE:
             source, message, _ = self.take_message(rank, cause)
-            self._remove_receiver(task)
-            self.scheduler.answer(task, source, message)
+            self.scheduler.stop_receiving(task)
+            self.scheduler.resume(task, [(source, message)])  # See `Receive` for the list.
         elif cause.kind is Kind.LOST:
-            self._remove_receiver(task)
+            self.scheduler.stop_receiving(task)
             self.scheduler.resume(task, error=PeerLost(cause.source))
         else:
             self.scheduler.resume(task)
@@ -314,11 +312,6 @@ class ReplayExecutor(Executor):
         self.trace.rows["messages"].append(row)
         return cause.source, message, cause.sequence
 
-    def _remove_receiver(self, task: Task) -> None:
-        receivers = self.scheduler._receivers[task.node.rank]
-        if task in receivers:
-            receivers.remove(task)
-
     # The `Runtime` interface, called by nodes
 
     def now(self, node: Node) -> float:
@@ -340,11 +333,9 @@ class ReplayExecutor(Executor):
     def send(self, node: Node, to: int, message: Any) -> None:
         codec = codec_of(type(message))
         self.bytes_sent += codec.size(message)
-        self.scheduler.deliver(to, node.rank, codec.copy(message))
+        self.put(to, node.rank, codec.copy(message))
 
-    def all_reduce(
-        self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
-    ) -> Awaitable[Tensor]:
+    def all_reduce(self, node: Node, values: Dense, group: Group, tag: Tag) -> Awaitable[Tensor]:
         on_one_machine = len({self._machines[rank] for rank in group}) == 1
         algorithm = algorithm_for(self._all_reduce, on_one_machine)
         return algorithm.run(node, as_flat_tensor(values).detach().clone(), group, tag)

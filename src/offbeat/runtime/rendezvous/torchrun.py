@@ -109,8 +109,6 @@ def waiting_for(rank: int, what: str) -> Generator[None]:
     try:
         with remind_while_waiting(f"rank {rank} is waiting for {what}"):
             yield
-    except RunError:
-        raise
     except RuntimeError as error:
         line = str(error).strip().partition("\n")[0]
         raise RunError(
