@@ -35,7 +35,6 @@ from tests.support.runtime import (
     Host,
     departures,
     distribute,
-    gradients_path,
     replay_loop,
 )
 
@@ -447,5 +446,5 @@ def test_gradient_log_is_indexed_by_request_number(tmp_path: Path):
     for step in (0, 2):  # The request between them was cancelled.
         log.write(step, torch.full((3,), float(step)))
     log.close()
-    rows = torch.from_file(str(gradients_path(tmp_path, 0)), size=9).view(3, 3)
+    rows = torch.from_file(str(tmp_path / "node-0.gradients"), size=9).view(3, 3)
     assert rows[:, 0].tolist() == [0, 0, 2]

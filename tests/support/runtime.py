@@ -52,7 +52,7 @@ _NAMES = {
     "distributed.sharing.store": ["JobStore"],
     "distributed.startup": ["require_supported_method"],
     "distributed.step": ["gradients", "nodes", "reducer", "stepping"],
-    "distributed.step.gradient_log": ["GradientLog", "gradients_path", "replay_loop"],
+    "distributed.step.gradient_log": ["GradientLog", "replay_loop"],
     "runtime.rendezvous": ["rendezvous", "store", "torchrun"],
     "runtime.rendezvous.access": ["Access"],
     "runtime.rendezvous.launchers": [

@@ -11,7 +11,6 @@ import contextlib
 import functools
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, cast
 
 import torch
@@ -203,9 +202,8 @@ class DistributedOptimizer(Optimizer):
             with torch.enable_grad():
                 loss = closure()
         trainer = self._current_trainer("step()")
-        if not (
-            OPEN_LOOPS or STEP_OBSERVERS or self._sharing.schedule
-        ):  # No sharing or monitoring.
+        if not (OPEN_LOOPS or STEP_OBSERVERS or self._sharing.schedule):
+            # No sharing or monitoring.
             self.step_was_skipped = not trainer.step(loss)
             return loss
         with step_context(self._user_optimizer, self._sharing) as is_surplus:
@@ -503,12 +501,7 @@ class DistributedOptimizer(Optimizer):
         at_exit.unregister(self._end)
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._end(error is None)
 
     def _end(self, succeeded: bool) -> None:

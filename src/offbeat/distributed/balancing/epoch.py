@@ -85,11 +85,8 @@ class Epoch(Iterator[list[Any]]):
 
     def __next__(self) -> list[Any]:
         with self._lock:
-            if (
-                self._key_prefix is not None
-                and self._drawn == self._next_exchange_at
-                and self._agreement.is_open
-            ):
+            is_due = self._key_prefix is not None and self._drawn == self._next_exchange_at
+            if is_due and self._agreement.is_open:
                 self._exchange()
             if self._read(self._drawn) is None:
                 self.leave()
@@ -139,10 +136,8 @@ class Epoch(Iterator[list[Any]]):
                 return
             agreement.batch_size = batch_size_of(loader)
             agreement.times.window = max(loader.num_workers, 1)
-            if (
-                loader.num_workers
-                and 0 < (length := operator.length_hint(loader)) < 2 * self._drawn
-            ):
+            length = operator.length_hint(loader) if loader.num_workers else 0
+            if 0 < length < 2 * self._drawn:
                 agreement.say_once(
                     f"{agreement.settings.name()} leaves {self._drawn} of an epoch's {length} "
                     "batches equal, because the loader requests them in advance; lower its "

@@ -123,12 +123,7 @@ class Checkpoints:
         self._method = self._host.scheduler.method
         self._shard = self.trained.shard
         self._state_service = StateService(self._channel, self.rank_host.await_step)
-        self.stepping = self._vote = SnapshotVote(
-            self._channel,
-            self.rank_host.quiescence,
-            self.rank_host.rewinder,
-            self.rank_host.await_step,
-        )
+        self.stepping = self._vote = SnapshotVote(self.rank_host)
         """The context in which to take a step."""
         self.collective = self._vote.collective
         """Returns the context in which to communicate in a call that all ranks make."""

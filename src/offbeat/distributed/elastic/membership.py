@@ -317,9 +317,8 @@ class ElasticMembership(Membership):
     def enter_consensus(self) -> None:
         # A rank that has just joined keeps its copy of a peer's model; the others do not expect it.
         if not self._is_fresh_copy:
-            self._load_consensus(
-                "consensus()", self._member.barrier("consensus()", is_finite=self._is_finite)
-            )
+            barrier = self._member.barrier("consensus()", is_finite=self._is_finite)
+            self._load_consensus("consensus()", barrier)
 
     @property
     def _is_finite(self) -> bool:
@@ -347,9 +346,8 @@ class ElasticMembership(Membership):
         trainer.phase, trainer.channel.loop_ended = Phase.STOPPED, True
         trainer.host.stop()
         with trainer.checkpoints.collective():
-            self._load_consensus(
-                "the final synchronization", self._member.finish(is_finite=self._is_finite)
-            )
+            barrier = self._member.finish(is_finite=self._is_finite)
+            self._load_consensus("the final synchronization", barrier)
             if trainer.record is not None:
                 Journals(trainer.record).mark_survivors(trainer.consensus_ranks)
             self._member.log.close()

@@ -49,6 +49,12 @@ def _items(value: Any) -> Iterable[Any]:
     return list[Any](value) if isinstance(value, list | tuple | set) else [value]
 
 
+def sparse_parameters(optimizers: Iterable[Optimizer]) -> set[Tensor]:
+    """Return the parameters whose optimizer needs sparse gradients."""
+    sparse = [member for member in optimizers if isinstance(member, SparseAdam)]
+    return {p for member in sparse for group in member.param_groups for p in group["params"]}
+
+
 def has_replaced_step(optimizer: Optimizer) -> bool:
     """Return whether anything but a scheduler has replaced `step` on this instance."""
     replaced = vars(optimizer).get("step")
@@ -138,10 +144,7 @@ class InnerOptimizer(MixedPrecisionOptimizer):
         """Indices of parameters to skip even if their gradients are not marked as missing."""
         self._missing: Collection[int] = ()
         super().__init__(parameters, layout, factory, dtypes)
-        sparse = [
-            member for member in unpack_combined(self.inner) if isinstance(member, SparseAdam)
-        ]
-        self._sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        self._sparse = sparse_parameters(unpack_combined(self.inner))
         if self._sparse:
             self.separate()
 

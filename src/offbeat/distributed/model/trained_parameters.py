@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer, SparseAdam
+from torch.optim import Optimizer
 
 from ...core.method import Method
 from ...optim import Delayed
@@ -22,7 +22,7 @@ from ...tensors.missing import MISSING, missing_tensors, to_dense, to_sparse
 from ...tensors.parameters import Layout
 from .binding import Binding
 from .dtensors import fsdp_modules, like_parameter, local, local_gradient, worker_mesh
-from .inner_optimizer import InnerOptimizer, nested_optimizers
+from .inner_optimizer import InnerOptimizer, nested_optimizers, sparse_parameters
 
 IMPLEMENTATION_FLAGS = {"foreach", "fused", "capturable", "differentiable"}
 """Options of PyTorch's optimizers that select an implementation, not a result."""
@@ -77,10 +77,7 @@ class TrainedParameters:
         """The parameters that are not in the optimizer."""
         self._require_all_in_model(optimizer)
         self.parameters = [parameter for _, parameter in self.named]
-        sparse = [
-            member for member in nested_optimizers(optimizer) if isinstance(member, SparseAdam)
-        ]
-        in_sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        in_sparse = sparse_parameters(nested_optimizers(optimizer))
         self._sparse = {index for index, p in enumerate(self.parameters) if p in in_sparse}
         shards = {name: local(parameter) for name, parameter in self.named}
         require_separate_memory([(name, nn.Parameter(shard)) for name, shard in shards.items()])
@@ -128,7 +125,7 @@ class TrainedParameters:
                 gradient = gradient.to(self.dtype)
             tensors.append(gradient.contiguous())
         for index in missing_tensors(tensors) if self.marks_missing else ():
-            if self.parameters[index].grad is not None and not self._has_sparse_gradient(index):
+            if (gradient := self.parameters[index].grad) is not None and not gradient.is_sparse:
                 # This real gradient happens to be all -0.0, so keep it from counting as missing.
                 tensors[index] = torch.zeros_like(tensors[index])
         return tensors
@@ -152,10 +149,6 @@ class TrainedParameters:
                     tensor = like_parameter(parameter, tensor.to(parameter.dtype))
                 is_sparse = index in self._sparse or (current is not None and current.is_sparse)
                 parameter.grad = to_sparse(tensor) if is_sparse else tensor
-
-    def _has_sparse_gradient(self, index: int) -> bool:
-        gradient = self.parameters[index].grad
-        return gradient is not None and gradient.is_sparse
 
     def _missing_gradient(self, shape: Sequence[int]) -> Tensor:
         return torch.full(shape, MISSING, dtype=self.dtype, device=self.device)

@@ -122,12 +122,10 @@ class Counters:
 
     def totals(self, host: Host | None) -> dict[str, float]:
         """Return the entries of `stats()`, with NaN for those that this class does not measure."""
-        return (
-            ({} if host is None else _recorded_values(host))
-            | {
-                "seconds": time.monotonic() - self._start,
-                "wait_seconds": WAITING.seconds - self._waited,
-                "bytes": math.nan if host is None else self._sent_earlier + host.records.bytes_sent,
-            }
-            | dict.fromkeys(("loss", "staleness", "consensus"), math.nan)
-        )
+        recorded = {} if host is None else _recorded_values(host)
+        measured = {
+            "seconds": time.monotonic() - self._start,
+            "wait_seconds": WAITING.seconds - self._waited,
+            "bytes": math.nan if host is None else self._sent_earlier + host.records.bytes_sent,
+        }
+        return recorded | measured | dict.fromkeys(("loss", "staleness", "consensus"), math.nan)

@@ -89,10 +89,8 @@ class RunDirectory:
             self._resources = stack.pop_all()
         if output.log is not None:
             with self._log_guard:
-                is_wandb = output.log.startswith("wandb")
-                self._logger = (SubprocessLogger if is_wandb else open_logger)(
-                    output.log, output.folder
-                )
+                open_log = SubprocessLogger if output.log.startswith("wandb") else open_logger
+                self._logger = open_log(output.log, output.folder)
         self._unmatched_metrics = set(output.metrics)
         if output.metrics:
             atexit.register(self._report_unmatched)
@@ -269,11 +267,8 @@ class History:
         worker_rows, trace = self._by_worker[worker], self.run.trace
         for step in report.steps:
             figures = step.loss, step.learning_rate, step.computing, step.waiting, step.staleness
-            values = {
-                name: x
-                for name, x in zip(DIAGNOSTIC_METRICS, figures, strict=True)
-                if x is not None
-            }
+            named = zip(DIAGNOSTIC_METRICS, figures, strict=True)
+            values = {name: x for name, x in named if x is not None}
             worker_rows.at(int(step.end)).add(step.end, values | {"bytes": step.bytes})
             for name, value in (step.recorded or {}).items():
                 values[f"method_{name}" if name in _RESERVED_NAMES else name] = value
@@ -337,13 +332,8 @@ class History:
             steps = sent = 0
             for row in filter(lambda row: row.steps, rows):
                 steps, sent = steps + row.steps, sent + row.sums["bytes"]
-                yield (
-                    worker,
-                    steps,
-                    self._time_offset + row.end,
-                    sent,
-                    *map(row.mean, DIAGNOSTIC_METRICS),
-                )
+                seconds = self._time_offset + row.end
+                yield worker, steps, seconds, sent, *map(row.mean, DIAGNOSTIC_METRICS)
 
     def _metrics(self) -> Iterator[Metrics]:
         """Yield the rows of metrics.csv. The loss is the workers' mean, minus its excess.

@@ -16,6 +16,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
@@ -300,6 +301,7 @@ def _slow_worker_advice(method: Method) -> str:
     return "--balance-batches or optimizer.balance() would give it smaller batches"
 
 
+@dataclass(eq=False)
 class Collector:
     """Collects the workers' reports on rank 0. Thread-safe.
 
@@ -307,35 +309,30 @@ class Collector:
         name: The name of the method, for the summary.
     """
 
-    def __init__(
-        self,
-        mailboxes: Sequence[Mailbox],
-        name: str,
-        status: Status,
-        directory: RunDirectory | None,
-    ) -> None:
-        self._mailboxes, self._name = mailboxes, name
-        self._status, self._directory = status, directory
-        self._lock = threading.Lock()
+    mailboxes: Sequence[Mailbox]
+    name: str
+    status: Status
+    directory: RunDirectory | None
+    _lock: threading.Lock = field(default_factory=threading.Lock, init=False)
 
     def poll(self, now: float) -> None:
         with self._lock:
             self._take_reports(now)
-            if self._directory is not None:
-                absent = self._status.finished | self._status.silent_workers(now)
-                self._directory.update(now, absent, self._status.verdict())
-            line = self._status.line(now)
+            if self.directory is not None:
+                absent = self.status.finished | self.status.silent_workers(now)
+                self.directory.update(now, absent, self.status.verdict())
+            line = self.status.line(now)
         if line is not None:
             say(Routine(line))
 
     def _take_reports(self, now: float) -> None:
-        for worker, mailbox in enumerate(self._mailboxes):
-            if worker in self._status.finished:
+        for worker, mailbox in enumerate(self.mailboxes):
+            if worker in self.status.finished:
                 continue
             for report in mailbox.take():
-                self._status.add(worker, report, now)
-                if self._directory is not None:
-                    self._directory.add(worker, report)
+                self.status.add(worker, report, now)
+                if self.directory is not None:
+                    self.directory.add(worker, report)
 
     def close(self, now: float, error: str | None, recorder: ErrorGuard) -> None:
         """Wait briefly for the last reports, print the summary and finish the run directory."""
@@ -343,11 +340,11 @@ class Collector:
             deadline = time.monotonic() + (LAST_REPORTS_TIMEOUT if error is None else 0.0)
             with recorder, contextlib.suppress(RuntimeError):  # The store may have stopped.
                 self._take_reports(now)
-                while self._status.incomplete_workers() and time.monotonic() < deadline:
+                while self.status.incomplete_workers() and time.monotonic() < deadline:
                     time.sleep(0.01)
                     self._take_reports(now)
-            if error is None and any(totals.steps for totals in self._status.totals):
-                for line in self._status.summary():
-                    say(Routine(f"{self._name}: {line}"))
-            if self._directory is not None:
-                self._directory.finish(error, self._status.totals, self._status.verdict())
+            if error is None and any(totals.steps for totals in self.status.totals):
+                for line in self.status.summary():
+                    say(Routine(f"{self.name}: {line}"))
+            if self.directory is not None:
+                self.directory.finish(error, self.status.totals, self.status.verdict())

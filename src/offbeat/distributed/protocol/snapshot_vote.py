@@ -25,9 +25,8 @@ from typing import NamedTuple
 from ...core.messages import message
 from ...encoding import EncodingError
 from ...util.errors import CaptureError, RunError
-from .channel import POLL_INTERVAL, Channel
-from .quiescence import Quiescence
-from .rounds import RoundRewinder
+from .channel import POLL_INTERVAL
+from .rank_host import RankHost
 
 GRACE_SECONDS = 10.0
 """Seconds to wait for a rank of an asynchronous method to call `state_dict()` at a later step."""
@@ -69,20 +68,12 @@ class SnapshotVote:
     """Takes exact snapshots together with the other ranks.
 
     The training thread enters this object, as a context manager, for every step.
-
-    Args:
-        await_step: Waits until the device has finished this rank's last step.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        quiescence: Quiescence,
-        rewinder: RoundRewinder,
-        await_step: Callable[[], None],
-    ) -> None:
-        self._channel, self._host, self._await_step = channel, channel.host, await_step
-        self._quiescence, self._rewinder = quiescence, rewinder
+    def __init__(self, rank_host: RankHost) -> None:
+        self._channel, self._host = rank_host.channel, rank_host.host
+        self._quiescence, self._rewinder = rank_host.quiescence, rank_host.rewinder
+        self._await_step = rank_host.await_step
         self._lock = threading.RLock()
         """Held by the thread that steps, communicates or takes a snapshot."""
         self._collectives, self._steps = 0, 0

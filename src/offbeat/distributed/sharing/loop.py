@@ -82,9 +82,8 @@ class SharedLoop(ABC, Generic[T]):
                 for item in self._items():
                     if torch.is_grad_enabled():  # Otherwise the item is for evaluation.
                         self.has_new_item = True
-                        OPEN_LOOPS.append(
-                            OPEN_LOOPS.pop(OPEN_LOOPS.index(self))
-                        )  # Move to the end.
+                        OPEN_LOOPS.remove(self)  # Move to the end.
+                        OPEN_LOOPS.append(self)
                     yield item
         finally:
             OPEN_LOOPS.remove(self)

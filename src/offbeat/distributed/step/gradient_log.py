@@ -41,8 +41,9 @@ class GradientLog:
     def __init__(self, folder: Path, rank: int, incarnation: int = 0) -> None:
         self._folder = folder
         self._rank = rank
-        self._file = gradients_path(folder, rank, incarnation).open("wb")
-        self._settings = settings_path(folder, rank, incarnation).open("w", buffering=1)
+        journal = folder / journal_name(rank, incarnation)
+        self._file = journal.with_suffix(".gradients").open("wb")
+        self._settings = journal.with_suffix(".settings").open("w", buffering=1)
 
     def begin(self, start: Tensor) -> None:
         if self._rank == 0:
@@ -63,14 +64,6 @@ class GradientLog:
     def close(self) -> None:
         self._file.close()
         self._settings.close()
-
-
-def settings_path(folder: Path, rank: int, incarnation: int = 0) -> Path:
-    return (folder / journal_name(rank, incarnation)).with_suffix(".settings")
-
-
-def gradients_path(folder: Path, rank: int, incarnation: int = 0) -> Path:
-    return (folder / journal_name(rank, incarnation)).with_suffix(".gradients")
 
 
 def replay_loop(

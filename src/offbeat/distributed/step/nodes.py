@@ -35,10 +35,6 @@ from ..protocol.torch_collectives import TorchCollectives
 from .own_optimizer import OwnOptimizer
 
 
-def is_large(trained: TrainedParameters) -> bool:
-    return trained.nbytes >= LARGE_MODEL_BYTES
-
-
 def applies_mean_gradient(method: Method) -> bool:
     """Return whether a round does nothing but apply the mean gradient, as a DDP step does."""
     return type(method).step is AllReduceSGD.step and not method.background
@@ -191,6 +187,7 @@ class LoopServer(LoopNode):
         return received
 
 
+@dataclass(eq=False)
 class NodeFactory:
     """Creates the nodes of a job.
 
@@ -199,39 +196,33 @@ class NodeFactory:
         guard: Watches the user's optimizer. If given, workers step that optimizer, not a copy.
     """
 
-    def __init__(
-        self,
-        trained: TrainedParameters,
-        optimizer: Optimizer,
-        method: Method,
-        workers: int,
-        seed: int,
-        *,
-        is_recorded: bool,
-        guard: WriteGuard | None = None,
-        backends: TorchCollectives | None = None,
-        offloads_outer: bool = False,
-    ) -> None:
-        self._offloads_outer = offloads_outer
-        self._trained, self._by_name = trained, dict(trained.named)
-        self._optimizer, self._method, self._seed = optimizer, method, seed
-        self._is_recorded, self._guard, self._backends = is_recorded, guard, backends
-        self._workers = range(workers)
-        self._servers = range(workers, workers + method.server_count)
-        servers, layout = method.server_count, trained.layout
+    trained: TrainedParameters
+    optimizer: Optimizer
+    method: Method
+    workers: int
+    seed: int
+    is_recorded: bool
+    guard: WriteGuard | None = None
+    backends: TorchCollectives | None = None
+    offloads_outer: bool = False
+
+    def __post_init__(self) -> None:
+        servers, layout = self.method.server_count, self.trained.layout
+        self._by_name = dict(self.trained.named)
+        self._servers = range(self.workers, self.workers + servers)
         self._layouts = layout.split(servers) if servers else ()
         spans = layout.split_spans(servers) if servers else ()
-        self._shards = tuple(Shard(i, workers + i, span) for i, span in enumerate(spans))
+        self._shards = tuple(Shard(i, self.workers + i, span) for i, span in enumerate(spans))
 
     def node(self, rank: int, runtime: Runtime, start: Tensor) -> LoopNode:
         """Create a node with the parameters `start` (d,). A worker takes ownership of them."""
-        layout = self._trained.layout
+        layout = self.trained.layout
         if rank in self._servers:
             index = rank - self._servers.start
             layout, start = self._layouts[index], start[self._shards[index].span].clone()
         node = (LoopServer if rank in self._servers else LoopNode)(
             rank=rank,
-            workers=self._workers,
+            workers=range(self.workers),
             servers=self._servers,
             parameters=start,
             layout=layout,
@@ -239,28 +230,28 @@ class NodeFactory:
             optimizer_factory=self._copy_optimizer_for,
             schedule=Constant(),
             batch_size=1,
-            seed=self._seed,
+            seed=self.seed,
             shards=self._shards,
-            replicated=self._method.replicated,
-            survives_loss=self._method.survives_loss,
+            replicated=self.method.replicated,
+            survives_loss=self.method.survives_loss,
             dtypes=[self._by_name[name].dtype for name in layout.names],
             # A journal's messages must not depend on the bucket size.
-            in_buckets=is_large(self._trained) and not self._is_recorded,
-            backends=self._backends,
-            offloads_outer=self._offloads_outer,
-            overwrites_gradient=applies_mean_gradient(self._method),
+            in_buckets=self.trained.nbytes >= LARGE_MODEL_BYTES and not self.is_recorded,
+            backends=self.backends,
+            offloads_outer=self.offloads_outer,
+            overwrites_gradient=applies_mean_gradient(self.method),
         )
-        if self._guard is not None and not node.is_server:
+        if self.guard is not None and not node.is_server:
             node.make_own = self._own_optimizer
             node.take_optimizer(node.make_optimizer())
         return node
 
     def _own_optimizer(self, x: Tensor) -> OwnOptimizer:
-        assert self._guard is not None
-        return OwnOptimizer(x, self._trained, self._optimizer, self._guard)
+        assert self.guard is not None
+        return OwnOptimizer(x, self.trained, self.optimizer, self.guard)
 
     def _copy_optimizer_for(self, named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
         """Return a copy of the user's optimizer that updates these parameters of the same names."""
         counterparts: dict[Tensor, nn.Parameter] = {self._by_name[name]: p for name, p in named}
-        require_copyable(self._optimizer, "a server or torch.distributed.checkpoint")
-        return copy_for_parameters(self._optimizer, counterparts, settings_of(self._optimizer))
+        require_copyable(self.optimizer, "a server or torch.distributed.checkpoint")
+        return copy_for_parameters(self.optimizer, counterparts, settings_of(self.optimizer))
