@@ -152,20 +152,16 @@ class Evaluation:
 
         Without `check`, this does not count among the `CHECKED_EVALUATIONS`.
         """
-        problem, sample = self._problem, self._train_sample
+        problem, split, sample = self._problem, self._split, self._train_sample
+        size = self._adjusted(self._batch_size, split)
         # Passing a list of notes turns on the check for dependence on the batch size.
         new_notes = list[str]() if check and self._checks_left else None
         with self._model_with(vector) as module, _eval_mode(module):
             with self._restoring_generators():
                 held_out = evaluate_model(
-                    problem,
-                    module,
-                    self._split,
-                    self._adjusted(self._batch_size, self._split),
-                    notes=new_notes,
-                    checked_size=self._checked_size,
+                    problem, module, split, size, notes=new_notes, checked_size=self._checked_size
                 )
-            if sample is self._split:  # Do not evaluate it twice.
+            if sample is split:  # Do not evaluate it twice.
                 train = self._with_penalty(module, held_out)
             else:
                 train = {} if sample is None else self._train_means(module, sample, new_notes)
@@ -258,14 +254,8 @@ class Evaluation:
         self, module: nn.Module, sample: Samples, notes: list[str] | None = None
     ) -> dict[str, float]:
         size = self._adjusted(self._batch_size_for(sample), sample)
-        means = mean_metrics(
-            self._problem,
-            module,
-            sample,
-            size,
-            notes=notes,
-            checked_size=min(size, self._checked_size),
-        )
+        checked = min(size, self._checked_size)
+        means = mean_metrics(self._problem, module, sample, size, notes=notes, checked_size=checked)
         return self._with_penalty(module, means)
 
     def _with_penalty(self, module: nn.Module, means: dict[str, float]) -> dict[str, float]:

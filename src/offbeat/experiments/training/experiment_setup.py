@@ -142,10 +142,7 @@ class ExperimentSetup:
         self.servers = range(cluster.workers, cluster.workers + servers)
         self.server_layouts = self.layout.split(servers) if servers else ()
         spans = self.layout.split_spans(servers) if servers else ()
-        self.shards = tuple(
-            Shard(i, rank, span)
-            for i, (rank, span) in enumerate(zip(self.servers, spans, strict=True))
-        )
+        self.shards = tuple(Shard(i, self.servers[i], span) for i, span in enumerate(spans))
         """Each server's slice of the parameters. The workers' data shards are in `batches`."""
         self.batch_size = experiment.batch_size
         """The samples counted per gradient."""
@@ -559,15 +556,11 @@ def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: 
 
 def _top_up_note(short: Sequence[int], batch_size: int) -> str:
     """Return a note that names the workers whose shards were too small."""
-    names = [str(worker) for worker in short]
-    subject = f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names[:-1])}"
-    if len(names) > 1:
-        subject += f" and {names[-1]}"
+    *others, last = map(str, short)
+    subject = f"workers {', '.join(others)} and {last}" if others else f"worker {last}"
     held = "no samples" if batch_size == 1 else f"fewer than batch_size {batch_size} samples"
-    return (
-        f"partition: {subject} held {held} and "
-        f"{'was' if len(names) == 1 else 'were'} topped up from the largest shards"
-    )
+    verb = "were" if others else "was"
+    return f"partition: {subject} held {held} and {verb} topped up from the largest shards"
 
 
 Progress = Callable[[Metrics], None]

@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import nullcontext
+from dataclasses import dataclass
 from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any, Literal
@@ -54,34 +55,23 @@ class EvaluatorError(RunError):
     """A gradient backend cannot compute this model's gradients."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class PendingGradient:
     """A gradient to compute, or "job". Its snapshot, samples and seed determine the result."""
 
-    __slots__ = (
-        "batch",
-        "generator_state",
-        "known_finite",
-        "loss",
-        "samples",
-        "seed",
-        "snapshot",
-        "vector",
-    )
-
-    def __init__(self, snapshot: Tensor, indices: Tensor | NDArray[np.int64], seed: int) -> None:
-        self.snapshot = snapshot  # (d,)
-        self.samples = indices
-        """`indices` as given. Arrays are much cheaper to create and stack than tensors."""
-        self.seed = seed
-        self.batch: Batch | None = None
-        """The samples, if they had to be loaded or augmented."""
-        self.vector: Values | None = None
-        """The gradient, once it has been computed."""
-        self.loss = float("nan")
-        self.known_finite = False
-        """Whether the backend has already found the gradient to be finite."""
-        self.generator_state: Tensor | None = None
-        """The CPU generator's state after the noise of an `Objective`, if the backend kept it."""
+    snapshot: Tensor  # (d,)
+    samples: Tensor | NDArray[np.int64]
+    """`indices` as given. Arrays are much cheaper to create and stack than tensors."""
+    seed: int
+    batch: Batch | None = None
+    """The samples, if they had to be loaded or augmented."""
+    vector: Values | None = None
+    """The gradient, once it has been computed."""
+    loss: float = math.nan
+    known_finite: bool = False
+    """Whether the backend has already found the gradient to be finite."""
+    generator_state: Tensor | None = None
+    """The CPU generator's state after the noise of an `Objective`, if the backend kept it."""
 
     @property
     def indices(self) -> Tensor:

@@ -27,9 +27,8 @@ def takes_names(factory: Callable[..., Any]) -> bool:
     return next(iter(inspect.signature(factory).parameters), None) == "named_parameters"
 
 
-@set_context_var(
-    OWN_OPTIMIZERS
-)  # Keeps `launch` from treating the result as the script's optimizer.
+# The variable keeps `launch` from treating the result as the script's optimizer.
+@set_context_var(OWN_OPTIMIZERS)
 def make_optimizer(
     experiment: Experiment,
     layout: Layout,

@@ -10,7 +10,7 @@ import gc
 import inspect
 import weakref
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ...tensors.parameters import trained_parameters
-from .thread_checks import is_compiled
+from .forward_cost import uncompiled
 
 _GET_DATA: Any = inspect.getattr_static(Tensor, "data").__get__
 
@@ -88,8 +88,7 @@ def written_parameters(module: nn.Module) -> Generator[list[str]]:
         return {name: (p.data_ptr(), p._version) for name, p in trained_parameters(module)}
 
     before, written = fingerprints(), list[str]()
-    eager = torch.compiler.set_stance("force_eager") if is_compiled(module) else nullcontext()
-    with eager, _VersionedData():
+    with uncompiled(module), _VersionedData():
         yield written
     after = fingerprints()
     written += [name for name in before if after.get(name, before[name]) != before[name]]

@@ -69,9 +69,8 @@ def _sampling_operators() -> Generator[tuple[Any, int]]:
         arguments = [argument.name for argument in schema.arguments]
         if namespace == "aten" and "generator" in arguments:
             operator = getattr(getattr(torch.ops.aten, name), schema.overload_name or "default")
-            if _C._dispatch_has_kernel(operator.name()) and operator.has_kernel_for_dispatch_key(
-                _C.DispatchKey.CPU
-            ):
+            has_kernel = _C._dispatch_has_kernel(operator.name())
+            if has_kernel and operator.has_kernel_for_dispatch_key(_C.DispatchKey.CPU):
                 yield operator, arguments.index("generator")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -91,7 +91,10 @@ def probe_model(problem: Problem, module: nn.Module, data: Data) -> Behavior:
     """
     name = type(problem).__name__
     _require_data_and_batch_norm(name, module, data)
-    inputs, second_inputs, targets = _two_minibatches(problem, module, data)
+    loader = BatchLoader(data, str(_device(module)))
+    inputs, _ = loader.read(minibatch_indices(problem, data.train), seed=0)
+    second_indices = minibatch_indices(problem, data.train, problem.batch_size)
+    second_inputs, targets = loader.read(second_indices, seed=0)
     with seeded(0, _device(module)), GlobalRandomState(0).active():
         states_before, constants_before = _generator_states(module), _copy_constants(module)
         numpy_and_python_states = comparable_random_state()[1:]
@@ -163,16 +166,6 @@ def _require_data_and_batch_norm(name: str, module: nn.Module, data: Data) -> No
         raise ValueError(f"{name}: {error}") from None
 
 
-def _two_minibatches(problem: Problem, module: nn.Module, data: Data) -> tuple[Any, Any, Any]:
-    """Return the inputs of the first two training minibatches, and the targets of the second."""
-    loader = BatchLoader(data, str(_device(module)))
-    inputs, _ = loader.read(minibatch_indices(problem, data.train), seed=0)
-    second_inputs, targets = loader.read(
-        minibatch_indices(problem, data.train, problem.batch_size), seed=0
-    )
-    return inputs, second_inputs, targets
-
-
 def _describe_gradient_hooks(module: nn.Module) -> list[str]:
     return [
         f"{name or 'the model'} has a gradient hook"
@@ -204,7 +197,7 @@ def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
         ValueError: if its forward pass fails.
     """
     inputs, _ = next(data.test.batches(problem.batch_size))
-    with _preserving_generators(module), torch.no_grad():
+    with fork_generators(_device(module)), torch.no_grad():
         _checked_forward(problem, module, inputs)
 
 
@@ -286,10 +279,6 @@ def _shape_text(outputs: object) -> str:
 
 def _device(module: nn.Module) -> torch.device:
     return next(module.parameters()).device
-
-
-def _preserving_generators(module: nn.Module) -> AbstractContextManager[None]:
-    return fork_generators(_device(module))
 
 
 def _generator_states(module: nn.Module) -> list[Tensor]:
