@@ -53,11 +53,8 @@ def schedule_notes(
         return []
     count, trained, cost = len(rows) - 1, rows[-1].samples, evaluation.samples + tracked
     has_fewer = count < min(USUAL_COUNT, trained // experiment.evaluation_interval)
-    if (
-        has_fewer
-        and evaluation.policy.adapts_schedule
-        and _reduced_count(experiment, evaluation, rows[-1])
-    ):
+    may_be_reduced = has_fewer and evaluation.policy.adapts_schedule
+    if may_be_reduced and _reduced_count(experiment, evaluation, rows[-1]):
         return [
             f"evaluation: the curve has only {len(rows)} points, because each takes {cost:,} "
             "samples; set --evaluate_every for more"

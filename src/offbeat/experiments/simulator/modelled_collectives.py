@@ -7,6 +7,7 @@ computed directly, and the algorithm's cost model (its *price*) says when each m
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -29,6 +30,7 @@ Members = dict[int, tuple[Task, Tensor, int]]
 """For each rank that has entered a collective: its task, values and entry time in nanoseconds."""
 
 
+@dataclass(eq=False, repr=False)
 class ModelledCollectives:
     """Tracks the collectives in progress. Each is computed and timed when its last member enters.
 
@@ -36,19 +38,13 @@ class ModelledCollectives:
     If any is missing at the end of that instant, all members exchange real messages instead.
     """
 
-    def __init__(
-        self,
-        algorithm: Algorithm,
-        clock: VirtualClock,
-        scheduler: Scheduler,
-        trace: Trace,
-        post: Post,
-    ) -> None:
-        self.algorithm = algorithm
-        self.clock = clock
-        self.scheduler = scheduler
-        self.trace = trace
-        self.post = post
+    algorithm: Algorithm
+    clock: VirtualClock
+    scheduler: Scheduler
+    trace: Trace
+    post: Post
+
+    def __post_init__(self) -> None:
         self._open: dict[Key, Members] = {}
         """The collectives that are waiting for more members."""
         self._passing: dict[Key, int] = {}

@@ -199,13 +199,8 @@ class UnequalNetwork:
         return nanoseconds(seconds)
 
     def begin(self, source: int, to: int, now: int) -> int:
-        site_pair = self._site[source], self._site[to]
-        return max(
-            now,
-            self._outgoing_free[source],
-            self._incoming_free[to],
-            self._backbone_free.get(site_pair, 0),
-        )
+        backbone_free = self._backbone_free.get((self._site[source], self._site[to]), 0)
+        return max(now, self._outgoing_free[source], self._incoming_free[to], backbone_free)
 
     def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]:
         if source == to:

@@ -129,7 +129,7 @@ class Simulation(Executor):
         """The time at which the latest gradient was completed."""
         self.stop: str | None = None
         """Why the run is ending, such as "samples" or "error", or None while it continues."""
-        self.on_departure: Callable[[Node], None] = _ignore
+        self.on_departure: Callable[[Node], None] = lambda node: None
         self.inputs: Inputs | None = None
         """The recorder while a checkpoint is taken, or the replay while one is loaded."""
         self._progress = progress
@@ -289,14 +289,10 @@ class Simulation(Executor):
             using_threads(self.experiment.threads),
             deterministic_kernels(self.experiment.device),
             seeded(self.experiment.seed, self.setup.initial.device),
-            collecting_every(self._collection_interval),
+            # Garbage collections mostly rescan pending requests.
+            collecting_every(OBJECTS_PER_WORKER * self.experiment.cluster.workers),
         ):
             yield
-
-    @property
-    def _collection_interval(self) -> int:
-        """The allocations between garbage collections, which mostly rescan pending requests."""
-        return OBJECTS_PER_WORKER * self.experiment.cluster.workers
 
     def _process_events(self, drive: Callable[[Simulation], None] | None) -> str | None:
         """Process all events. Return the error message if the run fails, and otherwise None."""
@@ -390,11 +386,10 @@ class Simulation(Executor):
                 self.fault_schedule.require_quorum()
                 raise Deadlock(self._deadlock_message(waiting))
             self.stop = "samples"
-            return
-        if not waiting:
+        elif waiting:
+            raise Deadlock(self._deadlock_message(waiting))
+        else:
             self.stop = "finished"
-            return
-        raise Deadlock(self._deadlock_message(waiting))
 
     def _deadlock_message(self, waiting: list[Task]) -> str:
         waits = "; ".join(task.describe() for task in waiting[:8])
@@ -600,11 +595,8 @@ class Simulation(Executor):
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
         """Begin a gradient and schedule its completion. If the run is ending, never answer."""
         rank = task.node.rank
-        if (
-            self.stop is not None
-            or self._is_budget_spent()
-            or request.step >= self.fault_schedule.quota[rank]
-        ):
+        quotas = self.fault_schedule.quota
+        if self.stop is not None or self._is_budget_spent() or request.step >= quotas[rank]:
             self._refused.add(rank)
             return
         self._wakes = 0
@@ -698,7 +690,3 @@ class Simulation(Executor):
 def _evaluation_key(row: Metrics) -> tuple[float, ...]:
     """Return the values that decide whether an evaluation repeats the previous one."""
     return row.samples, row.steps, row.bytes, row.loss, row.consensus
-
-
-def _ignore(node: Node) -> None:
-    pass
