@@ -247,9 +247,8 @@ def _x_axis(runs: Sequence[History], x: str, split: str) -> tuple[str, bool]:
     ends = [row.get(x) for row in last_rows if row.get(x) > 0]
     clocks = {run.mode if run.mode in UNMEASURED_MODES else "wall-clock" for run in runs}
     label = f"{' or '.join(sorted(clocks))} time (s)" if x == "seconds" else metric_label(x, split)
-    return label, x in PROGRESS_COLUMNS and max(ends, default=0) >= _LOG_X_RATIO * min(
-        ends, default=1
-    )
+    is_wide = max(ends, default=0) >= _LOG_X_RATIO * min(ends, default=1)
+    return label, x in PROGRESS_COLUMNS and is_wide
 
 
 def _y_scale(

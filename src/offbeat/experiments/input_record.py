@@ -71,10 +71,8 @@ def code_change(before: InputRecord | None, after: InputRecord | None) -> str | 
 
 def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:
     """Return the record of all inputs of the experiments. This reads their data and runs them."""
-    return {
-        "version": VERSION,
-        "parts": [entry for entry, _ in _describe_parts(experiments, VERSION)],
-    }
+    parts = [entry for entry, _ in _describe_parts(experiments, VERSION)]
+    return {"version": VERSION, "parts": parts}
 
 
 def check_inputs(

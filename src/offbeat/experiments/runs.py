@@ -389,12 +389,12 @@ def load_run(directory: Path | str) -> Run:
     with _reading(folder / "experiment.yaml", sizes) as path:
         description = describe_saved(read_settings(path), record.get("description"))
         experiment = SavedExperiment(path, description)
-    metrics = _load_metrics(folder, record, sizes)
+    metrics = _load_metrics(folder, record)
     if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
         raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
     with _reading(folder / "trace.npz", sizes) as path:
         trace = Trace.load(path)
-    vector, buffers = _load_model(folder, record, sizes, layout, is_script=description.is_script)
+    vector, buffers = _load_model(folder, record, layout, is_script=description.is_script)
     return Run(
         experiment=experiment,
         metrics=metrics,
@@ -416,10 +416,9 @@ def load_run_of(experiment: Experiment, directory: Path) -> Run:
     return run
 
 
-def _load_metrics(
-    folder: Path, record: Mapping[str, Any], sizes: Mapping[str, int] | None
-) -> list[Metrics]:
+def _load_metrics(folder: Path, record: Mapping[str, Any]) -> list[Metrics]:
     """Read metrics.csv, and check against run.json (`record`) that it is not truncated."""
+    sizes = record["bytes"]
     with _reading(folder / "metrics.csv") as path:
         # A spreadsheet may have changed this file's size, so check it only if it looks truncated.
         if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in record):
@@ -431,28 +430,20 @@ def _load_metrics(
 
 
 def _load_model(
-    folder: Path,
-    record: Mapping[str, Any],
-    sizes: Mapping[str, int] | None,
-    layout: Layout,
-    *,
-    is_script: bool,
+    folder: Path, record: Mapping[str, Any], layout: Layout, *, is_script: bool
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Return the flat parameters and the buffers. `record` holds the contents of run.json."""
-    state: dict[str, Tensor] = {}
     model_path = folder / "model.safetensors"
     if is_script and ("dtype" in record or not model_path.exists()):
         # A script's job has no model. Its empty vector only records the dtype.
         with _reading(folder / "run.json"):
             dtype = vars(torch)[str(record.get("dtype", "float32")).removeprefix("torch.")]
-            vector = torch.empty(0, dtype=dtype)
-    else:
-        with _reading(model_path, sizes) as path:
-            state = _load_tensors(path)
-            if is_script:  # Earlier versions stored the dtype as an empty tensor.
-                vector = state.pop("none")
-            else:
-                vector = layout.flatten([state.pop(name) for name in layout.names])
+            return torch.empty(0, dtype=dtype), {}
+    with _reading(model_path, record["bytes"]) as path:
+        state = _load_tensors(path)
+        if is_script:  # Earlier versions stored the dtype as an empty tensor.
+            return state.pop("none"), state
+        vector = layout.flatten([state.pop(name) for name in layout.names])
     return vector, state
 
 

@@ -123,9 +123,8 @@ def _code_in(value: Any, key: object = None) -> Iterator[str]:
     elif isinstance(value, str):
         if is_reference(value):  # Such as "my_file.py:MyMethod".
             yield value
-        elif (
-            key == "class_path" or key in EXPERIMENT_FIELDS
-        ):  # Such as `method: my_package.MyMethod`.
+        elif key == "class_path" or key in EXPERIMENT_FIELDS:
+            # Such as `method: my_package.MyMethod`.
             if "." in value and not value.startswith(BUILTIN_PREFIXES):
                 yield value
         # Any other string may be unparsed YAML that selects a class, or a dotted name.

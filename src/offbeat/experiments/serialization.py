@@ -156,9 +156,8 @@ def _serialize_fields(value: Any) -> dict[str, Any]:
         if isinstance(value, Experiment) and field.name == "_evaluations":
             continue
         # Omit a default that the experiment may adapt, and the version it saves as `data_version`.
-        if isinstance(field_value, Default) or (
-            isinstance(value, UserData) and field.name == "_version"
-        ):
+        is_version = isinstance(value, UserData) and field.name == "_version"
+        if isinstance(field_value, Default) or is_version:
             continue
         try:
             result[field.name] = _serialize(field_value)

@@ -63,12 +63,9 @@ def setup_text(
     # If the method's settings vary, name only its class.
     method_labels = {run.label for run, _ in runs}
     method_varies = len(method_labels) > 1 or any(name.startswith("method.") for name in swept)
+    method_texts = [run.method if method_varies else run.label for run, _ in runs]
     parts = {
-        "method": [
-            run.method if method_varies else run.label
-            for run, _ in runs
-            if swept or labels_omit_method
-        ],
+        "method": method_texts if swept or labels_omit_method else [],
         "problem": [problem_name(run) for run, _ in runs],
         "cluster": [_cluster_text(run, mode == "simulated", swept) for run, mode in runs],
         "partition": [_partition_text(run) for run, _ in runs],

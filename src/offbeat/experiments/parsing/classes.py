@@ -130,9 +130,7 @@ def parameters_of(factory: Any, skip: int = 0) -> dict[str, Parameter]:
     for field in dataclasses.fields(factory) if dataclasses.is_dataclass(factory) else ():
         selects_class = field.name in parameters and selectable_base(parameters[field.name].hint)
         if selects_class and callable(field.default_factory):
-            parameters[field.name] = parameters[field.name]._replace(
-                default=field.default_factory()
-            )
+            parameters[field.name] = Parameter(parameters[field.name].hint, field.default_factory())
     if Any in hints.values() or any(p.kind is p.VAR_KEYWORD for p in declared):
         # Ask jsonargparse for the rest, because it follows **kwargs and TYPE_CHECKING imports.
         parser = ArgumentParser()
@@ -170,11 +168,8 @@ def _shortest_path(kind: type) -> str:
 
 def _subclasses(base: type) -> Iterator[type]:
     for kind in base.__subclasses__():
-        if (
-            is_importable_by_name(kind)
-            and not inspect.isabstract(kind)
-            and not kind.__name__.startswith("_")
-        ):
+        is_private = kind.__name__.startswith("_")
+        if is_importable_by_name(kind) and not (inspect.isabstract(kind) or is_private):
             yield kind
         yield from _subclasses(kind)
 

@@ -78,10 +78,9 @@ def merge_settings(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config
         if isinstance(old, dict) and isinstance(value, dict) and not selects_preset:
             if class_name(old) is not None and class_name(value) is None:
                 value = _gather_init_args({"class_path": old["class_path"], **value}, key)
-            is_same_class = class_name(old) == class_name(value)
-            result[key] = merge_settings(old, value) if is_same_class else value
-        else:
-            result[key] = value
+            if class_name(old) == class_name(value):
+                value = merge_settings(old, value)
+        result[key] = value
     return result
 
 
