@@ -108,11 +108,8 @@ class ImageFiles(ABC):
         train, held = whole, whole.take(torch.arange(0))
         if self.validation:
             train, held = hold_out(whole, self.validation)
-        return Data(
-            train=self.to_model_format(train),
-            validation=self.to_model_format(held),
-            test=self.to_model_format(test),
-        )
+        train, held, test = map(self.to_model_format, (train, held, test))
+        return Data(train=train, validation=held, test=test)
 
 
 def crop_and_flip(images: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:

@@ -75,10 +75,6 @@ class LeastSquares(Problem):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return 0.5 * (outputs - targets).square().mean()
 
-    def evaluate(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        with torch.no_grad():
-            return {"loss": self.loss(outputs, targets).item()}
-
     def optimum(self) -> Tensor:
         """Return the minimum-norm minimizer of the loss, of shape (d,)."""
         return _solve(self)[0].clone()

@@ -86,9 +86,8 @@ class Dirichlet(Partition):
         for samples in _by_class(self, targets, generator):
             shares = generator.dirichlet(np.full(workers, self.alpha))
             cuts = np.rint(np.cumsum(shares)[:-1] * len(samples)).astype(np.int64)
-            for part, piece in zip(
-                parts, samples.tensor_split(torch.from_numpy(cuts)), strict=True
-            ):
+            pieces = samples.tensor_split(torch.from_numpy(cuts))
+            for part, piece in zip(parts, pieces, strict=True):
                 part.append(piece)
         return _join_and_shuffle(parts, generator)
 
@@ -234,11 +233,8 @@ def _check_shards(partition: Partition, returned: Any, workers: int, samples: in
     if len(shards) != workers:
         raise ValueError(f"partition {name} returned {len(shards)} shards for {workers} workers")
     for part in shards:
-        if (
-            part.ndim != 1
-            or part.dtype == torch.bool
-            or (part.numel() and not are_class_indices(part))
-        ):
+        has_wrong_type = part.dtype == torch.bool or (part.numel() and not are_class_indices(part))
+        if part.ndim != 1 or has_wrong_type:
             raise ValueError(
                 f"partition {name} returned a {part.dtype} shard of shape {tuple(part.shape)}; "
                 "return a vector of integer indices for each worker"

@@ -88,11 +88,8 @@ def read_svmlight_files(
         if (entry := _first_true(matrix.indices - base >= max_features)) is not None:
             row = int(np.searchsorted(matrix.indptr, entry, side="right")) - 1  # The entry's row.
             numbering = "" if base else ", which are numbered from 0"
-            raise _error(
-                path,
-                row,
-                f"index {matrix.indices[entry]} exceeds the {max_features} features{numbering}",
-            )
+            message = f"index {matrix.indices[entry]} exceeds the {max_features} features"
+            raise _error(path, row, message + numbering)
         if (row := _first_true(~np.isin(targets, labels))) is not None:
             raise _error(path, row, f"label {targets[row]:g} does not occur in the training data")
         if not empty and (row := _first_true(np.diff(matrix.indptr) == 0)) is not None:

@@ -136,11 +136,9 @@ class Table(ABC):
         k = self.find(column) if isinstance(column, str) else column
         if k is None or not -len(self.names) <= k < len(self.names):
             names = ", ".join(self.names[:20]) + (", ..." if len(self.names) > 20 else "")
-            raise DataError(
-                f"{self.source} has no column {column!r}; its columns are {names}"
-                if names
-                else f"{self.source} is empty"
-            )
+            if not names:
+                raise DataError(f"{self.source} is empty")
+            raise DataError(f"{self.source} has no column {column!r}; its columns are {names}")
         return k % len(self.names)
 
     def load_text(self, columns: Iterable[str | int]) -> None:
@@ -234,9 +232,8 @@ class Table(ABC):
         affected = [k for k, values in self._numbers.items() if np.isin(values, numbers).any()]
         self.load_text(affected)
         for k in affected:
-            self._numbers[k] = np.where(
-                np.isin(self._numbers[k], numbers), np.nan, self._numbers[k]
-            )
+            is_marker = np.isin(self._numbers[k], numbers)
+            self._numbers[k] = np.where(is_marker, np.nan, self._numbers[k])
         for k, cells in self._cells.items():
             self._cells[k] = cells.map(lambda text: "" if text.lower() in texts else text)
 

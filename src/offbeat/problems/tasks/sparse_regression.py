@@ -122,8 +122,5 @@ def _generate(problem: SparseRegression) -> _Instance:
     train, validation, test = (
         Split(torch.tensor(x).float(), torch.tensor(x @ truth).float()) for x in inputs
     )
-    return _Instance(
-        Data(train, validation, test),
-        torch.tensor(truth).float(),
-        torch.tensor(minimum_norm).float(),
-    )
+    data = Data(train, validation, test)
+    return _Instance(data, torch.tensor(truth).float(), torch.tensor(minimum_norm).float())
