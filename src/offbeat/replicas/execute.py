@@ -69,18 +69,16 @@ def simulate_group(
         report(0, len(experiments), metrics[-1].samples, metrics[-1].seconds)
         return rule(index, metrics)
 
+    def run_replicas(drive: Callable[[Simulation], None] | None) -> list[Run]:
+        return ReplicaSimulation(experiments, shared_rule).run_all(drive)
+
     def folder(name: object) -> Path | None:
         return None if checkpoints is None else checkpoints / str(name)
 
     try:
         if len(experiments) > 1 and can_share(experiments):
             try:
-                return [
-                    *with_checkpoints(
-                        lambda drive: ReplicaSimulation(experiments, shared_rule).run_all(drive),
-                        folder("replicas"),
-                    )
-                ]
+                return [*with_checkpoints(run_replicas, folder("replicas"))]
             except Exception:
                 _log.info("replicas failed; simulating each experiment separately", exc_info=True)
         return [

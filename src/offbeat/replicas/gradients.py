@@ -48,11 +48,8 @@ class ReplicaEvaluator(Evaluator):
         self._waiting: dict[PendingGradient, None] = {}  # An ordered set.
         self._started: dict[PendingGradient, Future[None]] = {}
         self._pool = None
-        if (
-            self._max_batched_jobs == 1
-            and model.is_thread_safe
-            and setup.evaluator_name() == "pool"
-        ):
+        may_use_threads = self._max_batched_jobs == 1 and model.is_thread_safe
+        if may_use_threads and setup.evaluator_name() == "pool":
             self._pool = ThreadPoolExecutor(
                 available_cores(),
                 "offbeat-gradient",

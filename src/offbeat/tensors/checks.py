@@ -44,10 +44,8 @@ def require_same_dtype_and_device(named: Sequence[tuple[str, nn.Parameter]]) -> 
     """Raise ValueError unless all parameters have the same dtype and device."""
     first_name, first = named[0]
     for name, parameter in named:
-        for what, ours, theirs in (
-            ("dtype", first.dtype, parameter.dtype),
-            ("device", first.device, parameter.device),
-        ):
+        for what in ("dtype", "device"):
+            ours, theirs = getattr(first, what), getattr(parameter, what)
             if ours != theirs:
                 raise ValueError(
                     f"parameters differ in {what}: {first_name} has {ours}, {name} has "

@@ -138,11 +138,8 @@ def _forward(sequential: nn.Sequential, input: Any) -> Any:
     i, may_fuse = 0, not has_global_module_hooks()
     while i < len(layers):
         layer, y = layers[i], None
-        if (
-            may_fuse
-            and type(layer) is nn.Conv2d
-            and (padding := fusable_padding(layers[i : i + 3]))
-        ):
+        is_candidate = may_fuse and type(layer) is nn.Conv2d
+        if is_candidate and (padding := fusable_padding(layers[i : i + 3])):
             y = try_fused(input, layer.weight, layer.bias, padding)
         input = layer(input) if y is None else y
         i += 1 if y is None else 3

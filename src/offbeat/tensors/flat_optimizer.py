@@ -417,11 +417,11 @@ def _is_fusable(optimizer: Optimizer) -> bool:
 
     With `fused=True`, the last few elements of each tensor round differently. That is accepted.
     """
-    return (
-        type(optimizer) in ELEMENTWISE_OPTIMIZERS
-        and has_unmodified_step(optimizer)
-        and _has_wide_dtypes(optimizer)
-    )
+    return _is_elementwise(optimizer) and _has_wide_dtypes(optimizer)
+
+
+def _is_elementwise(optimizer: Optimizer) -> bool:
+    return type(optimizer) in ELEMENTWISE_OPTIMIZERS and has_unmodified_step(optimizer)
 
 
 def _has_wide_dtypes(optimizer: Optimizer) -> bool:
@@ -436,7 +436,7 @@ def can_step_in_slices(optimizer: Optimizer, threads: int) -> bool:
     Several threads split a tensor at arbitrary points, so they require dtypes in which every
     element is rounded the same way.
     """
-    if type(optimizer) not in ELEMENTWISE_OPTIMIZERS or not has_unmodified_step(optimizer):
+    if not _is_elementwise(optimizer):
         return False
     fused = any(group.get("fused") for group in optimizer.param_groups)
     if fused:

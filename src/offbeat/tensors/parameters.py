@@ -6,7 +6,7 @@ vector too, or else a `SparseVector` or `PiecewiseVector` that can be converted 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, pairwise
@@ -86,8 +86,7 @@ class Layout:
     @cached_property
     def spans(self) -> tuple[slice, ...]:
         """The slice of each parameter."""
-        ends = list(accumulate(self.sizes))
-        return tuple(slice(end - size, end) for end, size in zip(ends, self.sizes, strict=True))
+        return _slices_between(accumulate(self.sizes, initial=0))
 
     def views(self, vector: Tensor) -> list[Tensor]:
         """Return each parameter's view of a vector (d,), in the order of `names`."""
@@ -125,11 +124,8 @@ class Layout:
             # Leave at least one tensor for this part and for each of those to come.
             candidates = range(cuts[-1] + 1, len(self.names) - (parts - part) + 1)
             cuts.append(min(candidates, key=lambda cut, goal=goal: abs(ends[cut - 1] - goal)))
-        cuts.append(len(self.names))
-        return tuple(
-            Layout(self.names[start:stop], self.shapes[start:stop])
-            for start, stop in pairwise(cuts)
-        )
+        groups = _slices_between([*cuts, len(self.names)])
+        return tuple(Layout(self.names[group], self.shapes[group]) for group in groups)
 
     def even_spans(self, parts: int) -> tuple[slice, ...]:
         """Return slices of nearly equal size, cutting tensors at multiples of `CUT_MULTIPLE`.
@@ -141,12 +137,16 @@ class Layout:
             goal = self.size * part // parts
             tensor_start = next(span.start for span in self.spans if goal < span.stop)
             cuts.append(goal - (goal - tensor_start) % CUT_MULTIPLE)
-        return tuple(slice(start, stop) for start, stop in pairwise([*cuts, self.size]))
+        return _slices_between([*cuts, self.size])
 
     def split_spans(self, parts: int) -> tuple[slice, ...]:
         """Return the slice of the vector that each layout of `split(parts)` occupies."""
-        ends = list(accumulate(layout.size for layout in self.split(parts)))
-        return tuple(slice(start, end) for start, end in zip([0, *ends], ends, strict=False))
+        sizes = (layout.size for layout in self.split(parts))
+        return _slices_between(accumulate(sizes, initial=0))
+
+
+def _slices_between(cuts: Iterable[int]) -> tuple[slice, ...]:
+    return tuple(slice(start, stop) for start, stop in pairwise(cuts))
 
 
 def _coordinates(tensor: Tensor) -> tuple[Tensor, Tensor]:
