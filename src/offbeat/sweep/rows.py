@@ -4,42 +4,25 @@ from __future__ import annotations
 
 import copy
 import math
-import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import starmap
 from typing import TYPE_CHECKING, Literal
 
-from ..charts.model import Chart, Exhibits, Kind, Mark, Panel, Series, Table
+from ..charts.model import Chart, Exhibits, Kind, Panel, Table
 from ..charts.summary import Summary, format_alike
 from ..compare.entries import Entry
 from ..experiments.config_diff import is_within
-from ..experiments.curves import (
-    LOG_METRICS,
-    PERCENT_METRICS,
-    metric_label,
-    not_recorded,
-    recorded_names,
-)
+from ..experiments.curves import PERCENT_METRICS, metric_label, not_recorded, recorded_names
 from ..experiments.description import Description
-from ..experiments.metrics import ceiling_of
-from ..experiments.naming import LR_SETTING, setting_label, value_label, value_words
+from ..experiments.naming import LR_SETTING, setting_label, value_words
 from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text, training_text
 from ..util.errors import Failure, failure_of
 from .overview import long_table, wide_table
-from .pivot import (
-    Pivot,
-    failure_text,
-    format_cells,
-    measuring,
-    pivot,
-    plots_times,
-    shows_times,
-    tabulated_metric,
-)
+from .panels import column_label, fixed_text, panels_of, positions_of
+from .pivot import Pivot, format_cells, measuring, pivot, plots_times, shows_times, tabulated_metric
 from .results import (
     OTHER_METRICS,
     ROW_METRICS,
@@ -362,14 +345,14 @@ class Rows(list[Row]):
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
         pivots, tables = self._pivots(metric), dict[str, Table]()
         for k, grid in enumerate(pivots, 1):
-            columns = [_column_label(grid, v) or metric_label(metric) for v in grid.column_values]
+            columns = [column_label(grid, v) or metric_label(metric) for v in grid.column_values]
             texts = format_cells(grid.groups, metric)
             rows = [
                 [value_words(grid.rows, row)]
                 + [texts.get((row, v), "") for v in grid.column_values]
                 for row in grid.row_values
             ]
-            title = ", ".join(filter(None, [self._title(metric), _fixed_text(grid)]))
+            title = ", ".join(filter(None, [self._title(metric), fixed_text(grid)]))
             caption = self._caption(grid.groups.values())
             table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
@@ -409,7 +392,7 @@ class Rows(list[Row]):
         if x == y:
             raise ValueError(f"x and y are both {x!r}; name two different settings")
         pivots = pivot(measuring(self._shown, metric), x, y)
-        heights = _positions(y, pivots[0].column_values)
+        heights = positions_of(y, pivots[0].column_values)
         panels = [
             replace(
                 panel,
@@ -434,26 +417,7 @@ class Rows(list[Row]):
         )
 
     def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
-        """Return a panel for each of a metric's pivot tables."""
-        scale = 100 if metric in PERCENT_METRICS else 1
-        miss = f"a run {' or '.join(dict.fromkeys(r.shortfall for r in self if r.shortfall))}"
-        panels = [
-            Panel(
-                title=_fixed_text(table),
-                y=self._quantity(metric),
-                series=[_series(table, column, scale, miss) for column in table.column_values],
-                ceiling=scale if ceiling_of(metric) else None,
-            )
-            for table in pivots
-        ]
-        means = [
-            m.mean for p in panels for s in p.series for m in s.marks if not math.isnan(m.mean)
-        ]
-        # Use a logarithmic scale for positive values that span a wide range.
-        lowest, highest = min(means, default=0), max(means, default=0)
-        is_wide = scale == 1 and highest > 50 * lowest
-        is_log = lowest > 0 and (is_wide or metric in LOG_METRICS)
-        return [replace(panel, log=is_log) for panel in panels]
+        return panels_of(self, metric, self._quantity(metric), pivots)
 
     def _pivots(self, metric: str, x: str | None = None) -> list[Pivot]:
         return pivot(measuring(self._shown, metric), x or self.axis)
@@ -485,39 +449,3 @@ def _require_setting(argument: str, name: str, known: Collection[str]) -> None:
     if name not in known:
         choices = ", ".join(known) or "none is left"
         raise ValueError(f"{argument} is {name!r}; choose a swept setting: {choices}")
-
-
-def _fixed_text(table: Pivot) -> str:
-    return ", ".join(starmap(value_label, table.fixed.items()))
-
-
-def _column_label(table: Pivot, value: str) -> str:
-    return value_label(table.columns, value) if table.columns else ""
-
-
-def _positions(setting: str, texts: Sequence[str]) -> list[float] | list[str]:
-    return parse_numbers(texts) or [value_words(setting, text) for text in texts]
-
-
-def _series(table: Pivot, column: str, scale: float, miss: str) -> Series:
-    """Return one column of a pivot table as a series, with the note `miss` where runs fell short.
-
-    `scale` is 100 for a fraction, which `measuring` put in `accuracy`, and 1 for one in `loss`.
-    """
-
-    def value(row: Row) -> float:
-        if row.error:
-            return math.nan
-        return scale * row.accuracy if scale > 1 else row.loss
-
-    marks: list[Mark] = []
-    events: list[Mark] = []
-    positions = _positions(table.rows, table.row_values)
-    for x, row in zip(positions, table.row_values, strict=True):
-        if group := table.groups.get((row, column)):
-            note = failure_text(group).replace("diverged", "div.") or "n/a"
-            note = re.sub(r" (?=\S+$)", "\n", note)  # A heat map shows it in a narrow cell.
-            marks.append(Mark(x, list(map(value, group.rows)), note))
-            if group.shortfall:
-                events.append(replace(marks[-1], note=miss))
-    return Series(_column_label(table, column), marks, events=events)
