@@ -21,6 +21,7 @@ SHORTER = {
     "seeds = [0, 1, 2]": "seeds = [0]",
     # Tuning for time cannot be combined with tune="none".
     'tune_for="time", seeds=seeds': 'tune_for="time", rates=[lr], seeds=[0]',
+    "seeds=seeds, over=over": "rates=[lr / 2, lr], seeds=[0], over={n: over[n][-1:] for n in over}",
     "seeds=seeds": "tune='none', seeds=seeds",
     "samples=1000": "samples=40",
     "samples=200 *": "samples=8 *",

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from offbeat import export_results
 from offbeat.cli import main
 from offbeat.studies import StudyError, load_results, load_study, run_study
 from offbeat.studies.adapting.cost import Cost
@@ -67,6 +68,11 @@ def exhibits(result):
 def test_result_files_reproduce_the_report_without_the_saved_runs(ran, files):
     loaded = load_results(ran.study, files)
     assert exhibits(loaded) == exhibits(ran)
+    part = loaded.study.claims[0].of["part"]
+    assert str(loaded) == f"{loaded.table(part)}\n{loaded.answer}"
+    from_result = [path.read_text() for path in export_results(loaded, "latex", files / "tex")]
+    paths = export_results(ran.directory, "latex", files / "tex")
+    assert from_result == [path.read_text() for path in paths]
     labels = ["held (provisional)", "did not hold", "did not hold"]
     assert [finding.label for finding in loaded.findings] == labels
     assert "tuning slow" in loaded.findings[0].details
