@@ -25,6 +25,7 @@ from typing import Any, Literal, Self
 from .experiments.experiment import Experiment
 from .experiments.metrics import COLUMNS, Metrics
 from .experiments.serialization import to_config
+from .util.errors import is_failure
 
 LOGGED_METRICS = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
 """The metrics that are logged against samples and seconds, along with the problem's own."""
@@ -55,9 +56,9 @@ class Logger(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, error_type: object = None, *_: object) -> None:
-        if error_type is not None:
-            self._has_run_failed = True
+    def __exit__(self, kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        if is_failure(error):
+            object.__setattr__(self, "_has_run_failed", True)  # A subclass may be frozen.
         self.close()
 
 

@@ -19,7 +19,7 @@ from .report.ready_made import exhibits_of
 from .report.runs.curves import chart_of
 from .report.runs.ranking import rankings
 from .report.runs.sources import Sources
-from .report.sweep import with_shown_names
+from .report.sweep import shortened_names
 
 if TYPE_CHECKING:
     from .report.ready_made import Measured
@@ -137,4 +137,4 @@ def _chart(
         return chart_of(ranking, names, x, overlay=overlay, as_curves=as_curves)
     if not exhibits.charts:
         raise ValueError("these results have no figures")
-    return next(iter(relabel_exhibits(exhibits, with_shown_names(labels, results)).charts.values()))
+    return next(iter(relabel_exhibits(exhibits, labels, shortened_names(results)).charts.values()))

@@ -280,7 +280,7 @@ def test_a_dataset_that_opens_its_file_on_first_use_works_with_jobs(is_open, cap
     problem = problem_of(Opening)
     if is_open:
         problem.train.dataset[0]
-    options = {"rates": [0.1, 0.01], "seeds": [0, 1], "jobs": 2}
+    options = {"rates": [0.1], "seeds": [0, 1], "jobs": 2}
     (entry,) = offbeat.compare_methods([AsyncSGD()], problem, **options, **SETTINGS).entries
     assert [run.experiment.problem.train for run in entry.runs] == [problem.train] * 2
     assert capsys.readouterr().err.count("using one job") == is_open

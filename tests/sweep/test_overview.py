@@ -30,9 +30,15 @@ def test_three_settings_print_one_table_per_metric_and_exports_keep_theirs():
     assert "0.0123" not in repr(sweep.exhibits())
 
 
-def test_labels_accept_a_value_with_its_replaced_learning_rate(tmp_path):
+def test_labels_and_columns_accept_a_value_with_its_replaced_learning_rate(tmp_path):
     sweep = made_up_sweep({"optimizer": OPTIMIZERS, "optimizer.lr": [1, 2]}, lambda *_: {"loss": 1})
-    (path,) = offbeat.export_results(sweep, "latex", tmp_path, labels={OPTIMIZERS[0]: "Heavy"})
+    (path,) = offbeat.export_results(
+        sweep,
+        "latex",
+        tmp_path,
+        labels={OPTIMIZERS[0]: "Heavy"},
+        columns=["sgd_lr_0_0123_momentum_0_9"],
+    )
     assert "Heavy" in path.read_text()
 
 

@@ -84,16 +84,21 @@ def resolve_labels(names: Sequence[str], labels: Labels | None) -> dict[str, str
     return renamed
 
 
-def relabel_exhibits(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
+def relabel_exhibits(
+    exhibits: Exhibits, labels: Labels | None, aliases: Mapping[str, str] = {}
+) -> Exhibits:
     """Return a report's charts and tables with its series renamed wherever they appear.
 
     `labels` has a form that `resolve_labels` accepts, and refers to the series of the first chart
     that is not a heat map or contour plot. If that chart has only one unnamed series, a single
-    label names it, and other `labels` rename the categories on its horizontal axis.
+    label names it, and other `labels` rename the categories on its horizontal axis. `aliases` maps
+    other names that `labels` may use to the current ones.
     """
     first = next((chart for chart in exhibits.charts.values() if not chart.is_map), None)
     if not labels or first is None:
         return exhibits
+    if isinstance(labels, Mapping):
+        labels = {aliases.get(old, old): new for old, new in labels.items()}
     old_names = list(map(position_text, first.names))
     is_single = isinstance(labels, str) or (isinstance(labels, Sequence) and len(labels) == 1)
     if old_names == [""] and not is_single:

@@ -44,6 +44,10 @@ def axis_label(text: str, *, log: bool) -> str:
     return f"{text[:-1]}, log scale)" if text.endswith(")") else f"{text} (log scale)".strip()
 
 
+def column_key(title: str) -> str:
+    return re.sub(r"\W+", "_", title.lower()).strip("_")
+
+
 def _unique_positions(values: Iterable[Any]) -> list[Any]:
     """Remove duplicates. Numbers are sorted, and categories keep their order."""
     unique = list(dict.fromkeys(values))
@@ -249,7 +253,7 @@ class Table:
     @property
     def keys(self) -> list[str]:
         """The names of the columns after the stub, such as "test_loss" for "Test loss"."""
-        return [re.sub(r"\W+", "_", text.lower()).strip("_") for text in self.head[self.stub :]]
+        return list(map(column_key, self.head[self.stub :]))
 
     def select(self, keys: Sequence[str] | None = None) -> Table:
         """Keep the stub and the columns in `keys`, or by default those that are not empty."""

@@ -87,7 +87,7 @@ def check_experiment(experiment: Experiment, backend: str) -> list[str]:
     """Print and return the notes about an experiment's setup, or raise UsageError if it fails."""
     # With Ray, this machine need not have the experiment's device, so check it on the CPU.
     local = experiment if backend == "local" else dataclasses.replace(experiment, device="cpu")
-    notes = build_and_check_setup(local, for_checks=True).notes
+    notes = build_and_check_setup(local).notes
     for text in notes:
         note(text, once=True)
     return notes

@@ -104,10 +104,10 @@ def parse_experiment(
         return parsed, build(parser, parsed)
 
 
-def build_and_check_setup(experiment: Experiment, *, for_checks: bool = False) -> ExperimentSetup:
+def build_and_check_setup(experiment: Experiment) -> ExperimentSetup:
     """Build the model, data and optimizer once, to report invalid settings before training."""
     with usage_errors():
-        setup = ExperimentSetup(experiment, for_checks=for_checks)
+        setup = ExperimentSetup(experiment)
         ParameterOptimizer(
             setup.initial.clone(), setup.layout, lambda named: setup.make_optimizer(list(named))
         )

@@ -51,7 +51,8 @@ class Given:
         if hasattr(source, "_as_entries"):  # A sweep, which this package cannot import.
             self.notes += filter(None, [*source.failures, source._selection.note])
             return self._add(source._as_entries())
-        if isinstance(source, Mapping):
+        values = source.values() if isinstance(source, Mapping) else ()
+        if any(isinstance(each, Run | list | tuple) for each in values):  # Or else, read the keys.
             named = [(run, str(key)) for key in source for run in self._read(source[key])]
             if self._uses_keys:
                 self.labels |= {run: key for run, key in named if isinstance(run, Run)}

@@ -85,7 +85,7 @@ def compare_runs(
     # Settings that a comparison or sweep varied or tuned may differ too.
     saved_varying = [name for entry in stored.values() for name in entry.varying]
     unlisted = unexpected_differences([saved.run for saved in loaded], [*varying, *saved_varying])
-    if varying or not isinstance(directories, Mapping):
+    if varying or not (isinstance(directories, Mapping) and given.labels):
         _require_alike(loaded, unlisted)
     varying = [name for name in varying if not any(name in e.varying for e in given.entries)]
     groups, versions = _group_by_experiment(loaded, given.labels)

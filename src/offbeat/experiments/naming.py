@@ -182,8 +182,8 @@ def without_replaced(setting: str, text: str, replaced: Collection[str]) -> str:
 
     With "optimizer.lr", the optimizer "SGD(lr=0.01, momentum=0.9)" becomes "SGD(momentum=0.9)".
     """
-    call = re.fullmatch(r"([^(]+)\((.*)\)", text)
-    if call is None or not any(name.startswith(f"{setting}.") for name in replaced):
+    is_affected = any(name.startswith(f"{setting}.") for name in replaced)
+    if not (is_affected and (call := re.fullmatch(r"([^(]+)\((.*)\)", text))):
         return text
     arguments: list[str] = []
     for part in re.split(r", *(?=\w+=)", call[2]):

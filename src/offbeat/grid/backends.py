@@ -136,9 +136,10 @@ def local_pool(jobs: int, progress: Callable[[float], None] | None = None) -> Ge
 
 
 def _can_send(batches: Sequence[Batch], notify: Callable[[str], None]) -> bool:
-    """Return whether the batches can be pickled. An earlier run may have opened their files."""
+    """Return whether the batches can be pickled. A check or a run may have opened their files."""
     try:
-        Call(run_here, batches)
+        for batch in batches:  # Together, they could take the memory of many datasets.
+            Call(run_here, [batch])
     except ValueError as error:
         notify(f"using one job, because {error}")
         return False

@@ -190,11 +190,8 @@ def is_lazy_dataset(split: Samples) -> TypeGuard[DatasetSplit]:
     return type(split) is DatasetSplit and not split.is_one_tensor
 
 
-def private_copy(source: Any, *, generators: bool = True) -> Any:
-    """Copy a split or dataset, so that reading it opens no file in `source`.
-
-    With `generators`, it also draws no number from those that are attributes of the dataset.
-    """
+def private_copy(source: Any) -> Any:
+    """Copy a split or dataset, so that reading it opens no file and draws no number in `source`."""
     if hasattr(source, "__del__"):  # A copy would close the files that both share.
         return source
     try:
@@ -204,8 +201,8 @@ def private_copy(source: Any, *, generators: bool = True) -> Any:
     attributes: dict[str, Any] = getattr(source, "__dict__", {})
     for name, value in attributes.items():
         if name == "dataset":
-            attributes[name] = private_copy(value, generators=generators)
-        elif generators and isinstance(value, _GENERATORS):
+            attributes[name] = private_copy(value)
+        elif isinstance(value, _GENERATORS):
             attributes[name] = copy.deepcopy(value)
     return source
 

@@ -139,8 +139,7 @@ def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
             alone = replace(
                 experiment, method=SGD(), cluster=Cluster(workers=1), partition=IID(), device="cpu"
             )
-            setup = ExperimentSetup(alone, defer_conv=False, for_checks=True)
-            return size, StackedModel(setup).working_bytes
+            return size, StackedModel(ExperimentSetup(alone, defer_conv=False)).working_bytes
     except Exception as error:  # If the problem itself is invalid, each run reports that.
         _log.info("%s runs without replicas: %s", type(experiment.problem).__name__, error)
         return None

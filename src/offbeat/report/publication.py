@@ -18,7 +18,7 @@ from ..charts.drawing import draw
 from ..charts.images import PRINT_DPI, save_figure
 from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
-from ..charts.model import Chart, Exhibits, Table
+from ..charts.model import Chart, Exhibits, Table, column_key
 from ..compare.target import CHOSEN_TARGET_NOTE
 from ..experiments.setting_text import problem_name
 from ..sweep import Rows
@@ -29,7 +29,7 @@ from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
 from .runs.ranking import Ranking, rankings
 from .runs.sources import Sources
-from .sweep import is_sweep, with_shown_names
+from .sweep import is_sweep, shortened_names
 
 if TYPE_CHECKING:
     from .ready_made import Measured
@@ -91,7 +91,7 @@ def export_results(
     timelines: dict[str, Figure] = {}
     for_runs = {"x": x, "target": target, "baseline": baseline}
     if exhibits := exhibits_of(results, metrics, kind, for_runs, y):
-        exhibits = _restyle(exhibits, with_shown_names(labels, results), columns)
+        exhibits = _restyle(exhibits, labels, columns, shortened_names(results))
         if format == "document" and is_sweep(results) and not (labels or metrics):
             with suppress(ValueError):  # A light sweep has no runs to rank.
                 answers = [ranking.answer for ranking in rankings(cast("Sources", results))]
@@ -137,10 +137,16 @@ def _tex_files(
     return files if format in ("latex", "document") else {}
 
 
-def _restyle(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] | None) -> Exhibits:
+def _restyle(
+    exhibits: Exhibits,
+    labels: Labels | None,
+    columns: Sequence[str] | None,
+    aliases: dict[str, str],
+) -> Exhibits:
     """Rename the series and choose the columns. A table with no such column is left out."""
     keys = dict.fromkeys(key for table in exhibits.tables.values() for key in table.keys)
-    columns = [name if name in keys else _RENAMED_COLUMNS.get(name, name) for name in columns or ()]
+    renamed = _RENAMED_COLUMNS | {column_key(old): column_key(new) for old, new in aliases.items()}
+    columns = [name if name in keys else renamed.get(name, name) for name in columns or ()]
     if unknown := set(columns) - keys.keys():
         name = next(iter(unknown))
         raise ValueError(f"unknown column {name!r}; choose from {', '.join(keys)}")
@@ -149,7 +155,7 @@ def _restyle(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] |
         for name, table in exhibits.tables.items()
         if not columns or set(columns) & set(table.keys)
     }
-    return relabel_exhibits(replace(exhibits, tables=tables), labels)
+    return relabel_exhibits(replace(exhibits, tables=tables), labels, aliases)
 
 
 def _run_exhibits(

@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeGuard
 
-from ..charts.look import Labels
 from ..experiments.description import Description, describe_saved
 from ..experiments.naming import without_replaced
 from ..experiments.parsing.config_file import read_settings
@@ -30,19 +29,19 @@ def is_sweep(results: object) -> TypeGuard[Rows | Path | str]:
 
 def swept_settings(sweep: Rows | Path | str) -> Mapping[str, Sequence[str]]:
     """Return the values of each setting of a sweep, which may be unfinished."""
-    return swept_values(sweep) if isinstance(sweep, Rows) else saved_values(Path(sweep))
+    if not isinstance(sweep, Rows):
+        return saved_values(Path(sweep))
+    return swept_values(sweep) if sweep._is_one_sweep else {}
 
 
-def with_shown_names(labels: Labels | None, results: Any) -> Labels | None:
-    """Let `labels` name a sweep's value in full, although figures omit its replaced arguments."""
-    if not (isinstance(labels, Mapping) and is_sweep(results)):
-        return labels
-    swept, shown = swept_settings(results), dict[str, str]()
+def shortened_names(results: Any) -> dict[str, str]:
+    """Map the full names of a sweep's values to those shown, which omit replaced arguments."""
+    swept, shown = swept_settings(results) if is_sweep(results) else {}, dict[str, str]()
     for name, texts in swept.items():
         for text in texts:
             if (short := without_replaced(name, text, swept)) != text:
                 shown[text] = shown[f"{name}={text}"] = short
-    return {shown.get(old, old): new for old, new in labels.items()}
+    return shown
 
 
 def load_sweep(sweep: Rows | Path | str) -> Rows:

@@ -285,10 +285,9 @@ class Rows(list[Row]):
                 raise ValueError(f"a heat map shows one metric; got {', '.join(names)}")
             for name in names if metrics or text == main else ():
                 tables |= self.tables(name, stem([name]))
-        if self.stops_at_loss and "train_loss" in known:
-            tables |= self.tables("train_loss", stem(["train_loss"]))
-        for name in () if metrics else self._main_metrics:
-            tables |= self.tables(name, stem([name]))
+        for name in self._main_metrics[1:]:
+            if not metrics or name == "train_loss":
+                tables |= self.tables(name, stem([name]))
         if not (metrics or is_map) and plots_times(self):
             charts[stem(["seconds"])] = replace(self.chart("seconds", x=x), title=_SECONDS_TITLE)
         if self._selection.tuned:
@@ -439,8 +438,8 @@ class Rows(list[Row]):
         if self.stops_at_loss and losses:
             ends = format_alike([Summary(losses[:1]), Summary(losses[-1:])], 3)
             sentences.append(f"Final training loss: {' to '.join(dict.fromkeys(ends))}.")
-        if count := sum(not group.rows for group in self._groups.values()):
-            total = len(self._groups)
+        total = len(self._selection.combinations)
+        if total and (count := sum(not group.rows for group in self._groups.values())):
             sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
         return " ".join(filter(None, [*sentences, self.shortfall, self._selection.note]))
 

@@ -32,7 +32,6 @@ from ...problems import (
     shard,
     top_up,
 )
-from ...problems.datasets import is_lazy_dataset, private_copy
 from ...problems.evaluation import SeparateBatches
 from ...problems.objective import take_noise_as_input
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
@@ -81,8 +80,6 @@ class ExperimentSetup:
         defer_conv: whether to also fuse convolutions outside an `nn.Sequential`. Replicas do not.
         recorded: for a replay, the convolutions that the recording deferred. Training then uses
             the recording's fusion without a trial.
-        for_checks: read a copy of the training set. A dataset that opens its file on first use can
-            then still be sent to other processes.
 
     Raises:
         ValueError: if any part of the experiment is invalid or unsupported.
@@ -95,7 +92,6 @@ class ExperimentSetup:
         legacy: bool = False,
         defer_conv: bool = True,
         recorded: Sequence[str] | None = None,
-        for_checks: bool = False,
     ) -> None:
         began = time.monotonic()
         self.experiment = experiment
@@ -106,8 +102,6 @@ class ExperimentSetup:
         self.data = self.problem.data().to(experiment.device)
         if isinstance(train := self.data.train, StreamSplit):
             self.data = replace(self.data, train=train.seeded(experiment.seed))
-        elif for_checks and is_lazy_dataset(train):
-            self.data = replace(self.data, train=private_copy(train, generators=False))
         self._loader = BatchLoader(self.data, experiment.device)
         is_in_memory = isinstance(train, Split) or train.is_one_tensor
         self._is_indexed = is_in_memory and self.data.augment is None
