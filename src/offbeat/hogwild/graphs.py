@@ -126,12 +126,11 @@ def read_dimacs(path: Path) -> Graph:
     """
     reader = _Dimacs()
     for number, line in enumerate(read_lines(path, "graph file"), 1):
-        error = reader.parse_line(line.split())
-        if error:
-            raise DataError(f"{path}, line {number}: {error}")
-    error = reader.check_complete()
-    if error:
-        raise DataError(f"{path} {error}")
+        try:
+            reader.parse_line(line.split())
+        except DataError as error:
+            raise DataError(f"{path}, line {number}: {error}") from None
+    reader.check_complete(path)
     graph = reader.build_graph()
     if not len(graph.weights):
         raise DataError(f"{path} has no arc with positive capacity except between the terminals")
@@ -144,7 +143,7 @@ def _is_natural(word: str) -> bool:
 
 
 class _Dimacs:
-    """A line-by-line parser of DIMACS maximum-flow files. Checks return a message or None."""
+    """A line-by-line parser of DIMACS maximum-flow files. Checks raise DataError."""
 
     def __init__(self) -> None:
         self.vertices = 0
@@ -153,66 +152,62 @@ class _Dimacs:
         self.arcs: dict[tuple[int, int], int] = {}
         """The capacity between each pair of vertices, the smaller first."""
 
-    def parse_line(self, words: list[str]) -> str | None:
-        """Parse the words of one line. Return an error message, or None if the line is valid."""
+    def parse_line(self, words: list[str]) -> None:
+        """Parse the words of one line."""
         match words:
             case [] | ["c", *_]:
-                return None
+                pass
             case ["p", "max", *_] if self.vertices:
-                return "duplicate `p max VERTICES ARCS` line"
+                raise DataError("duplicate `p max VERTICES ARCS` line")
             case ["p", "max", count, _] if _is_natural(count) and int(count) > 2:
                 self.vertices = int(count)
-                return None
             case ["n", name, ("s" | "t") as kind]:
-                return self._check_vertex(name) or self._add_terminal(int(name), kind)
+                self._check_vertex(name)
+                self._add_terminal(int(name), kind)
             case ["a", begin, end, capacity]:
-                return (
-                    self._check_vertex(begin)
-                    or self._check_vertex(end)
-                    or self._add_arc(begin, end, capacity)
-                )
+                self._check_vertex(begin)
+                self._check_vertex(end)
+                self._add_arc(begin, end, capacity)
             case _:
-                return f"expected a p max, n, a or c line, got {' '.join(words)[:60]!r}"
+                raise DataError(f"expected a p max, n, a or c line, got {' '.join(words)[:60]!r}")
 
-    def _check_vertex(self, name: str) -> str | None:
+    def _check_vertex(self, name: str) -> None:
         if not self.vertices:
-            return "the `p max VERTICES ARCS` line must come first"
+            raise DataError("the `p max VERTICES ARCS` line must come first")
         if not _is_natural(name) or not 1 <= int(name) <= self.vertices:
-            return f"invalid vertex {name[:20]}: expected 1 to {self.vertices}"
-        return None
+            raise DataError(f"invalid vertex {name[:20]}: expected 1 to {self.vertices}")
 
-    def _add_terminal(self, vertex: int, kind: str) -> str | None:
+    def _add_terminal(self, vertex: int, kind: str) -> None:
         if kind in self.terminals or vertex in self.terminals.values():
-            return (
+            raise DataError(
                 f"vertex {vertex} cannot be {kind}: expected one s and one t at distinct vertices"
             )
         self.terminals[kind] = vertex
-        return None
 
-    def _add_arc(self, begin: str, end: str, capacity: str) -> str | None:
+    def _add_arc(self, begin: str, end: str, capacity: str) -> None:
         if not _is_natural(capacity) or int(capacity) > MAX_CAPACITY:
-            return f"capacity {capacity[:20]} is not an integer from 0 to {MAX_CAPACITY:,}"
+            raise DataError(
+                f"capacity {capacity[:20]} is not an integer from 0 to {MAX_CAPACITY:,}"
+            )
         if begin == end:
-            return f"vertex {begin} has an arc to itself"
+            raise DataError(f"vertex {begin} has an arc to itself")
         low, high = sorted((int(begin), int(end)))
         if self.arcs.setdefault((low, high), int(capacity)) != int(capacity):
-            return (
+            raise DataError(
                 f"the arc from {begin} to {end} has capacity {capacity}, but an earlier arc "
                 f"between them has {self.arcs[low, high]}: the graph must be undirected"
             )
-        return None
 
-    def check_complete(self) -> str | None:
-        """After the last line, return a message about what the file lacks, or None."""
+    def check_complete(self, path: Path) -> None:
+        """After the last line, raise an error if the file lacks anything."""
         if not self.vertices:
-            return "has no line `p max VERTICES ARCS`"
+            raise DataError(f"{path} has no line `p max VERTICES ARCS`")
         if len(self.terminals) < 2:
-            return f"has no line `n ID {'t' if 's' in self.terminals else 's'}`"
+            raise DataError(f"{path} has no line `n ID {'t' if 's' in self.terminals else 's'}`")
         touched = set(itertools.chain.from_iterable(self.arcs))
         isolated = next((v for v in range(1, self.vertices + 1) if v not in touched), None)
         if isolated is not None:
-            return f"has no arc incident to vertex {isolated}"
-        return None
+            raise DataError(f"{path} has no arc incident to vertex {isolated}")
 
     def build_graph(self) -> Graph:
         """Build the graph, renumbering the vertices from 0 without the two terminals."""
