@@ -44,8 +44,8 @@ def require_distribution(compute: object) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Constant(ComputeTime):
-    """Every gradient takes `seconds`."""
+class _WithMean(ComputeTime):
+    """A distribution whose mean is `seconds`."""
 
     seconds: Quantity = 0.01
 
@@ -53,24 +53,28 @@ class Constant(ComputeTime):
         convert_fields(self, "compute.", parse_seconds, "seconds")
         require_positive("compute.seconds", self.seconds)
 
+
+@dataclass(frozen=True, kw_only=True)
+class Constant(_WithMean):
+    """Every gradient takes `seconds`."""
+
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
         return np.full(count, self.seconds)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Normal(ComputeTime):
+class Normal(_WithMean):
     """Normal distribution with mean `seconds` and standard deviation `deviation`, in seconds.
 
     Times are clamped to at least 1% of `seconds`. This changes the mean by less than 0.1% if
     `deviation` is at most a third of `seconds`.
     """
 
-    seconds: Quantity = 0.01
     deviation: Quantity = 0.001
 
     def __post_init__(self) -> None:
-        convert_fields(self, "compute.", parse_seconds, "seconds", "deviation")
-        require_positive("compute.seconds", self.seconds)
+        convert_fields(self, "compute.", parse_seconds, "deviation")
+        super().__post_init__()
         require_seconds("compute.deviation", self.deviation)
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
@@ -78,15 +82,13 @@ class Normal(ComputeTime):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Lognormal(ComputeTime):
+class Lognormal(_WithMean):
     """Lognormal with mean `seconds`; `sigma` is the standard deviation of the logarithm."""
 
-    seconds: Quantity = 0.01
     sigma: float = 0.2
 
     def __post_init__(self) -> None:
-        convert_fields(self, "compute.", parse_seconds, "seconds")
-        require_positive("compute.seconds", self.seconds)
+        super().__post_init__()
         if not self.sigma >= 0 or not math.isfinite(self.sigma):
             raise ValueError(f"compute.sigma is {self.sigma:g}; it must be finite and at least 0")
 
@@ -118,33 +120,25 @@ class Stalling(Lognormal):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Exponential(ComputeTime):
+class Exponential(_WithMean):
     """Exponential with mean `seconds`."""
-
-    seconds: Quantity = 0.01
-
-    def __post_init__(self) -> None:
-        convert_fields(self, "compute.", parse_seconds, "seconds")
-        require_positive("compute.seconds", self.seconds)
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
         return rng.exponential(self.seconds, count)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pareto(ComputeTime):
+class Pareto(_WithMean):
     """Pareto distribution with mean `seconds`: P(time > t) is proportional to t^-shape.
 
     The minimum is seconds (shape - 1) / shape. A smaller shape gives a heavier tail: the variance
     is infinite for shape <= 2, and the mean for shape <= 1.
     """
 
-    seconds: Quantity = 0.01
     shape: float = 3.0
 
     def __post_init__(self) -> None:
-        convert_fields(self, "compute.", parse_seconds, "seconds")
-        require_positive("compute.seconds", self.seconds)
+        super().__post_init__()
         if not self.shape > 1 or not math.isfinite(self.shape):
             raise ValueError(
                 f"compute.shape is {self.shape:g}; it must be greater than 1 for a finite mean"

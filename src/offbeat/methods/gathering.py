@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -57,8 +56,6 @@ class GatheringSGD(AsyncSGD):
     budget but not toward c. For scale-invariant optimizers such as Adam, the mean of w scales the
     learning rate.
     """
-
-    serial: ClassVar[dict[str, Any] | None] = {"servers": 1}
 
     @abstractmethod
     def gathers(self, workers: int) -> int:

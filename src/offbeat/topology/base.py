@@ -82,6 +82,12 @@ class Topology(ABC):
         return graph
 
 
+def require_minimum(name: str, value: int, minimum: int) -> None:
+    """Raise ValueError if an integer setting of a topology is below `minimum`."""
+    if value < minimum:
+        raise ValueError(f"{name} is {value}: expected an integer >= {minimum}")
+
+
 def _first_unreached(size: int, step: Callable[[int], Iterable[int]]) -> int | None:
     """Return the lowest rank that is unreachable from rank 0 along `step`, or None."""
     seen = {0}

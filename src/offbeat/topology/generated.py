@@ -8,7 +8,7 @@ from functools import lru_cache
 
 import networkx as nx
 
-from .base import Topology
+from .base import Topology, require_minimum
 
 MAX_SEEDS_TRIED = 100
 """Maximum number of seeds tried to find a connected graph."""
@@ -24,8 +24,7 @@ class Generated(Topology):
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         return _adjacency(self, size)[rank]
 
-    def in_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        return _adjacency(self, size)[rank]
+    in_neighbors = out_neighbors
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,9 +44,8 @@ class RandomRegular(Generated):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        if self.degree < 2:
-            raise ValueError(f"degree is {self.degree}: expected an integer >= 2")
-        _require_seed(self.seed)
+        require_minimum("degree", self.degree, 2)
+        require_minimum("seed", self.seed, 0)
 
     def require_size(self, size: int) -> None:
         if size <= self.degree:
@@ -93,7 +91,7 @@ class SmallWorld(Generated):
             raise ValueError(f"neighbors is {self.neighbors}: expected an even integer >= 2")
         if not 0 <= self.rewiring <= 1:
             raise ValueError(f"rewiring is {self.rewiring}: expected a number from 0 to 1")
-        _require_seed(self.seed)
+        require_minimum("seed", self.seed, 0)
 
     def require_size(self, size: int) -> None:
         if size <= self.neighbors:
@@ -122,11 +120,6 @@ class SmallWorld(Generated):
 def _adjacency(topology: Generated, size: int) -> tuple[tuple[int, ...], ...]:
     graph = topology.generate(size)
     return tuple(tuple(sorted(graph.adj[rank])) for rank in range(size))
-
-
-def _require_seed(seed: int) -> None:
-    if seed < 0:
-        raise ValueError(f"seed is {seed}: expected an integer >= 0")
 
 
 def _unconnected(name: str, size: int, setting: str) -> ValueError:

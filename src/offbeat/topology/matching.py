@@ -9,7 +9,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from .base import Topology
+from .base import Topology, require_minimum
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,8 +22,7 @@ class Matching(Topology):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        if self.seed < 0:
-            raise ValueError(f"seed is {self.seed}: expected an integer >= 0")
+        require_minimum("seed", self.seed, 0)
 
     @abstractmethod
     def partners(self, size: int, round: int) -> NDArray[np.int32]:

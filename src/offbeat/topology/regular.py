@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from functools import lru_cache
 
-from .base import Topology
+from .base import Topology, require_minimum
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,8 +90,7 @@ class Tree(Topology):
     branching: int = 2
 
     def __post_init__(self) -> None:
-        if self.branching < 1:
-            raise ValueError(f"branching is {self.branching}: expected an integer >= 1")
+        require_minimum("branching", self.branching, 1)
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         parent = ((rank - 1) // self.branching,) if rank else ()
@@ -115,8 +114,8 @@ class Torus(Topology):
     rows: int | None = None
 
     def __post_init__(self) -> None:
-        if self.rows is not None and self.rows < 1:
-            raise ValueError(f"rows is {self.rows}: expected an integer >= 1")
+        if self.rows is not None:
+            require_minimum("rows", self.rows, 1)
 
     def shape(self, size: int) -> tuple[int, int]:
         """Return the numbers of rows and columns."""
