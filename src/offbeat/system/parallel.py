@@ -129,17 +129,11 @@ def _map_in_order(
     try:
         with _signals_blocked():
             futures = [pool.submit(call) for call in calls]
-    except BrokenProcessPool:
-        raise _worker_killed_error() from None
-    for call, future in zip(calls, futures, strict=True):
-        try:
+        for call, future in zip(calls, futures, strict=True):
             yield call.result(future.result())
-        except BrokenProcessPool:
-            raise _worker_killed_error() from None
-
-
-def _worker_killed_error() -> WorkerKilled:
-    return WorkerKilled("a worker process was killed; if it ran out of memory, use fewer jobs")
+    except BrokenProcessPool:
+        reason = "a worker process was killed; if it ran out of memory, use fewer jobs"
+        raise WorkerKilled(reason) from None
 
 
 def _init_worker(

@@ -192,7 +192,8 @@ class RemoteCall:
         """Run a call. The reply refers to the request's tensors instead of copying them."""
         call, definitions = _Unpickler(request, tensors).load()
         file = io.BytesIO()
-        _ReplyPickler(file, definitions, tensors).dump(call())
+        known = [*(definition.value for definition in definitions), *tensors]
+        _ReplyPickler(file, known).dump(call())
         return file.getvalue()
 
     def result(self, reply: bytes) -> Any:
@@ -220,14 +221,8 @@ class _RequestPickler(Pickler):
 class _ReplyPickler(cloudpickle.Pickler):
     """Pickles the objects that the caller already has as indices, instead of copying them."""
 
-    def __init__(
-        self,
-        file: IO[bytes],
-        definitions: Sequence[_Definition],
-        tensors: Sequence[torch.Tensor] = (),
-    ) -> None:
+    def __init__(self, file: IO[bytes], known: Sequence[Any]) -> None:
         super().__init__(file)
-        known = [*(definition.value for definition in definitions), *tensors]
         self._indices = {id(value): index for index, value in enumerate(known)}
 
     def persistent_id(self, obj: Any) -> int | None:
