@@ -74,8 +74,7 @@ def _read_preset(name: str) -> Config:
         close = difflib.get_close_matches(name.lower(), names, n=3, cutoff=0.5)
         hint = f"did you mean {' or '.join(close)}?" if close else f"choose from {', '.join(names)}"
         raise ValueError(f"unknown cluster {name}; {hint}")
-    content: Config = yaml.safe_load(_folder().joinpath(f"{name}.yaml").read_text(encoding="utf-8"))
-    return content
+    return yaml.safe_load(_folder().joinpath(f"{name}.yaml").read_text(encoding="utf-8"))
 
 
 def _folder() -> Any:

@@ -18,10 +18,7 @@ from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, message
 def chunk_bounds(size: int, parts: int) -> list[int]:
     """Return the chunk boundaries. The first `size % parts` chunks have one extra element."""
     base, rest = divmod(size, parts)
-    bounds = [0]
-    for part in range(parts):
-        bounds.append(bounds[-1] + base + (part < rest))
-    return bounds
+    return [part * base + min(part, rest) for part in range(parts + 1)]
 
 
 async def ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:

@@ -28,17 +28,13 @@ class Sign(Compressor):
     quantizes: ClassVar[bool] = True
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
-        scales = torch.stack([x[span].abs().sum() / max(1, m) for span, m in _tensors(layout)])
+        tensors = zip(layout.spans, layout.sizes, strict=True)
+        scales = torch.stack([x[span].abs().sum() / max(1, m) for span, m in tensors])
         return Compressed(pack((x >= 0).to(torch.uint8), bits=1), scales)
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
         positive = unpack(compressed.coded, bits=1, count=layout.size)
         x = positive.to(compressed.side.dtype).mul_(2).sub_(1)
-        for scale, (span, _) in zip(compressed.side, _tensors(layout), strict=True):
+        for scale, span in zip(compressed.side, layout.spans, strict=True):
             x[span] *= scale
         return x
-
-
-def _tensors(layout: Layout) -> list[tuple[slice, int]]:
-    """Return each tensor's slice of the flat vector and its number of elements."""
-    return list(zip(layout.spans, layout.sizes, strict=True))

@@ -122,11 +122,7 @@ class Codec:
         """Return the message with its tensors on `device`, without a copy if they already are."""
         if all(message.__dict__[name].device == device for name in self.tensors):
             return message
-        moved = object.__new__(self.cls)
-        moved.__dict__.update(message.__dict__)
-        for name in self.tensors:
-            moved.__dict__[name] = message.__dict__[name].to(device)
-        return moved  # pyright: ignore[reportReturnType]
+        return self.copy(message, lambda tensor: tensor.to(device))
 
     def parts(
         self, message: object, pool: Allocator | None = None

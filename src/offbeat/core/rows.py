@@ -101,8 +101,7 @@ class Rows:
         descr = dtype_to_descr(self.dtype)
         header = {"descr": descr, "fortran_order": False, "shape": (len(self),)}
         write_array_header_1_0(file, header)
-        for piece in self.pieces():
-            file.write(piece)
+        file.writelines(self.pieces())
 
     def _pack(self) -> None:
         """Convert the newest rows from tuples to one array."""

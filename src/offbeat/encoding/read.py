@@ -81,8 +81,7 @@ def _decode(
         TypeError,
         AttributeError,
         OverflowError,
-        RuntimeError,
-        RecursionError,
+        RuntimeError,  # Includes RecursionError.
         MemoryError,
         struct.error,
     ) as error:

@@ -18,7 +18,7 @@ from ..textio.text import DataError
 from ..util.arguments import require_at_least
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges, sum_by_edge
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
-from .problem import Errors, Instance, SparseProblem
+from .problem import Instance, SparseProblem
 
 TEST_FRACTION = 0.2
 """The size of the synthetic test set, as a fraction of the training set."""
@@ -238,21 +238,17 @@ def linear_instance(
         edges=edges.edges,
         vertices=edges.count,
         start=np.zeros(edges.count, precision),
-        errors=_error_metrics(parts, loss),
+        errors=lambda x: {name: _error(samples, x, loss) for name, samples in parts.items()},
         optimum=optimum,
     )
 
 
-def _error_metrics(parts: dict[str, Samples], loss: int) -> Errors:
-    """Return a function that gives each part's error rate, or its RMSE for the squared loss."""
-
-    def error(samples: Samples, x: NDArray[Any]) -> float:
-        scores = samples.scores(x)
-        if loss == SQUARED:
-            return float(np.sqrt(np.mean((scores - samples.labels) ** 2)))
-        return float(np.mean((scores > 0) != (samples.labels > 0)))
-
-    return lambda x: {name: error(samples, x) for name, samples in parts.items()}
+def _error(samples: Samples, x: NDArray[Any], loss: int) -> float:
+    """Return the error rate of x on the samples, or its RMSE for the squared loss."""
+    scores = samples.scores(x)
+    if loss == SQUARED:
+        return float(np.sqrt(np.mean((scores - samples.labels) ** 2)))
+    return float(np.mean((scores > 0) != (samples.labels > 0)))
 
 
 def _shuffle_into_samples(rows: SparseRows, features: int, rng: np.random.Generator) -> Samples:

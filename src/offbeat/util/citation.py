@@ -63,15 +63,13 @@ def citations(described: type) -> list[Citation]:
     Each is written as `authors, "title", venue and year, section`, and semicolons separate them.
     """
     text = inspect.cleandoc(described.__doc__ or "")
-    papers: list[Citation] = []
-    for paragraph in _PARAGRAPH.findall(text):
-        for authors, title, where, year in _WORK.findall(" ".join(paragraph.split())):
-            papers.append(
-                Citation(
-                    authors=authors.strip().rpartition(": ")[2],  # Drop a leading "remark: ".
-                    title=title,
-                    where=where.strip().rstrip("."),
-                    year=int(year),
-                )
-            )
-    return papers
+    return [
+        Citation(
+            authors=authors.strip().rpartition(": ")[2],  # Drop a leading "remark: ".
+            title=title,
+            where=where.strip().rstrip("."),
+            year=int(year),
+        )
+        for paragraph in _PARAGRAPH.findall(text)
+        for authors, title, where, year in _WORK.findall(" ".join(paragraph.split()))
+    ]

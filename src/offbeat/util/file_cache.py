@@ -56,10 +56,7 @@ class FileCache(Generic[T]):
 
         # `lru_cache` only provides one mutable slot per argument tuple, and evicts old ones. A slot
         # is a list that is empty or holds the latest result.
-        def new_slot(*arguments: Any) -> list[_Result[T]]:
-            return []
-
-        self._slot = functools.lru_cache(maxsize)(new_slot)
+        self._slot = functools.lru_cache(maxsize)(lambda *arguments: list[_Result[T]]())
 
     def __call__(self, *arguments: Any) -> T:
         slot, files_hash = self._slot(*arguments), hash_file_stats(self._paths(*arguments))

@@ -53,16 +53,12 @@ def _format_call(name: str, settings: Mapping[str, Any]) -> str:
 
 
 def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
+    factory = field.default_factory
     try:
-        return bool(value == _default(field))
+        default = field.default if factory is dataclasses.MISSING else factory()
+        return bool(value == default)
     except (RuntimeError, ValueError):
         return False  # Comparing arrays gives no single truth value.
-
-
-def _default(field: dataclasses.Field[Any]) -> Any:
-    if field.default_factory is not dataclasses.MISSING:
-        return field.default_factory()
-    return field.default
 
 
 def optimizer_class(optimizer: Callable[..., Optimizer]) -> Any:
