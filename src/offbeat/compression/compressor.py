@@ -76,6 +76,15 @@ def require_fraction(fraction: float) -> None:
         raise ValueError(f"fraction is {fraction:g}; it must be above 0 and at most 1")
 
 
+def check_error_feedback(compressor: Compressor, *, enabled: bool) -> None:
+    """Raise ValueError if error feedback is enabled for a compressor that does not contract."""
+    if enabled and not compressor.contracts:
+        raise ValueError(
+            f"error feedback requires a contractive compressor, but got {compressor}; "
+            "the error would grow without bound, so set error_feedback=False"
+        )
+
+
 def seeded_generator(seed: int) -> torch.Generator:
     """Return a seeded CPU generator, so that random draws are the same for every device."""
     return torch.Generator().manual_seed(seed)

@@ -58,6 +58,19 @@ class AsyncSGD(ServerMethod):
         for shard in node.shards:
             part = gradient if len(node.shards) == 1 else gradient[shard.span]
             node.send(shard.server, Push(part, versions[shard.index]))
-        for shard in node.shards:
-            _, pull = await node.recv(Pull, source=shard.server)
-            node.load(pull.parameters, pull.version, shard)
+        await pull_parameters(node)
+
+
+async def pull_parameters(node: Node) -> None:
+    """Receive each server's `Pull`, and load it into that server's shard of the parameters."""
+    for shard in node.shards:
+        _, pull = await node.recv(Pull, source=shard.server)
+        node.load(pull.parameters, pull.version, shard)
+
+
+def require_one_server(servers: int, name: str, harm: str) -> None:
+    """Raise ValueError unless method `name` has one server. `harm` is what several would do."""
+    if servers != 1:
+        raise ValueError(
+            f"servers is {servers}; {name} requires 1, because multiple servers would {harm}"
+        )

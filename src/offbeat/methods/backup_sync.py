@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from ..collectives import ring_mean
 from ..core.node import Node
 from ..core.suspensions import PeerLost
-from .async_sgd import AsyncSGD, Pull, Push
+from .async_sgd import AsyncSGD, Pull, Push, require_one_server
 
 
 @dataclass
@@ -52,11 +52,7 @@ class BackupSyncSGD(AsyncSGD):
                 f"backups is {self.backups}; it must be at least 0 and less than the number of "
                 f"workers, {workers}"
             )
-        if self.servers != 1:
-            raise ValueError(
-                f"servers is {self.servers}; BackupSyncSGD requires 1, because multiple servers "
-                "would select gradients from different workers"
-            )
+        require_one_server(self.servers, "BackupSyncSGD", "select gradients from different workers")
 
     def staleness_bound(self, workers: int) -> int | None:
         return 0

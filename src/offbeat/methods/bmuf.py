@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ..core.costs import charge
 from ..core.node import Node
+from ..util.arguments import require_above_zero, require_momentum
 from .local_sgd import LocalSGD
 
 
@@ -72,12 +73,9 @@ class BMUF(LocalSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        if self.block_momentum is not None and not 0 <= self.block_momentum < 1:
-            raise ValueError(
-                f"block_momentum is {self.block_momentum:g}; it must be at least 0 and less than 1"
-            )
-        if not self.block_lr > 0:
-            raise ValueError(f"block_lr is {self.block_lr:g}; it must be positive")
+        if self.block_momentum is not None:
+            require_momentum("block_momentum", self.block_momentum)
+        require_above_zero("block_lr", self.block_lr)
 
     async def step(self, node: Node) -> None:
         block = node.state(Block)

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from ..collectives import exchange, ring_mean
 from ..compression import Compressed, Compressor, Identity, TopK, compress, decompress
+from ..compression.compressor import check_error_feedback
 from ..core.method import Method
 from ..core.node import Node
 
@@ -54,11 +55,7 @@ class CompressedAllReduceSGD(Method):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        if self.error_feedback and not self.compressor.contracts:
-            raise ValueError(
-                f"error feedback requires a contractive compressor, but got {self.compressor}; "
-                "the error would grow without bound, so set error_feedback=False"
-            )
+        check_error_feedback(self.compressor, enabled=self.error_feedback)
 
     @property
     def needs_whole_vector(self) -> bool:

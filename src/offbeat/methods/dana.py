@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ..core.node import Node
+from ..util.arguments import require_momentum
 from .async_sgd import AsyncSGD, Pull, Push
 
 
@@ -63,10 +64,7 @@ class DANA(AsyncSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        if not 0 <= self.momentum < 1:
-            raise ValueError(
-                f"momentum is {self.momentum:g}; it must be at least 0 and less than 1"
-            )
+        require_momentum("momentum", self.momentum)
 
     async def serve(self, node: Node) -> None:
         worker, push = await node.recv(Push)

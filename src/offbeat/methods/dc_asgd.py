@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ..core.node import Node
+from ..util.arguments import require_above_zero, require_momentum
 from .async_sgd import AsyncSGD, Pull, Push
 
 
@@ -117,10 +118,8 @@ class AdaptiveDelayCompensatedSGD(DelayCompensatedSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        if not 0 <= self.decay < 1:
-            raise ValueError(f"decay is {self.decay:g}; it must be at least 0 and less than 1")
-        if not self.epsilon > 0:
-            raise ValueError(f"epsilon is {self.epsilon:g}; it must be positive")
+        require_momentum("decay", self.decay)
+        require_above_zero("epsilon", self.epsilon)
 
     def strength_for(self, node: Node, worker: int, gradient: Tensor) -> Tensor:
         squares = node.state(MeanSquares).of

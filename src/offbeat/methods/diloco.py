@@ -12,6 +12,7 @@ from ..collectives import CompressedVector
 from ..core.costs import charge
 from ..core.node import Node
 from ..tensors.flat_optimizer import OuterOptimizer
+from ..util.arguments import require_above_zero, require_momentum
 from ..util.fields import OMIT_DEFAULT
 from .local_sgd import LocalSGD
 from .outer_compression import OuterCompression
@@ -37,10 +38,8 @@ def outer_step(outer: OuterOptimizer, change: Tensor, *, is_warmup: bool) -> Ten
 
 def check_outer_settings(lr: float, momentum: float, warmup: int = 0) -> None:
     """Raise ValueError if the outer learning rate, momentum or warm-up is out of range."""
-    if not lr > 0:
-        raise ValueError(f"outer_lr is {lr:g}; it must be positive")
-    if not 0 <= momentum < 1:
-        raise ValueError(f"outer_momentum is {momentum:g}; it must be at least 0 and less than 1")
+    require_above_zero("outer_lr", lr)
+    require_momentum("outer_momentum", momentum)
     if warmup < 0:
         raise ValueError(f"outer_warmup is {warmup}; it must not be negative")
 

@@ -14,7 +14,7 @@ from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
 from ..util.arguments import require_at_least
-from .async_sgd import Pull
+from .async_sgd import Pull, pull_parameters
 
 
 @message
@@ -130,6 +130,4 @@ class Downpour(ServerMethod):
         request = AccruedPush(node.parameters[:0], torch.empty(0, dtype=torch.int64))
         for shard in node.shards:
             node.send(shard.server, request)
-        for shard in node.shards:
-            _, pull = await node.recv(Pull, source=shard.server)
-            node.load(pull.parameters, pull.version, shard)
+        await pull_parameters(node)

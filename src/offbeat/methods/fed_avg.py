@@ -16,9 +16,9 @@ from ..core.method import ServerMethod
 from ..core.node import LocalData, Node
 from ..core.suspensions import Gradient, PeerLost
 from ..schedule import Constant
-from ..util.arguments import require_at_least
+from ..util.arguments import require_above_zero, require_at_least
 from ..util.fields import OMIT_DEFAULT
-from .async_sgd import Pull
+from .async_sgd import Pull, require_one_server
 from .diloco import check_outer_settings
 
 
@@ -59,14 +59,6 @@ class Client:
 class Positions:
     samples: list[int] = field(default_factory=list[int])
     """The schedule's position at each local step that is left in this round."""
-
-
-def require_one_server(servers: int, name: str) -> None:
-    if servers != 1:
-        raise ValueError(
-            f"servers is {servers}; {name} requires 1, because multiple servers would sample "
-            "different workers"
-        )
 
 
 def live_workers(node: Node) -> Sequence[int]:
@@ -137,9 +129,8 @@ class FedAvg(ServerMethod):
         check_outer_settings(
             1.0 if self.outer_lr is None else self.outer_lr, self.outer_momentum or 0.0
         )
-        if not self.outer_eps > 0:
-            raise ValueError(f"outer_eps is {self.outer_eps:g}; it must be positive")
-        require_one_server(self.servers, type(self).__name__)
+        require_above_zero("outer_eps", self.outer_eps)
+        require_one_server(self.servers, type(self).__name__, "sample different workers")
 
     def active_workers(self, workers: int) -> int:
         # A subclass that overrides `step` or `model` may also use the workers that are not sampled.

@@ -12,9 +12,9 @@ from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
 from ..util.fields import OMIT_DEFAULT
-from .async_sgd import Pull, Push
+from .async_sgd import Pull, Push, pull_parameters, require_one_server
 from .diloco import check_outer_settings
-from .fed_avg import absent_workers, live_workers, require_one_server
+from .fed_avg import absent_workers, live_workers
 
 
 @dataclass
@@ -94,7 +94,8 @@ class FedBuff(ServerMethod):
         super().validate(workers)
         check_outer_settings(self.outer_lr, 0.0)
         if self.concurrency is not None:
-            require_one_server(self.servers, "FedBuff with a concurrency limit")
+            name = "FedBuff with a concurrency limit"
+            require_one_server(self.servers, name, "sample different workers")
         for name in ("local_steps", "buffer_size", "concurrency"):
             if (count := getattr(self, name)) is not None and count < 1:
                 raise ValueError(f"{name} is {count}; it must be at least 1")
@@ -149,7 +150,7 @@ class FedBuff(ServerMethod):
         run = node.state(Training)
         if run.start is None:
             if self.concurrency is not None:
-                await self._pull(node)  # Idle until the server samples this worker.
+                await pull_parameters(node)  # Idle until the server samples this worker.
             run.start, run.versions, run.steps = node.parameters.clone(), tuple(node.versions), 0
         node.apply(await node.gradient())
         run.steps += 1
@@ -159,11 +160,6 @@ class FedBuff(ServerMethod):
         for shard in node.shards:
             node.send(shard.server, Push(change[shard.span], run.versions[shard.index]))
         if self.concurrency is None:
-            await self._pull(node)
+            await pull_parameters(node)
         node.optimizer.reset()
         run.start = None
-
-    async def _pull(self, node: Node) -> None:
-        for shard in node.shards:
-            _, pull = await node.recv(Pull, source=shard.server)
-            node.load(pull.parameters, pull.version, shard)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ..collectives.algorithm import mean_in_order
 from ..core.node import Node
-from .async_sgd import AsyncSGD, Pull, Push
+from .async_sgd import AsyncSGD, Pull, Push, require_one_server
 
 
 @dataclass
@@ -38,14 +38,6 @@ class Table:
         self.unapplied = []
 
 
-def require_one_server(method: AsyncSGD) -> None:
-    if method.servers != 1:
-        raise ValueError(
-            f"servers is {method.servers}; {type(method).__name__} requires 1, because multiple "
-            "servers would complete their rounds with different gradients"
-        )
-
-
 @dataclass(frozen=True, kw_only=True)
 class MaleniaSGD(AsyncSGD):
     """Malenia SGD: each step weights all workers equally, however many gradients they deliver.
@@ -68,7 +60,8 @@ class MaleniaSGD(AsyncSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        require_one_server(self)
+        harm = "complete their rounds with different gradients"
+        require_one_server(self.servers, type(self).__name__, harm)
 
     def staleness_bound(self, workers: int) -> int | None:
         return 0

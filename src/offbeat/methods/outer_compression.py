@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ..collectives import compressed_mean, scattered_mean
 from ..compression import Compressor, Identity
+from ..compression.compressor import check_error_feedback
 from ..core.node import Node
 from ..tensors.parameters import Layout
 from ..util.fields import OMIT_DEFAULT
@@ -71,11 +72,7 @@ class OuterCompression(ElasticMethod):
             )
         if self.error_decay != 1 and not self.error_feedback:
             raise ValueError(f"error_decay is {self.error_decay:g}; set error_feedback=True too")
-        if self.error_feedback and not self.compressor.contracts:
-            raise ValueError(
-                f"error feedback requires a contractive compressor, but got {self.compressor}; "
-                "the error would grow without bound, so set error_feedback=False"
-            )
+        check_error_feedback(self.compressor, enabled=self.error_feedback)
         if self.error_feedback and self.min_workers is not None:
             raise ValueError(
                 "error_feedback does not support min_workers: a worker that joins would repeat "

@@ -9,8 +9,8 @@ from typing import ClassVar
 from torch import Tensor
 
 from ..core.node import Node
-from .async_sgd import AsyncSGD, Pull, Push
-from .malenia import Table, require_one_server
+from .async_sgd import AsyncSGD, Pull, Push, require_one_server
+from .malenia import Table
 
 
 @dataclass
@@ -53,7 +53,8 @@ class RingleaderASGD(AsyncSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        require_one_server(self)
+        harm = "complete their rounds with different gradients"
+        require_one_server(self.servers, type(self).__name__, harm)
 
     def staleness_bound(self, workers: int) -> int | None:
         return 2 * workers - 2

@@ -12,6 +12,7 @@ from torch import Tensor
 from ..core.costs import charge
 from ..core.method import Holder, Method
 from ..core.node import Node
+from ..util.arguments import require_above_zero, require_momentum
 from .elastic import ElasticMethod, min_workers_of, supports_min_workers
 from .local_sgd import LocalSGD
 
@@ -94,10 +95,8 @@ class SlowMo(ElasticMethod):
         super().validate(workers)
         if self.period < 1:
             raise ValueError(f"period is {self.period}; it must be at least 1")
-        if not self.alpha > 0:
-            raise ValueError(f"alpha is {self.alpha:g}; it must be positive")
-        if not 0 <= self.beta < 1:
-            raise ValueError(f"beta is {self.beta:g}; it must be at least 0 and less than 1")
+        require_above_zero("alpha", self.alpha)
+        require_momentum("beta", self.beta)
         if self.inner.server_count or not self.inner.synchronous:
             raise ValueError(
                 f"SlowMo cannot wrap {type(self.inner).__name__}: it averages all workers at the "

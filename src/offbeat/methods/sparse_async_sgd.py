@@ -13,7 +13,7 @@ from ..core.costs import timed_model
 from ..core.messages import message
 from ..core.node import Node
 from ..tensors.missing import mark_missing
-from .async_sgd import AsyncSGD, Pull
+from .async_sgd import AsyncSGD, Pull, pull_parameters
 
 INT32 = torch.iinfo(torch.int32)
 
@@ -79,6 +79,4 @@ class SparseAsyncSGD(AsyncSGD):
                 model.declare(shard_indices, entries * index_bytes(timed_size))
                 model.declare(shard_values, entries * model.itemsize)
             node.send(shard.server, SparsePush(shard_indices, shard_values, taken_at))
-        for shard in node.shards:
-            _, pull = await node.recv(Pull, source=shard.server)
-            node.load(pull.parameters, pull.version, shard)
+        await pull_parameters(node)

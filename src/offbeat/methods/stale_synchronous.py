@@ -10,7 +10,7 @@ from torch import Tensor
 from ..core.messages import message
 from ..core.node import Node
 from ..core.suspensions import PeerLost
-from .async_sgd import AsyncSGD, Pull
+from .async_sgd import AsyncSGD, Pull, pull_parameters
 
 
 @message
@@ -97,6 +97,4 @@ class StaleSynchronousSGD(AsyncSGD):
         for shard in node.shards:
             taken_at = gradient.versions[shard.index]
             node.send(shard.server, Update(gradient.vector[shard.span], taken_at, node.round + 1))
-        for shard in node.shards:
-            _, pull = await node.recv(Pull, source=shard.server)
-            node.load(pull.parameters, pull.version, shard)
+        await pull_parameters(node)

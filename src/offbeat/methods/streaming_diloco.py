@@ -17,7 +17,7 @@ from ..core.suspensions import Started
 from ..tensors.parameters import Layout
 from ..util.fields import OMIT_DEFAULT
 from .diloco import check_outer_settings, nesterov, outer_step
-from .outer_compression import OuterCompression
+from .outer_compression import OuterCompression, check_decay
 
 Spans = tuple[slice, ...]
 
@@ -148,8 +148,7 @@ class StreamingDiLoCo(OuterCompression):
                 f"fragments is {self.fragments}; it must be from 1 to local_steps = "
                 f"{self.local_steps}"
             )
-        if not 0 <= self.mixing <= 1:
-            raise ValueError(f"mixing is {self.mixing:g}; it must be from 0 to 1")
+        check_decay("mixing", self.mixing)
         check_outer_settings(self.outer_lr, self.outer_momentum, self.outer_warmup)
 
     async def step(self, node: Node) -> None:

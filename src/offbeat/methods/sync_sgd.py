@@ -14,7 +14,7 @@ from ..core.messages import message
 from ..core.method import Holder, Method, ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
-from .async_sgd import Pull, Push
+from .async_sgd import Pull, Push, pull_parameters
 
 
 @message
@@ -103,9 +103,7 @@ class SyncSGD(ServerMethod):
             taken_at = gradient.versions[shard.index]
             node.send(shard.server, Push(gradient.vector[shard.span], taken_at))
         if self.returns == "parameters":
-            for shard in node.shards:
-                _, pull = await node.recv(Pull, source=shard.server)
-                node.load(pull.parameters, pull.version, shard)
+            await pull_parameters(node)
         else:
             replies = [await node.recv(Mean, source=shard.server) for shard in node.shards]
             mean = torch.cat([reply.gradient for _, reply in replies])

@@ -30,3 +30,15 @@ def require_at_least(minimum: float, **values: float | None) -> None:
     for name, value in values.items():
         if value is not None and not value >= minimum:
             raise ValueError(f"{name} is {value}; it must be at least {minimum}")
+
+
+def require_above_zero(name: str, value: float) -> None:
+    """Raise ValueError, naming the setting, unless `value` is positive."""
+    if not value > 0:
+        raise ValueError(f"{name} is {value:g}; it must be positive")
+
+
+def require_momentum(name: str, value: float) -> None:
+    """Raise ValueError, naming the setting, unless a momentum or decay factor is in [0, 1)."""
+    if not 0 <= value < 1:
+        raise ValueError(f"{name} is {value:g}; it must be at least 0 and less than 1")
