@@ -24,7 +24,7 @@ from offbeat.hogwild.kernels.kinds import SQUARED
 from offbeat.hogwild.kernels.loops import Rules, work
 from offbeat.hogwild.kernels.ring import default_hold, exchange, exchange_weights, ring_of
 from offbeat.hogwild.simulated import Interleaved
-from offbeat.hogwild.training import new_shared_state, no_watch
+from offbeat.hogwild.training import new_shared_state, new_watch
 
 pytestmark = pytest.mark.slow
 
@@ -164,7 +164,7 @@ def test_a_thread_exchanges_while_it_holds_the_token_and_passes_it_on(thread):
             np.float32(0.1),
             rules,
             new_shared_state(20),
-            no_watch(2),
+            new_watch(2),
             ring,
             thread,
         )
@@ -200,7 +200,7 @@ def test_the_token_is_passed_on_after_hold_edges(hold):
     rules = Rules(locked=0, atomic=False, delay_ns=0, most=1, chunk=4)
     shared = new_shared_state(20)._replace(stop=ring.token)
     order, step = np.arange(20), np.float32(0.1)
-    work(instance.costs, order, ring.x[0], step, rules, shared, no_watch(2), ring, 0)
+    work(instance.costs, order, ring.x[0], step, rules, shared, new_watch(2), ring, 0)
     # One edge before the exchange, and `hold` edges after it.
     assert np.count_nonzero(ring.x[0]) == 1 + hold
     assert ring.token[0] == 1

@@ -33,7 +33,7 @@ from offbeat.hogwild.kernels.kinds import HINGE, LOGISTIC, SQUARED
 from offbeat.hogwild.kernels.loops import Rules, work
 from offbeat.hogwild.kernels.ring import ring_of
 from offbeat.hogwild.schemes import shuffle_edges, split_among_workers
-from offbeat.hogwild.training import new_shared_state, no_watch, train_serially
+from offbeat.hogwild.training import new_shared_state, new_watch, train_serially
 from offbeat.system.forks import start_fork_server
 from tests.support.hosts import wait_until
 
@@ -143,7 +143,7 @@ def run_threads(instance: Instance, ring, settings: Settings, *, step: float, se
     shared = new_shared_state(instance.vertices)
     (order,) = shuffle_edges(instance.edges, settings, np.random.default_rng(seed))
     rules = Rules(*settings.rules, most=instance.most, chunk=3)
-    watch, gamma = no_watch(settings.workers), ring.x.dtype.type(step)
+    watch, gamma = new_watch(settings.workers), ring.x.dtype.type(step)
 
     def take(thread: int) -> None:
         x = ring.x[thread % len(ring.x)]

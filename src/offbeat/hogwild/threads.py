@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from ..system.cores import available_cores
-from .kernels.loops import COLLIDED, LAG_MAX, LAG_SUM, UPDATES, Rules, Shared, Watch, work
+from .kernels.loops import COLLIDED, LAG_MAX, LAG_SUM, UPDATES, Rules, Watch, work
 from .kernels.ring import exchange_around_ring, ring_of
-from .outcome import Collisions, Outcome, machine
-from .problem import Instance, SparseProblem
+from .outcome import Collisions, Outcome
+from .problem import SparseProblem
 from .schemes import Settings, shuffle_edges
-from .training import Report, Training, new_shared_state, no_watch, train_serially
+from .training import Report, Training, new_shared_state, new_watch, train_serially
 
 MAX_BLOCKS_PER_CHUNK = 64
 MAX_THREADS = 1024
@@ -45,7 +45,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     require_threads(settings.workers)
     training = Training(problem, settings)
     instance, workers = training.instance, settings.workers
-    watch = _allocate_watch(instance, settings) if settings.watch else no_watch(workers)
+    watch = new_watch(workers, instance.vertices if settings.watch else 0)
     # A thread claims one chunk at a time, which is a whole number of shuffled blocks.
     block = min(settings.block, instance.edges)
     blocks_per_chunk = instance.edges // (workers * MIN_CHUNKS_PER_THREAD * block)
@@ -56,9 +56,6 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     ring_replicas = training.x if settings.scheme == "hogwild++" else training.x[:1]
     ring = ring_of(ring_replicas, training.settings.hold or 0)
 
-    def run_thread(thread: int, x: Any, order: Any, shared: Shared, step: Any) -> None:
-        work(instance.costs, order, x, step, rules, shared, watch, ring, thread)
-
     def run_epoch(step: Any, rng: np.random.Generator) -> float:
         start = time.perf_counter()
         edge_orders = shuffle_edges(instance.edges, settings, rng)
@@ -66,17 +63,14 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
         shared_states = [
             new_shared_state(instance.vertices)._replace(stop=stop) for _ in edge_orders
         ]
-        jobs = [
-            pool.submit(
-                run_thread,
-                thread,
-                training.x[thread % len(training.x)],
-                edge_orders[thread % len(edge_orders)],
-                shared_states[thread % len(shared_states)],
-                step,
-            )
-            for thread in range(workers)
-        ]
+
+        def run_thread(thread: int) -> None:
+            x = training.x[thread % len(training.x)]
+            order = edge_orders[thread % len(edge_orders)]
+            shared = shared_states[thread % len(shared_states)]
+            work(instance.costs, order, x, step, rules, shared, watch, ring, thread)
+
+        jobs = [pool.submit(run_thread, thread) for thread in range(workers)]
         wait(jobs)
         if len(ring.x) > 1:
             exchange_around_ring(instance.costs, ring)
@@ -95,12 +89,8 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
             # Stop the threads, because the pool waits for them on exit.
             stop[0] = 1
             raise
-    return training.outcome(
-        simulated=False,
-        collisions=_collisions(watch) if settings.watch else None,
-        machine=machine(),
-        notes=_notes(settings),
-    )
+    collisions = _collisions(watch) if settings.watch else None
+    return training.outcome(simulated=False, collisions=collisions, notes=_notes(settings))
 
 
 def require_threads(count: int) -> None:
@@ -112,21 +102,6 @@ def require_threads(count: int) -> None:
             f"{count:,} threads exceed the limit of {MAX_THREADS:,} (this machine has "
             f"{available_cores()} cores): use simulated workers instead"
         )
-
-
-def _allocate_watch(instance: Instance, settings: Settings) -> Watch:
-    """Allocate the counters in which the threads record collisions."""
-
-    def by_vertex(*leading: int) -> Any:
-        return np.zeros((*leading, instance.vertices), np.int64)
-
-    return no_watch(settings.workers)._replace(
-        on=True,
-        last=by_vertex(),
-        collisions=by_vertex(settings.workers),
-        made=by_vertex(settings.workers),
-        counted=by_vertex(),
-    )
 
 
 def _collisions(watch: Watch) -> Collisions:

@@ -8,7 +8,7 @@ at the end create the arguments of the compiled loop, `kernels.loops.work`, and 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from ..util.labels import label
 from .kernels.kinds import CutCosts
 from .kernels.loops import LOCK_NOTHING, Rules, Shared, Watch, work
 from .kernels.ring import default_hold, ring_of
-from .outcome import Collisions, Epoch, Outcome
+from .outcome import Collisions, Epoch, Outcome, machine
 from .problem import Instance, SparseProblem
 from .schemes import Settings
 
@@ -102,15 +102,10 @@ class Training:
         )
 
     def outcome(
-        self,
-        *,
-        simulated: bool,
-        collisions: Collisions | None,
-        machine: str = "",
-        notes: list[str] | None = None,
+        self, *, simulated: bool, collisions: Collisions | None, notes: Sequence[str] = ()
     ) -> Outcome:
         """Return the run's result. Its parameters are the mean of the replicas."""
-        first, last, notes = self.epochs[0].objective, self.epochs[-1].objective, notes or []
+        first, last = self.epochs[0].objective, self.epochs[-1].objective
         if last > first:
             advice = "use a smaller step size (--step), or scale the features"
             notes = [*notes, f"the objective rose from {first:.4g} to {last:.4g}; {advice}"]
@@ -125,20 +120,19 @@ class Training:
             epochs=self.epochs,
             x=self.x.mean(0),
             collisions=collisions,
-            machine=machine,
-            notes=notes,
+            machine="" if simulated else machine(),
+            notes=list(notes),
         )
 
 
-def no_watch(threads: int) -> Watch:
-    """Return a `Watch` that records nothing."""
-    nothing = np.zeros(0, np.int64)
+def new_watch(threads: int, vertices: int = 0) -> Watch:
+    """Return the counters in which threads record collisions. Without vertices, it is off."""
     return Watch(
-        on=False,
-        last=nothing,
-        collisions=np.zeros((threads, 0), np.int64),
-        made=np.zeros((threads, 0), np.int64),
-        counted=nothing,
+        on=vertices > 0,
+        last=np.zeros(vertices, np.int64),
+        collisions=np.zeros((threads, vertices), np.int64),
+        made=np.zeros((threads, vertices), np.int64),
+        counted=np.zeros(vertices, np.int64),
         finished=np.zeros((threads, 8), np.int64),
         lag=np.zeros((threads, 2), np.int64),
     )
@@ -162,4 +156,4 @@ def train_serially(
         locked=LOCK_NOTHING, atomic=False, delay_ns=0, most=instance.most, chunk=len(order)
     )
     ring = ring_of(x[None, :0], 0)  # A ring of one empty replica never exchanges.
-    work(instance.costs, order, x, step, rules, new_shared_state(0), no_watch(1), ring, 0)
+    work(instance.costs, order, x, step, rules, new_shared_state(0), new_watch(1), ring, 0)
