@@ -268,6 +268,24 @@ def test_preloading_sizes_one_sample_and_reads_bounded_chunks(limit, largest, to
     assert (max(sizes), sum(sizes)) == (largest, total)
 
 
+def test_the_check_for_replicas_keeps_what_a_dataset_loads_on_first_use():
+    loads = []
+
+    class Loading(Points):
+        is_loaded = False
+
+        def __getitem__(self, index):
+            if not self.is_loaded:
+                self.is_loaded = True
+                loads.append(self)
+            return super().__getitem__(index)
+
+    train = Loading()
+    over = {"optimizer.lr": [0.01, 0.1]}
+    offbeat.run_sweep(AsyncSGD(), problem_of(train=train), over, **SETTINGS)
+    assert loads == [train]
+
+
 class Opening(Points):
     def __getitem__(self, index):
         self.handle = threading.Lock()  # Like an open file, it cannot be pickled.
