@@ -141,24 +141,6 @@ def test_corrupt_results_of_a_comparison_are_recomputed():
     assert tables("out") == before
 
 
-def test_resuming_a_comparison_with_different_settings_is_rejected():
-    same = {"methods": {"a": LocalSGD()}, "experiment": BASE, "rates": [0.01], "directory": "out"}
-    compare(**same)
-    before = tables("out")
-    for change, message in [
-        ({"rates": [0.02]}, "rates was"),
-        ({"seeds": [1]}, "seeds was"),
-        ({"target": "loss"}, "target was"),
-        ({"methods": {"a": LocalSGD(local_steps=3)}}, "local_steps was"),
-        ({"methods": {"a b": LocalSGD(), "a-b": AsyncSGD()}}, "already in use"),
-        ({"experiment": dataclasses.replace(BASE, budget=Budget(samples=320))}, "samples was"),
-        ({"directory": "."}, "not empty"),
-    ]:
-        with pytest.raises(ValueError, match=message):
-            compare(**same | change)
-    assert tables("out") == before
-
-
 def test_a_comparison_saved_by_the_first_release_resumes(first_release, groups):
     shutil.copytree(first_release / "comparison", "out")
     released = compare_runs("out").entries

@@ -197,8 +197,6 @@ def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
     )
     means = [mark.mean for series in chart.panels[0].series for mark in series.marks]
     assert means == pytest.approx([100 * float(row["accuracy"]) for row in finals])
-    assert main([*line.split(), *varying.replace("64", "16").split()]) == 2
-    assert "contains a different comparison" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -1,26 +1,32 @@
-"""Create or resume the output directory of a comparison, and write its tables.
+"""Create, resume or grow the output directory of a comparison, and write its tables.
 
-The manifest, comparison.yaml, records the settings, so that only the same comparison can resume. A
+The manifest, comparison.yaml, records the settings, so that no stale work is reused. A
 directory from before manifests existed is checked against its CSV tables instead.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
+from ..experiments.input_record import without_unused
 from ..experiments.runs import run_directories
 from ..experiments.serialization import to_config
+from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
+from ..grid.cell_names import rename_finals
 from ..grid.early_stopping import SCREENING_FOLDER
 from ..grid.manifest import (
     EVALUATION_KEY,
+    GROWN_KEY,
     UNSAVED,
     Settings,
     changed_settings,
     lock_manifest,
+    read_document,
     read_flat,
     with_saved_data_version,
 )
@@ -29,10 +35,11 @@ from ..textio.csv_output import write_rows
 from ..util.errors import Failure, failure_of
 from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
-from .kept import MANIFEST as MANIFEST
+from .failures import has_only_exceptions
+from .growth import SavedRow, check_growth, mismatch_error, record_rows, varied_names
 from .kept import entries_from_tables
 from .results import Comparison, Entry, Trial
-from .search import HALF_DECADES, tuning_seeds
+from .search import HALF_DECADES, RateSearch
 from .settings import settings_as_text
 from .tasks import TRIALS_FOLDER, Plan
 
@@ -57,6 +64,35 @@ def _has_only_failures(directory: Path) -> bool:
         entries = entries_from_tables(directory).values()
         return bool(entries) and all(entry.error and entry.rate is None for entry in entries)
     return False
+
+
+def has_finished_call(directory: Path) -> bool:
+    """Return whether a directory's tables show a call that was not interrupted."""
+    with suppress(ValueError):  # The tables are damaged.
+        failures = {failure_of(entry.error) for entry in entries_from_tables(directory).values()}
+        return bool(failures) and Failure.INTERRUPTED not in failures
+    return False
+
+
+def saved_manifest(directory: Path | str | None) -> Settings:
+    """Return the manifest in a directory, or {} if there is none."""
+    if directory is None or not (path := Path(directory, MANIFEST)).is_file():
+        return {}
+    saved = read_document(path)
+    match saved:
+        case {"methods": list(), "rates": [_, *_], "seeds": [int(), *_]} if _has_valid_rows(saved):
+            return saved
+        case _:
+            raise ValueError(f"cannot read {path}: it is incomplete; choose another directory")
+
+
+def _has_valid_rows(manifest: Settings) -> bool:
+    match manifest:
+        case {"rows": list(rows), "varying": list(), "tuning_seeds": list(), "sampler_seed": int()}:
+            keys = SavedRow.__required_keys__
+            return all(isinstance(row, dict) and row.keys() >= keys for row in rows)
+        case _:
+            return "rows" not in manifest
 
 
 def grid_version_of(directory: Path | str | None) -> int:
@@ -85,12 +121,13 @@ def with_data_version_of(experiment: Experiment, directory: Path | str | None) -
 @contextmanager
 def open_comparison_directory(
     plan: Plan,
+    searches: Mapping[str, RateSearch],
     tune: str,
     rates: Sequence[float],
     trials: int,
     over: Mapping[str, Sequence[Any]] | None = None,
     grid_version: int = 0,
-) -> Generator[Settings]:
+) -> Generator[dict[str, Any]]:
     """Create or resume the plan's directory, if it has one, lock it, and yield its manifest.
 
     If no run finishes, the manifest is removed again. `tune`, `rates`, `trials` and `over` are the
@@ -102,11 +139,11 @@ def open_comparison_directory(
     """
     directory = plan.directory
     if directory is None:
-        yield UNSAVED
+        yield dict(UNSAVED)
         return
-    finals = (plan.final(name, rates[0], 0) for name in plan.entries)
-    experiments = [task.experiment for task in finals if task.experiment]
-    _require_distinct_folders(plan)
+    # The code of an optimizer is recorded under its settings, so keep the first call's rate.
+    experiments = plan.experiments(plan.entries, plan.saved.get("rates", rates)[0])
+    _require_distinct_folders(list(plan.entries))
     manifest_path = directory / MANIFEST
     if _has_only_failures(directory):
         for table in directory.glob("*.csv"):
@@ -115,16 +152,20 @@ def open_comparison_directory(
     lacks_manifest = has_files and not manifest_path.exists()
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
-    # The same rates resume a directory, whether or not they were given explicitly.
-    if manifest_path.is_file():
-        grid_version = read_flat(manifest_path).get(_DEFAULT_KEY, 0)
+    manifest["rows"], growth = record_rows(plan, searches), None
+    if plan.saved:
+        # The same rates resume a directory, whether or not they were given explicitly.
+        grid_version = plan.saved.get(_DEFAULT_KEY, 0)
+        growth = check_growth(directory, plan, manifest)
+        if GROWN_KEY in growth.changes:
+            _require_distinct_folders([row["name"] for row in growth.changes["rows"]], grows=True)
     if grid_version:
         manifest[_DEFAULT_KEY] = grid_version
     if lacks_manifest:
         manifest[EVALUATION_KEY] = 1
     has_only_manifest = False
     try:
-        with lock_manifest(manifest_path, manifest, experiments) as saved:
+        with lock_manifest(manifest_path, manifest, experiments, growth=growth) as saved:
             _save_as_finished_tasks(plan, old_trials)
             try:
                 yield saved
@@ -132,7 +173,8 @@ def open_comparison_directory(
                 for name in (TRIALS_FOLDER, SCREENING_FOLDER):
                     with suppress(OSError):  # Removes the folder only if it is empty.
                         (directory / name).rmdir()
-                has_only_manifest = list(directory.iterdir()) == [manifest_path]
+                names = {path.name for path in directory.iterdir()}
+                has_only_manifest = names <= {MANIFEST, "comparison.csv", "grid.csv"}
     finally:
         if has_only_manifest:  # Delete it only now, because Windows cannot while it is locked.
             manifest_path.unlink()
@@ -146,16 +188,20 @@ def _build_manifest(
     over: Mapping[str, Sequence[Any]] | None,
 ) -> dict[str, Any]:
     # Any entry, learning rate and seed will do for the settings that all runs share.
-    shared = to_config(plan.final(next(iter(plan.entries)), rates[0], 0).experiment)
-    methods = {entry.label: entry.method for entry in plan.entries.values()}
+    rows = plan.earlier_rows
+    shared = to_config(plan.final(rows[0], rates[0], 0).experiment)
+    methods = {plan.entries[name].label: plan.entries[name].method for name in rows}
     manifest: dict[str, Any] = {
-        "methods": sorted(plan.entries),
+        "methods": list(plan.entries),
+        "varying": varied_names(entry.values for entry in plan.entries.values()),
         "tune": tune,
         "rates": to_config(rates),
         "trials": trials if tune == "optuna" else None,
         "tune_for": "time" if plan.timed else "final",
         "target": str(plan.goal) if plan.timed else f"{plan.goal.mode} {plan.goal.metric}",
         "seeds": to_config(list(plan.seeds)),
+        "tuning_seeds": plan.tuning_seeds.trials,
+        "sampler_seed": int(plan.tuning_seeds.sampler),
         "experiment": shared | {"method": to_config(methods)},
     }
     if over:
@@ -173,11 +219,14 @@ def _save_as_finished_tasks(plan: Plan, trials: Sequence[Trial]) -> None:
                 write_result(temporary, to_config(trial))
 
 
-def _require_distinct_folders(plan: Plan) -> None:
+def _require_distinct_folders(labels: Sequence[str], *, grows: bool = False) -> None:
     taken = {"", ".", "..", TRIALS_FOLDER, SCREENING_FOLDER, MANIFEST}
-    for label in plan.entries:
+    # A comparison that grows has folders both with and without seeds in their names.
+    stems = {file_name(f"{label} seed").lower() for label in labels if grows}
+    for label in labels:
         name = file_name(label).lower()
-        if name in taken:
+        numbered = re.fullmatch(r"(.*)-\d+", name)
+        if name in taken or (numbered and numbered[1] in stems):
             raise ValueError(
                 f"cannot save method {label!r}: the folder name {file_name(label)!r} is already "
                 "in use; rename or remove the method"
@@ -191,24 +240,20 @@ def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[flo
         raise ValueError(
             f"{directory} is not empty and contains no comparison; choose another directory"
         )
-
-    def mismatch_error(what: str) -> ValueError:
-        return ValueError(
-            f"{directory} contains a different comparison: {what}; choose another directory"
-        )
-
     entries = {entry.label: entry for entry in entries_from_tables(directory).values()}
     if entries.keys() != plan.entries.keys():
-        raise mismatch_error(f"its methods are {', '.join(entries)}")
+        raise mismatch_error(directory, f"its methods are {', '.join(entries)}")
     trials = [trial for entry in entries.values() for trial in entry.trials]
     tried = sorted({trial.rate for trial in trials})
     if not _matches_search([*entries.values()], tried, tune, rates):
         listed = ", ".join(f"{rate:g}" for rate in tried)
-        raise mismatch_error(f"it was tuned over {listed}" if tried else "it was not tuned")
-    if any(trial.seed not in tuning_seeds(plan.seeds) for trial in trials):
-        raise mismatch_error("it has other seeds")
+        raise mismatch_error(
+            directory, f"it was tuned over {listed}" if tried else "it was not tuned"
+        )
+    if any(trial.seed not in plan.tuning_seeds.trials for trial in trials):
+        raise mismatch_error(directory, "it has other seeds")
     if trials and (plan.timed or plan.goal.metric != "accuracy"):
-        raise mismatch_error("it can only be resumed when tuning for final accuracy")
+        raise mismatch_error(directory, "it can only be resumed when tuning for final accuracy")
     # Each saved run must be one of the plan's final runs, with the same settings.
     finals = [
         plan.final(label, rates[0] if tune == "none" else entry.rate, seed)
@@ -219,9 +264,9 @@ def _read_old_trials(plan: Plan, directory: Path, tune: str, rates: Sequence[flo
     configs = {task.folder: to_config(task.experiment) for task in finals}
     for folder in run_directories(directory):
         if folder not in configs:
-            raise mismatch_error("it has other seeds")
+            raise mismatch_error(directory, "it has other seeds")
         if change := changed_settings(folder, configs[folder]):
-            raise mismatch_error(change)
+            raise mismatch_error(directory, change)
     return [trial for trial in trials if failure_of(trial.error) is not Failure.STOPPED]
 
 
@@ -235,6 +280,39 @@ def _matches_search(
     is_grid = all({trial.rate for trial in entry.trials} == set(rates) for entry in entries)
     in_range = bool(tried) and rates[0] <= tried[0] and tried[-1] <= rates[-1]
     return {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}[tune]
+
+
+def publish(comparison: Comparison, plan: Plan) -> None:
+    """Make a call the one that the tables and readers of its open directory show.
+
+    An interrupted call does not replace one that finished.
+    """
+    directory, manifest = plan.directory, plan.manifest
+    if directory is None or manifest is None:
+        return
+    if comparison.interrupted and (not comparison.runs or has_finished_call(directory)):
+        return
+    if plan.has_grown:
+        for name in plan.entries:
+            rename_finals(directory, name, plan.seeds)
+    if not comparison.interrupted:
+        _forget_failed_rows(comparison, plan, manifest)
+    write_csv(comparison, directory)
+    manifest.update(methods=list(plan.entries), seeds=to_config(list(plan.seeds)))
+
+
+def _forget_failed_rows(comparison: Comparison, plan: Plan, manifest: dict[str, Any]) -> None:
+    """Remove the new rows that only raised from the manifest, so that they can be corrected."""
+    failed = {each.key or each.label for each in comparison.entries if has_only_exceptions(each)}
+    if "rows" in plan.saved:
+        failed -= {row["name"] for row in plan.saved["rows"]}
+    else:
+        failed -= set(plan.saved.get("methods", ()))
+    if failed:
+        others = plan.experiments(plan.entries.keys() - failed, manifest["rates"][0])
+        earlier = plan.saved.get("inputs") or {}
+        manifest["inputs"] = without_unused(manifest["inputs"], earlier, others)
+        manifest["rows"] = [row for row in manifest["rows"] if row["name"] not in failed]
 
 
 def write_csv(comparison: Comparison, directory: Path | str) -> None:

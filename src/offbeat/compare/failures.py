@@ -26,6 +26,12 @@ def failure_notes(entries: Sequence[Entry]) -> list[str]:
     return notes
 
 
+def has_only_exceptions(entry: Entry) -> bool:
+    """Return whether every trial and final run raised, so that none of them will be reused."""
+    errors = [attempt.error for attempt in (*entry.trials, *entry.runs)] or [entry.error]
+    return all(failure_of(error).is_exception for error in errors)
+
+
 def _describe_rates(trials: Sequence[Trial]) -> str:
     """List the learning rates of these trials for each combination of the other tuned settings."""
     by_settings: dict[str, set[float]] = {}

@@ -14,15 +14,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..experiments.runs import run_directories
+from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
+from ..grid.cell_names import current_runs
 from ..grid.manifest import read_flat
 from ..textio.csv_output import unescape
 from ..textio.tables import read_table
 from ..util.labels import file_name
 from .results import Entry, Trial
 from .target import DEFAULT_TARGET, Target
-
-MANIFEST = "comparison.yaml"
 
 
 def entries_from_tables(folder: Path) -> dict[str, Entry]:
@@ -86,7 +85,7 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
             for resolved, run in by_resolved_path.items()
             if resolved.parent == folder and resolved.name in entries
         }
-        if entries and by_resolved_path.keys() >= set(run_directories(folder)):
+        if entries and by_resolved_path.keys() >= set(current_runs(folder)):
             without_runs += [e for e in entries.values() if e.rate is None and e.error]
     return by_run, without_runs
 

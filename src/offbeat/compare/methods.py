@@ -10,6 +10,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,11 +29,13 @@ from ..grid.tasks import Result, Task
 from ..problems import Problem
 from ..util.errors import Failure
 from ..util.labels import label
+from ..util.notices import say
 from ..util.progress import Counter, count_runs
-from .directory import open_comparison_directory, with_data_version_of, write_csv
+from .directory import open_comparison_directory, publish, saved_manifest, with_data_version_of
 from .grids import Grids, choose_grids
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
-from .search import RateSearch, best_trial, score_rate, tuning_seeds
+from .search import RateSearch, best_trial, score_rate
+from .seeds import choose_seeds, how_to_repeat
 from .settings import Settings, Varying, build_candidates, search_spaces, settings_as_text
 from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
@@ -50,6 +53,7 @@ def compare_methods(
     target: float | str | None = None,
     tune_for: TuneFor = "final",
     seeds: Sequence[int] = (0,),
+    tuning_seeds: Sequence[int] | None = None,
     seconds: float | None = None,
     jobs: int = 1,
     progress: Callable[[str], None] | bool | None = None,
@@ -87,14 +91,17 @@ def compare_methods(
             they are ranked by their final value, except on `Digits` if a run reaches 0.93.
         tune_for: "final" selects the learning rate with the best final value of the target's
             metric; "time" selects the one that reaches the target (default: 0.93) soonest.
-        seeds: seeds of the final runs. Tuning uses as many other seeds, and at least three.
+        seeds: seeds of the final runs.
+        tuning_seeds: seeds of the trials, none of which may be in `seeds`. Defaults to as many as
+            `seeds`, and at least three. A directory keeps those of its first call.
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
         jobs: number of parallel processes; 1 runs everything in this process.
         progress: True for a progress bar, False for none, or a callback given the label of each
             finished run. By default, a terminal or notebook shows a bar during long work.
         directory: where to save the trials, final runs and tables. A comparison that is already
-            there is resumed. By default nothing is saved.
+            there is resumed. With other seeds, methods or values in `varying`, only what is new
+            trains. By default nothing is saved.
         backend: "local" for a process pool, "ray", or `offbeat.grid.Ray(...)` with settings.
         replicas: whether a method's learning rates may share a simulation. This is faster and
             affects only rounding.
@@ -139,12 +146,16 @@ def compare_methods(
     _check_objective(goal, tune, tune_for)
     _require_fixed_budgets([each.experiment for each in contenders.values()])
     execution = Execution(jobs, backend, replicas, early_stopping)
+    saved = saved_manifest(directory)
+    tuning = choose_seeds(seeds, tuning_seeds, tune, saved)
     plan = Plan(
         entries=contenders,
         seeds=seeds,
+        tuning_seeds=tuning,
         goal=goal,
         timed=timed,
         directory=None if directory is None else Path(directory),
+        saved=saved,
     )
     if over and tune == "none":
         raise ValueError(f"cannot tune {next(iter(over))} when tune is none; use grid or optuna")
@@ -152,39 +163,41 @@ def compare_methods(
     for name, space in other_spaces.items():  # Build every run now, so that invalid ones raise.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
-    searches = grids.searches(other_spaces, trials=trials, seed=seeds[0], timed=timed)
-    total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
+    searches = grids.searches(other_spaces, trials=trials, seed=tuning.sampler, timed=timed)
+    total = sum(each.size * len(tuning.trials) + len(seeds) for each in searches.values())
     runner, interrupted, executor = _ComparisonRunner(plan, searches), False, None
-    try:
-        with (
-            open_comparison_directory(plan, tune, rate_grid, trials, over, grids.version) as saved,
-            count_runs(progress, "compare", total) as advance,
-            Executor(execution, plan.directory, advance) as executor,
-        ):
-            runner.plan = replace(plan, manifest=saved)
-            runner.counter = advance if isinstance(advance, Counter) else None
-            runner.select_rates(executor, tune)
-            runner.run_finals(executor)
-    except KeyboardInterrupt:
-        interrupted = True
-    # A target that only names a metric gets its value from the runs.
-    goal = goal.resolve([run for name in contenders for run in runner.final_runs(name)])
-    entries = [runner.entry(name, goal, interrupted, grids) for name in contenders]
-    comparison = Comparison(
-        entries=entries,
-        experiment=experiment,
-        rates=() if tune == "none" else rate_grid,
-        seeds=tuple(seeds),
-        target=goal.value,
-        metric=goal.metric,
-        mode=goal.mode,
-        seconds=seconds if seconds is not None else common_seconds(entries),
-        interrupted=interrupted,
-        notes=_missed_target_notes(entries, goal) if timed else [],
-        _is_default_target=goal.is_default,
-    )
-    if directory is not None and (not interrupted or comparison.runs):
-        write_csv(comparison, directory)
+    opened = open_comparison_directory(plan, searches, tune, rate_grid, trials, over, grids.version)
+    with ExitStack() as locked:
+        try:
+            runner.plan = plan = replace(plan, manifest=locked.enter_context(opened))
+            if advice := how_to_repeat(tuning, seeds, tune, are_given=tuning_seeds is not None):
+                say(f"{directory} keeps its first tuning; to repeat the result elsewhere, {advice}")
+            with (
+                count_runs(progress, "compare", total) as advance,
+                Executor(execution, plan.directory, advance, regroup=plan.has_grown) as executor,
+            ):
+                runner.counter = advance if isinstance(advance, Counter) else None
+                runner.select_rates(executor, tune)
+                runner.run_finals(executor)
+        except KeyboardInterrupt:
+            interrupted = True
+        # A target that only names a metric gets its value from the runs.
+        goal = goal.resolve([run for name in contenders for run in runner.final_runs(name)])
+        entries = [runner.entry(name, goal, interrupted, grids) for name in contenders]
+        comparison = Comparison(
+            entries=entries,
+            experiment=experiment,
+            rates=() if tune == "none" else rate_grid,
+            seeds=tuple(seeds),
+            target=goal.value,
+            metric=goal.metric,
+            mode=goal.mode,
+            seconds=seconds if seconds is not None else common_seconds(entries),
+            interrupted=interrupted,
+            notes=_missed_target_notes(entries, goal) if timed else [],
+            _is_default_target=goal.is_default,
+        )
+        publish(comparison, plan)
     if executor and comparison.runs and not interrupted:
         note_gradient_time([each.experiment for each in contenders.values()])
         executor.advise_on_speed(experiment)
@@ -277,7 +290,7 @@ class _ComparisonRunner:
         self, executor: Executor, proposals: list[tuple[RateSearch, Values]]
     ) -> list[Score]:
         """Run each proposal on every tuning seed, keep the trials, and score each proposal."""
-        seeds = tuning_seeds(self.plan.seeds)
+        seeds = self.plan.tuning_seeds.trials
         tasks = [
             self.plan.trial(
                 search.label,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Table
 from ..experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
+from ..experiments.experiment import Experiment
 from ..experiments.naming import settings_of
 from ..experiments.notes import merged_notes, notes_beyond_caveats
 from ..experiments.runs import Run
@@ -45,6 +46,8 @@ class Comparison:
     """The results of several methods, in the order in which they were given.
 
     Args:
+        experiment: the shared settings before tuning. It lacks the selected learning rate, so
+            start another experiment from `tuned_experiment` instead.
         rates: the union of the methods' starting grids or search ranges; empty without tuning.
         target: the value of `metric` to reach.
         seconds: the time at which all runs are also compared; None if no run finished.
@@ -216,6 +219,8 @@ class Comparison:
         remarks = [*failure_notes(self.entries), *self.summary.shortfall_notes, *self.notes]
         if edges := "; ".join(name for name, entry in named if entry.at_edge):
             remarks.append(f"the learning rate is at the edge of the grid for {edges}")
+            if self.rates:
+                remarks[-1] += "; raise extend to continue a grid past its edge"
         by_run = {
             f"{name} seed {run.description.seed}": notes_beyond_caveats(run)
             for name, entry in named
@@ -258,6 +263,27 @@ class Comparison:
                 key = name if counts[entry.label] > 1 else entry.label
                 by_name.setdefault(key, []).extend(entry.runs)
         return by_name
+
+    def tuned_experiment(self, name: str | None = None) -> Experiment:
+        """Return a row's experiment, with the values that tuning selected and its first seed.
+
+        `compare_methods` and `run_sweep` take it in place of the problem.
+
+        Args:
+            name: a key of `runs`. It is required if the comparison has several rows.
+
+        Raises:
+            ValueError: if the name is missing, or no row with that name has a final run.
+        """
+        runs = self.runs
+        if not runs:
+            raise ValueError("tuned_experiment: no row has a final run; see comparison.remarks")
+        if name is None and len(self.entries) == 1:
+            (name,) = runs
+        if not isinstance(name, str) or name not in runs:
+            choices = ", ".join(map(repr, runs))
+            raise ValueError(f"tuned_experiment: name is {name!r}; choose a row from {choices}")
+        return runs[name][0].experiment
 
     def _at_common_time(self, run: Run) -> dict[str, float]:
         """Return the CSV columns for a run's evaluation at `self.seconds`, the common time."""

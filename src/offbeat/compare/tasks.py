@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,13 +18,15 @@ from ..experiments.experiment import Experiment
 from ..experiments.overrides import replaced
 from ..experiments.runs import Metrics, Run, load_run_of
 from ..experiments.serialization import to_config
-from ..grid.manifest import changed_settings, with_evaluation_of
+from ..grid.cell_names import final_folder
+from ..grid.manifest import GROWN_KEY, changed_settings, with_evaluation_of
 from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
 from ..problems import Problem
 from ..util.errors import failure_of
 from ..util.labels import file_name, optimizer_class
 from .results import Trial
+from .seeds import TuningSeeds
 from .settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
 from .target import Target
 
@@ -39,14 +41,32 @@ class Plan:
 
     entries: Mapping[str, Candidate]
     seeds: Sequence[int]
+    tuning_seeds: TuningSeeds
     goal: Target
     timed: bool
     """Whether to tune for the time to the target instead of the final metric."""
     directory: Path | None
-    manifest: Mapping[str, Any] | None = None
+    saved: Mapping[str, Any]
+    """The manifest from before this call. It is empty if there was none."""
+    manifest: dict[str, Any] | None = None
     """The manifest, once the directory has been opened."""
     _problems: dict[object, Problem] = field(default_factory=dict[object, Problem])
     """The copies with tuned batch sizes. Runs share them, so that each loads its data once."""
+
+    @property
+    def has_grown(self) -> bool:
+        """Whether calls with different rows or seeds have used the directory."""
+        return GROWN_KEY in (self.manifest or {})
+
+    @property
+    def earlier_rows(self) -> list[str]:
+        """The rows that the saved call also has, or all rows if there are no such rows."""
+        earlier = [name for name in self.entries if name in self.saved.get("methods", ())]
+        return earlier or list(self.entries)
+
+    def experiments(self, labels: Iterable[str], rate: float) -> list[Experiment]:
+        """Return one experiment for each of these rows, which identifies its code and data."""
+        return [self._experiment(label, rate, 0, "test", ()) for label in labels]
 
     def trial(self, label: str, rate: float, seed: int, settings: Settings = ()) -> TuningRun:
         """Return the task of a tuning run, which is evaluated on the validation set."""
@@ -67,10 +87,12 @@ class Plan:
 
     def final(self, label: str, rate: float, seed: int, settings: Settings = ()) -> FinalRun:
         """Return the task of a final run, which is evaluated on the test set."""
-        name = file_name(run_label(label, seed, self.seeds))
+        folder = self.directory and self.directory / file_name(run_label(label, seed, self.seeds))
+        if self.directory and self.has_grown:  # Folders are renamed only when the call finishes.
+            folder = final_folder(self.directory, label, seed)
         return FinalRun(
             name=label,
-            folder=self.directory and self.directory / name,
+            folder=folder,
             experiment=self._experiment(label, rate, seed, "test", settings),
             goal=self.goal,
         )

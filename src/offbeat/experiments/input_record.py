@@ -93,6 +93,15 @@ def check_inputs(
     return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), None)
 
 
+def without_unused(
+    record: InputRecord, earlier: InputRecord, experiments: Iterable[Experiment]
+) -> InputRecord:
+    """Keep only the parts that an `earlier` record or one of the experiments has."""
+    used = {(name, _settings_checksum(part)) for name, part in distinct_parts(experiments)}
+    used |= set(map(_key, earlier["parts"] if is_record(earlier) else ()))
+    return record | {"parts": [part for part in record["parts"] if _key(part) in used]}
+
+
 def has_checksums(record: InputRecord | None) -> bool:
     """Return whether a run's record has what `check_inputs` compares."""
     return any(part["state"] for part in (record or {}).get("parts", ()))

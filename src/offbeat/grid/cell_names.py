@@ -1,18 +1,21 @@
-"""Name the cells of a sweep, and find those that belong to its latest call."""
+"""Name the cells of a sweep or comparison, and find those that belong to its latest call."""
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable, Mapping
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from ..experiments.runs import run_directories
-from .manifest import read_flat
+from ..util.labels import file_name
+from .manifest import GROWN_KEY, read_flat
 from .storage import CELLS_FOLDER
 
 MANIFEST = "sweep.yaml"
+COMPARISON_MANIFEST = "comparison.yaml"
 MAX_NAME_LENGTH = 150
 """The maximum length of a cell's directory name. File systems allow 255 characters."""
 
@@ -52,9 +55,49 @@ def current_cells(directory: Path) -> list[str]:
     return distinct_names(cell_name(dict(zip(over, row, strict=True))) for row in combinations)
 
 
+def final_folder(directory: Path, row: str, seed: int) -> Path:
+    """Return the folder that holds a comparison's final run, or else one that no other seed uses.
+
+    The folders of a call with one seed omit that seed from their names.
+    """
+    plain, numbered = directory / file_name(row), _numbered_folder(directory, row, seed)
+    return plain if not numbered.exists() and _seed_in(plain) == seed else numbered
+
+
+def rename_finals(directory: Path, row: str, seeds: Sequence[int]) -> None:
+    """Give a row's final runs the names that a fresh call with these seeds would give them."""
+    plain = directory / file_name(row)
+    seed = _seed_in(plain)
+    if seed is not None:
+        numbered = _numbered_folder(directory, row, seed)
+        if list(seeds) == [seed] or numbered.exists():
+            return
+        plain.rename(numbered)
+    only = _numbered_folder(directory, row, seeds[0])
+    if len(seeds) == 1 and only.exists():
+        shutil.rmtree(plain, ignore_errors=True)  # Only a damaged run can still be there.
+        only.rename(plain)
+
+
+def _numbered_folder(directory: Path, row: str, seed: int) -> Path:
+    return directory / file_name(f"{row} seed {seed}")
+
+
+def _seed_in(folder: Path) -> int | None:
+    with suppress(ValueError):  # The run is missing or damaged.
+        return read_flat(folder / "experiment.yaml").get("seed")
+    return None
+
+
 def current_runs(folder: Path) -> list[Path]:
-    """Like `run_directories`, but for a sweep or its `cells` folder, follow `current_cells`."""
+    """Like `run_directories`, but without the runs that a sweep or comparison has left out."""
     saved = run_directories(folder)
+    with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest of a comparison.
+        manifest = read_flat(folder / COMPARISON_MANIFEST)
+        if GROWN_KEY in manifest:
+            finals = itertools.product(manifest["methods"], manifest["seeds"])
+            listed = {final_folder(folder, row, seed) for row, seed in finals}
+            return [path for path in saved if path in listed]
     with suppress(ValueError):  # It is no sweep, or its manifest is damaged.
         names = current_cells(folder.parent if folder.name == CELLS_FOLDER else folder)
         by_name = {path.name: path for path in saved}

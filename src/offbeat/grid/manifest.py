@@ -6,6 +6,8 @@ of the inputs (the user's code and data). Later runs must match it, and lock it 
 
 from __future__ import annotations
 
+import copy
+import functools
 import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -39,19 +41,28 @@ EVALUATION_KEY = "evaluation_version"
 UNSAVED: Settings = {EVALUATION_KEY: 2}
 """The manifest of a grid without a directory, whose work is never reused."""
 GROWN_KEY = "grown"
-"""It is set once a sweep has been repeated with other values."""
+"""It is set once a grid has been repeated with other values, rows or seeds."""
 _VERSION_KEY = "versions.offbeat"
 _NOT_SETTINGS = ("files", "inputs", _VERSION_KEY, EVALUATION_KEY, GROWN_KEY)
+_parse = functools.lru_cache(maxsize=4)(yaml12.load)
+"""Several readers consult a manifest, which is long if it has many rows."""
 
 
 class Growth(NamedTuple):
-    """How a sweep differs from the saved one."""
+    """How a sweep or comparison differs from the saved one."""
 
     free: Sequence[str]
     """The manifest's keys that may change."""
     earlier: Sequence[Experiment]
     """The experiments that have no new values."""
     is_superset: bool
+    changes: Settings
+    """The entries to write into the saved manifest."""
+
+
+def affected_setting(name: str) -> str:
+    """Return what may change with a varied setting. A preset depends on the number of workers."""
+    return "cluster" if name == "cluster.workers" else name
 
 
 @contextmanager
@@ -62,11 +73,12 @@ def lock_manifest(
     *,
     growth: Growth | None = None,
     restart: bool = False,
-) -> Generator[Settings]:
+) -> Generator[dict[str, Any]]:
     """Write a manifest to `path` or check that the saved one matches, lock it, and yield it.
 
     The library versions and the inputs of the `experiments` are added to it. Messages use the
     file's stem, such as "sweep", for the kind of run. `restart` replaces a saved manifest.
+    Entries that the caller replaces are saved if its block succeeds.
 
     Raises:
         ValueError: if the directory contains something else or is in use.
@@ -77,33 +89,39 @@ def lock_manifest(
             if not hold(locks.enter_context(path.open("r+b")).fileno()):
                 raise ValueError(f"another process is running the {path.stem} in {path.parent}")
 
+        def save() -> None:
+            if sys.platform == "win32":  # Windows cannot replace an open file.
+                locks.close()
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_text(path, yaml12.dump(format_entry("grid") | document))
+
         saved, document = None, {EVALUATION_KEY: 2, **manifest, "versions": versions()}
         if restart or not path.exists():
             document["inputs"] = record_inputs(experiments)
         if path.exists():  # Another process may have created it in the meantime.
             lock()
-            saved = _read_document(path)
+            saved = read_document(path)
         if saved is not None and not restart:
             inputs = _require_same(path, saved, document, experiments, growth)
-            document = saved | ({**manifest, GROWN_KEY: True} if growth else {})
+            document = saved | dict(growth.changes if growth else {})
             document["inputs"] = inputs
         if document != saved:
-            if sys.platform == "win32":  # Windows cannot replace an open file.
-                locks.close()
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_text(path, yaml12.dump(format_entry("grid") | document))
+            save()
             lock()
+        saved = dict(document)
         yield document
+        if document != saved:
+            save()
 
 
 def read_flat(path: Path) -> Settings:
     """Return the settings in a YAML file by their dotted names."""
-    return settings(_read_document(path))
+    return settings(read_document(path))
 
 
-def _read_document(path: Path) -> dict[str, Any]:
+def read_document(path: Path) -> dict[str, Any]:
     try:
-        document = yaml12.load(read_text(path))
+        document = copy.copy(_parse(read_text(path)))
         if not isinstance(document, dict) or not isinstance(document.get("inputs") or {}, dict):
             raise ValueError("expected a mapping of settings")
         pop_format_version("grid", document, "it")
@@ -135,9 +153,15 @@ def with_saved_data_version(experiment: Experiment, path: Path) -> Experiment:
 
 def changed_settings(folder: Path, config: Settings) -> str | None:
     """Describe how a saved run's experiment differs from `config`, if it does."""
-    saved, requested = read_flat(folder / "experiment.yaml"), _flatten_as_saved(config)
-    # A run saves the gradient backend that "auto" selected.
-    names = [name for name in differing_beyond_addresses(saved, requested) if name != "evaluator"]
+    return changed_config(read_document(folder / "experiment.yaml"), config)
+
+
+def changed_config(document: Settings, config: Settings, free: Sequence[str] = ()) -> str | None:
+    """Describe how settings that were read differ from `config`, apart from the `free` ones."""
+    saved, requested = settings(document), _flatten_as_saved(config)
+    free = [*free, "evaluator"]  # A run saves the gradient backend that "auto" selected.
+    names = differing_beyond_addresses(saved, requested)
+    names = [name for name in names if not any(is_within(name, key) for key in free)]
     return _describe_difference(saved, requested, names) if names else None
 
 

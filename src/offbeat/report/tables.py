@@ -97,5 +97,5 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     """Return notes on learning rate tuning and failed methods."""
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
-        notes.append(f"{GRID_EDGE_NOTE}; widen --rates or raise --extend")
+        notes.append(f"{GRID_EDGE_NOTE}; raise --extend, or widen --rates in another directory")
     return notes + failure_notes(entries)

@@ -15,7 +15,15 @@ from typing import Any
 from ..experiments.runs import RUN_FILES, load_run
 from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.early_stopping import SCREENING_FOLDER
-from ..grid.manifest import Growth, Settings, changed_settings, lock_manifest, read_flat
+from ..grid.manifest import (
+    GROWN_KEY,
+    Growth,
+    Settings,
+    affected_setting,
+    changed_settings,
+    lock_manifest,
+    read_flat,
+)
 from ..grid.storage import CELLS_FOLDER, RESULT_FILE, read_result
 from ..util.errors import failure_of
 from ..util.notices import say
@@ -48,7 +56,7 @@ def open_sweep_directory(
                 folder = directory / CELLS_FOLDER / cell.name
                 if is_done(directory, cell.name) and not damaged_file(folder, light=light):
                     require_same_cell(folder, cell.config)
-            growth = _growth(cells, saved)
+            growth = _growth(cells, saved, manifest)
     experiments = [cell.experiment for cell in cells]
     return lock_manifest(path, manifest, experiments, growth=growth, restart=restart)
 
@@ -92,17 +100,19 @@ def require_same_cell(folder: Path, config: Settings) -> None:
         )
 
 
-def _growth(cells: Sequence[Cell], saved: Mapping[str, Sequence[str]]) -> Growth:
+def _growth(
+    cells: Sequence[Cell], saved: Mapping[str, Sequence[str]], manifest: Settings
+) -> Growth:
     """Describe how the cells differ from a sweep over the `saved` values."""
     over, earlier = swept_values(cells), cells
     free = ["over", "data_version", "experiment.data_version"]
     for name, values in saved.items():
         earlier = [cell for cell in earlier if cell.values[name] in values] or earlier
         if over[name][0] != values[0]:  # The manifest has the experiment of the first cell.
-            # The other settings of a cluster preset depend on the number of workers.
-            free.append("experiment.cluster" if name == "cluster.workers" else f"experiment.{name}")
+            free.append(f"experiment.{affected_setting(name)}")
     is_superset = all(set(values) <= set(over[name]) for name, values in saved.items())
-    return Growth(free, [cell.experiment for cell in earlier], is_superset)
+    changes = {**manifest, GROWN_KEY: True}
+    return Growth(free, [cell.experiment for cell in earlier], is_superset, changes)
 
 
 def _has_only_exceptions(directory: Path) -> bool:

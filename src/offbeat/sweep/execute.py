@@ -44,7 +44,7 @@ Over = Mapping[str, Sequence[Any]]
 
 def run_sweep(
     experiment: Method | Experiment,
-    problem: Problem | Over | None = None,
+    problem: Problem | Experiment | Over | None = None,
     over: Over | Path | str | None = None,
     directory: Path | str | None = None,
     *,
@@ -63,7 +63,8 @@ def run_sweep(
 
     Args:
         experiment: the method, or an `Experiment` such as `run.experiment`.
-        problem: the model, loss and data. Default: the experiment's, or else `Digits()`.
+        problem: the model, loss and data, or an `Experiment` whose method is replaced, such as
+            `comparison.tuned_experiment()`. Default: the experiment's, or else `Digits()`.
         over: values keyed by setting name: `{"cluster.workers": [1, 2], "seed": [0, 1, 2]}`.
         directory: where to save the runs and sweep.csv. Cells already completed there are skipped,
             also if `over` has other values now. By default, the runs last as long as the result.
@@ -94,7 +95,11 @@ def run_sweep(
         raise ValueError(
             f"run_sweep: over is {over!r}; pass settings to sweep, as in {{'delay': [0, 4]}}"
         )
-    if isinstance(experiment, Experiment):
+    if isinstance(problem, Experiment):
+        if isinstance(experiment, Experiment):
+            raise ValueError("run_sweep: got two experiments; pass a method as the first argument")
+        base = build_experiment("run_sweep", problem, method=experiment, **settings)
+    elif isinstance(experiment, Experiment):
         base = build_experiment("run_sweep", experiment, problem=problem, **settings)
     else:
         base = build_experiment("run_sweep", method=experiment, problem=problem, **settings)

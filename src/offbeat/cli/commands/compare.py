@@ -20,7 +20,7 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...cluster import Cluster
 from ...compare import Comparison, compare_runs
-from ...compare.directory import has_comparison, with_data_version_of
+from ...compare.directory import has_comparison, has_finished_call, with_data_version_of
 from ...compare.grids import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES
 from ...compare.methods import compare_methods
 from ...compare.settings import (
@@ -80,7 +80,12 @@ _IGNORED_KEYS = (*FIXED_FIELDS, "methods")
 SAVED_RUN_OPTIONS = ("target", "at", "varying", "out")
 """The options that apply to a comparison of saved runs."""
 
-_TUNE_MODES = {"optimizer.lr": ("none",), "rates": ("grid", "optuna"), "trials": ("optuna",)}
+_TUNE_MODES = {
+    "optimizer.lr": ("none",),
+    "rates": ("grid", "optuna"),
+    "tuning_seeds": ("grid", "optuna"),
+    "trials": ("optuna",),
+}
 """Maps an option to the values of --tune with which it has an effect."""
 
 
@@ -214,6 +219,13 @@ def _parser() -> ArgumentParser:
     )
     parser.add_argument("--num_seeds", type=int | None, help="Average over the seeds 0 to N - 1.")
     parser.add_argument(
+        "--tuning-seeds",
+        "--tuning_seeds",
+        type=str | None,
+        help="Comma-separated seeds of the tuning trials. Defaults to as many as --seeds, and at "
+        "least three. A directory keeps those of its first command.",
+    )
+    parser.add_argument(
         "--varying",
         type=str,
         action="append",
@@ -226,8 +238,8 @@ def _parser() -> ArgumentParser:
     parser.add_argument(
         "--out",
         type=str | None,
-        help="Output directory, resumed if it exists. Defaults to runs/<time>-compare; a "
-        "comparison of saved runs is only printed by default.",
+        help="Output directory, where only new seeds, methods and values train. Defaults to "
+        "runs/<time>-compare; a comparison of saved runs is only printed by default.",
     )
     return parser
 
@@ -248,6 +260,9 @@ def _compare_methods(
     methods = dict(map(labeled_method, chosen or METHODS))
     rates = None if parsed.rates is None else parse_numbers("--rates", parsed.rates, float)
     seeds = parse_numbers("--seeds", parsed.seeds, int)
+    tuning_seeds = None
+    if parsed.tuning_seeds is not None:
+        tuning_seeds = parse_numbers("--tuning_seeds", parsed.tuning_seeds, int)
     execution = execution_arguments(parsed, parsed.device)
     experiment, variants = _build_experiments(parser, parsed, arguments, [*methods.values()])
     if parsed.backend == "local":
@@ -282,6 +297,7 @@ def _compare_methods(
                     target=parsed.target,
                     tune_for=parsed.tune_for,
                     seeds=seeds,
+                    tuning_seeds=tuning_seeds,
                     seconds=parsed.at,
                     progress=advance,
                     directory=directory,
@@ -294,7 +310,7 @@ def _compare_methods(
             return 1
         if result.interrupted:
             say(f"interrupted: {resume_hint}" if has_comparison(directory) else "interrupted")
-            if not result.runs:
+            if not result.runs or has_finished_call(directory):  # Keep that call's report.
                 return INTERRUPTED
         page = _write_report(result, directory)
     notes = {name: notes_beyond_caveats(run) for name, run in _final_runs(result).items()}

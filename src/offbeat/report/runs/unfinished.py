@@ -6,10 +6,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ...compare.directory import MANIFEST as COMPARISON
 from ...compare.kept import entries_from_tables
-from ...experiments.runs import run_directories
-from ...grid.cell_names import current_cells, current_runs
+from ...grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
 from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER
 from ...textio.csv_output import read_rows
@@ -40,7 +38,8 @@ def _count_cells(folder: Path) -> tuple[int, int]:
 
 def _count_final_runs(folder: Path) -> tuple[int, int]:
     """Return how many final runs a comparison has saved, and how many it needs."""
-    manifest, entries = read_flat(folder / COMPARISON), entries_from_tables(folder).values()
+    manifest = read_flat(folder / COMPARISON_MANIFEST)
+    entries = entries_from_tables(folder).values()
     failed = sum(failure_of(entry.error) is Failure.NO_RATE for entry in entries)
     methods = len(manifest["methods"]) - failed
-    return len(run_directories(folder)), methods * len(manifest["seeds"])
+    return len(current_runs(folder)), methods * len(manifest["seeds"])

@@ -1,0 +1,151 @@
+"""Decide whether a call may add seeds or rows to a saved comparison, or leave some out.
+
+In the manifest, "methods" and "seeds" are those of the call that the tables show. "rows" has a
+`SavedRow` for every row of any call, so that a name never returns with other settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypedDict
+
+from ..experiments.config_diff import is_within
+from ..experiments.description import learning_rate
+from ..experiments.naming import LR_SETTING
+from ..experiments.serialization import to_config
+from ..grid.cell_names import final_folder
+from ..grid.manifest import (
+    GROWN_KEY,
+    Growth,
+    Settings,
+    affected_setting,
+    changed_config,
+    read_document,
+)
+from .kept import entries_from_tables, listed_order
+from .search import RateSearch
+from .seeds import saved_seeds
+from .tasks import Plan
+
+_ADDED_KEYS = ("varying", "tuning_seeds", "sampler_seed")
+"""Manifests up to offbeat 0.11 lack these keys, and "rows"."""
+_SEARCH_KEYS = ("tune", "trials", "over", "varying", "tuning_seeds")
+
+
+class SavedRow(TypedDict):
+    name: str
+    rates: list[float]
+    """The starting grid, or Optuna's bounds. From an earlier release, all of a grid's rates."""
+    experiment: Settings
+
+
+def record_rows(plan: Plan, searches: Mapping[str, RateSearch]) -> list[SavedRow]:
+    """Return the settings of each row. Its search must not have started."""
+    rows: list[SavedRow] = []
+    for name, candidate in plan.entries.items():
+        space = searches[name].space.get("rate", [])
+        rates = space if isinstance(space, list) else [space.low, space.high]
+        experiment = plan.final(name, learning_rate(candidate.experiment), 0).experiment
+        rows.append(SavedRow(name=name, rates=to_config(rates), experiment=to_config(experiment)))
+    return rows
+
+
+def varied_names(of_rows: Iterable[Iterable[str]]) -> list[str]:
+    """Join the varied settings of all rows, in an order that does not depend on the methods."""
+    names = dict.fromkeys(name for row in of_rows for name in row)
+    return sorted(names, key=lambda name: name if is_within(name, "method") else "")
+
+
+def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
+    """Return how the call that `manifest` describes differs from the one in `plan.saved`.
+
+    Raises:
+        ValueError: if it tunes differently, or changes a saved row.
+    """
+    saved = plan.saved if "rows" in plan.saved else _migrated(directory, plan.saved, manifest)
+    rows = {row["name"]: row for row in saved["rows"]}
+    _require_same_search(directory, saved, manifest)
+    for row in manifest["rows"]:
+        if row["name"] in rows:
+            _require_same_row(directory, rows[row["name"]], row, manifest)
+    before, now = set(saved["methods"]), set(plan.entries)
+    free = ["methods", "seeds", "rates", "rows", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
+    if "rows" in plan.saved or before <= rows.keys():
+        own = ["method", "data_version", *map(affected_setting, manifest["varying"])]
+        free += [f"experiment.{name}" for name in own]
+    elif not before <= now or ("over" in manifest and before != now):
+        raise ValueError(
+            f"{directory} is from an earlier release, and lacks the settings of "
+            f"{min(before - rows.keys())}; first repeat it with its own methods and values"
+        )
+    changes = {key: saved[key] for key in ("methods", *_ADDED_KEYS)}
+    changes["rows"] = saved["rows"] + [row for row in manifest["rows"] if row["name"] not in rows]
+    if before != now or set(saved["seeds"]) != set(plan.seeds):
+        changes[GROWN_KEY] = True
+    earlier = plan.experiments(plan.earlier_rows, saved["rates"][0])
+    return Growth(free, earlier, before <= now, changes)
+
+
+def mismatch_error(directory: Path, what: str, remedy: str = "") -> ValueError:
+    advice = ", or ".join(filter(None, [remedy, "choose another directory"]))
+    return ValueError(f"{directory} contains a different comparison: {what}; {advice}")
+
+
+def _require_same_search(directory: Path, saved: Settings, manifest: Settings) -> None:
+    def change_of(keys: Sequence[str]) -> str | None:
+        before, now = ({k: each[k] for k in keys if k in each} for each in (saved, manifest))
+        return changed_config(before, now)
+
+    if change := change_of(_SEARCH_KEYS):
+        raise mismatch_error(directory, change)
+    # The default grid depends on the optimizer, so that other rows can have another union.
+    has_own_grids = "default_rates" in saved and "optimizer" in saved["varying"]
+    if has_own_grids and all(row["rates"] for row in saved["rows"]):
+        return
+    if change := change_of(["rates"]):
+        remedy = "keep the rates and raise extend to search beyond them"
+        is_grid = manifest["tune"] not in ("optuna", "none")
+        raise mismatch_error(directory, change, remedy if is_grid else "")
+
+
+def _require_same_row(directory: Path, saved: SavedRow, row: SavedRow, manifest: Settings) -> None:
+    name, rates = row["name"], row["rates"]
+    tuned = [setting for setting, _ in manifest.get("over", ())]
+    tuned += [LR_SETTING] if rates else []
+    if change := changed_config(saved["experiment"], row["experiment"], ["seed", *tuned]):
+        raise mismatch_error(directory, f"{change} in the row {name}")
+    if saved["rates"] and saved["rates"][: len(rates)] != rates:
+        change = f"the rates of {name} were {saved['rates']} and are now {rates}"
+        if "over" in manifest:
+            change += " (with over, they depend on the other rows, since all get as many trials)"
+        remedy = "keep the rates and rows, and raise extend to search further"
+        raise mismatch_error(directory, change, remedy if manifest["tune"] != "optuna" else "")
+
+
+def _migrated(directory: Path, saved: Settings, manifest: Settings) -> dict[str, Any]:
+    """Complete a manifest of offbeat 0.11 or earlier from its tables and final runs.
+
+    A row without a final run gets no record. Only the manifest's "experiment" can verify it.
+    """
+    entries = {each.key or each.label: each for each in entries_from_tables(directory).values()}
+    rows: dict[str, SavedRow] = {}
+    for name in saved["methods"]:
+        trials = entries[name].trials if name in entries and saved.get("tune") == "grid" else []
+        rates = list(dict.fromkeys(trial.rate for trial in trials))
+        for seed in saved["seeds"]:
+            with suppress(ValueError):  # The run is missing or damaged.
+                config = read_document(final_folder(directory, name, seed) / "experiment.yaml")
+                rows[name] = SavedRow(name=name, rates=rates, experiment=config)
+                break
+    varying = varied_names(entry.varied for entry in entries.values())
+    order, seeds = listed_order(directory), saved_seeds(saved)
+    return {
+        **saved,
+        "methods": order if sorted(order) == saved["methods"] else saved["methods"],
+        "rows": list(rows.values()),
+        "varying": varying if entries else manifest["varying"],
+        "tuning_seeds": seeds.trials,
+        "sampler_seed": seeds.sampler,
+    }

@@ -1,0 +1,63 @@
+"""Choose the seeds with which a comparison tunes. A directory keeps those of its first call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from numbers import Integral
+from typing import NamedTuple
+
+from ..grid.manifest import Settings
+from .search import tuning_seeds
+
+
+class TuningSeeds(NamedTuple):
+    """The seeds of the trials, and the seed of Optuna's sampler."""
+
+    trials: list[int]
+    sampler: int
+
+
+def choose_seeds(
+    seeds: Sequence[int], given: Iterable[int] | int | None, tune: str, saved: Settings
+) -> TuningSeeds:
+    """Return the `given` tuning seeds, or else those of the `saved` manifest or the default.
+
+    Raises:
+        ValueError: if they are invalid, or include one of the final `seeds`.
+    """
+    chosen = saved_seeds(saved) if saved else TuningSeeds(tuning_seeds(seeds), seeds[0])
+    if tune == "none":
+        return chosen
+    if given is not None:
+        listed = list(given) if isinstance(given, Iterable) else []
+        are_valid = all(isinstance(seed, Integral) and seed >= 0 for seed in listed)
+        if not (listed and are_valid) or len(set(listed)) < len(listed):
+            raise ValueError(
+                f"tuning_seeds is {given!r}; list distinct whole numbers that are not negative, "
+                "such as 1000, 1001 and 1002"
+            )
+        chosen = chosen._replace(trials=list(map(int, listed)))
+    if shared := set(seeds) & set(chosen.trials):
+        raise ValueError(
+            f"seed {min(shared)} is in both seeds and tuning_seeds, which are {chosen.trials}; "
+            "use other seeds, since a seed that selected the settings would bias the result"
+        )
+    return chosen
+
+
+def saved_seeds(manifest: Settings) -> TuningSeeds:
+    """Return a manifest's tuning seeds. Up to offbeat 0.11, they follow from its final seeds."""
+    seeds = manifest["seeds"]
+    trials = manifest.get("tuning_seeds") or tuning_seeds(seeds)
+    return TuningSeeds(trials, manifest.get("sampler_seed", seeds[0]))
+
+
+def how_to_repeat(used: TuningSeeds, seeds: Sequence[int], tune: str, *, are_given: bool) -> str:
+    """Return what a call needs to tune with the `used` seeds in a new directory, or ""."""
+    steps: list[str] = []
+    if tune != "none" and not are_given and used.trials != tuning_seeds(seeds):
+        listed = ",".join(map(str, used.trials))
+        steps.append(f"pass tuning_seeds={used.trials} (--tuning_seeds {listed})")
+    if tune == "optuna" and used.sampler != seeds[0]:
+        steps.append(f"list {used.sampler} first in seeds")
+    return " and ".join(steps)

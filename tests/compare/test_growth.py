@@ -1,0 +1,240 @@
+"""A comparison in a directory grows and shrinks, and never repeats or loses finished work."""
+
+import dataclasses
+import random
+import shutil
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+import offbeat
+from offbeat import Budget, Cluster
+from offbeat.grid import tasks
+from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
+from offbeat.problems import LeastSquares
+from offbeat.report.runs.sources import find_runs
+from offbeat.util.labels import label
+from tests.support.projects import command
+from tests.support.projects import project as project
+
+SHARED = {
+    "methods": [AsyncSGD()],
+    "problem": LeastSquares(dimension=2, batch_size=4),
+    "cluster": Cluster(workers=2),
+    "budget": Budget(samples=16),
+    "evaluate_every": 16,
+    "rates": [0.01, 0.1],
+    "plain": True,
+    "directory": "out",
+}
+
+
+@pytest.fixture(autouse=True)
+def trained(tmp_path, monkeypatch):
+    """The label of each experiment that was simulated."""
+    monkeypatch.chdir(tmp_path)
+    found, simulate = [], tasks.simulate_group
+
+    def recording(experiments, **options):
+        found.extend(map(label, experiments))
+        return simulate(experiments, **options)
+
+    monkeypatch.setattr(tasks, "simulate_group", recording)
+    return found
+
+
+def compare(**changes):
+    return offbeat.compare_methods(**SHARED | changes)
+
+
+def files(pattern="**/*.*", directory="out"):
+    found = (path for path in Path(directory).glob(pattern) if path.is_file())
+    return {path.relative_to(directory): path.read_bytes() for path in found}
+
+
+def models(comparison):
+    return {
+        (name, run.description.seed): run.vector.tolist()
+        for name, runs in comparison.runs.items()
+        for run in runs
+    }
+
+
+def interrupt_after(count):
+    remaining = iter(range(count))
+
+    def progress(_):
+        if next(remaining, None) is None:
+            raise KeyboardInterrupt
+
+    return progress
+
+
+@pytest.mark.parametrize(("seed", "tune"), list(enumerate(["grid", "none"])))
+def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, tune, trained):
+    rng = random.Random(seed)
+
+    def some(values):
+        return rng.sample(values, rng.randint(1, 2))
+
+    def draw():
+        return {
+            "methods": some([AsyncSGD(), AllReduceSGD(), LocalSGD(local_steps=2)]),
+            "seeds": some([0, 1, 2]),
+            "varying": {"delay": some([0, 1, 2])},
+            "one_machine": rng.random() < 0.3,
+        }
+
+    call, finished = draw() | {"tune": tune, "tuning_seeds": [7, 8]}, None
+    for step in range(6):
+        call |= some(list(draw().items()))
+        progress = interrupt_after(rng.randrange(6 if tune == "none" else 20))
+        result = compare(**call, progress=progress if step % 2 == 0 else None)
+        count = len(trained)
+        if not result.interrupted:
+            finished = f"fresh-{step}"
+            expected = models(compare(**call, directory=finished))
+            assert models(result) == expected
+            del trained[count:]
+        if finished:
+            assert models(offbeat.compare_runs("out")) == expected
+            assert files("*.csv") == files("*.csv", finished)
+            assert [p.name for p in find_runs(["out"])] == [p.name for p in find_runs([finished])]
+        finals = sum("validation" not in text for text in trained)
+        assert len(files("*/run.json")) == finals
+    assert set(Counter(trained).values()) == {1}
+
+
+def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_written():
+    first = {"methods": {"a": LocalSGD(), "b": LocalSGD(local_steps=2)}, "tuning_seeds": [7]}
+    compare(**first)
+    compare(methods={"a": LocalSGD()})
+    before = files()
+    for change, message in [
+        (
+            {"methods": {"b": LocalSGD(local_steps=3)}},
+            "local_steps was 2 and is now 3 in the row b",
+        ),
+        ({"methods": {"c": AsyncSGD()}, "budget": Budget(samples=32)}, "samples was 16"),
+        ({"methods": {"B": AsyncSGD()}}, "already in use"),
+        ({"methods": {"a seed 1": AsyncSGD()}}, "already in use"),
+        ({"methods": {"a b": LocalSGD(), "a-b": AsyncSGD()}}, "already in use"),
+        ({"rates": [0.01, 0.1, 1]}, "rates was .* raise extend"),
+        ({"over": {"optimizer.momentum": [0, 0.5]}}, "over was"),
+        ({"tune": "optuna"}, "tune was grid"),
+        ({"target": "loss"}, "target was"),
+        ({"varying": {"delay": [0]}}, "varying was"),
+        ({"tuning_seeds": [8]}, r"tuning_seeds was \[7\]"),
+        ({"tuning_seeds": None, "seeds": [7]}, "seed 7 is in both"),
+        *(({"tuning_seeds": bad}, "list distinct") for bad in (3, [], [7, 7], [-1], [0.5], "7")),
+        ({"directory": "."}, "not empty"),
+    ]:
+        with pytest.raises(ValueError, match=message):
+            compare(**first | change)
+    assert files() == before
+
+
+def as_in_earlier_releases():
+    path = Path("out/comparison.yaml")
+    manifest = yaml.safe_load(path.read_text())
+    for key in ("rows", "varying", "tuning_seeds", "sampler_seed"):
+        del manifest[key]
+    path.write_text(yaml.safe_dump(manifest | {"methods": sorted(manifest["methods"])}))
+
+
+def test_rows_cannot_change_if_a_saved_one_would_get_another_grid():
+    # An optimizer without one of these settings gets a finer grid, if another has both.
+    over = {"optimizer.momentum": [0, 0.5], "optimizer.eps": [1e-8, 1e-4]}
+    optimizers = [torch.optim.SGD, torch.optim.Adam, torch.optim.RMSprop]
+    compare(over=over, extend=0, varying={"optimizer": optimizers[:2]})
+    message = r"rates of AsyncSGD, SGD were \[0.01, 0.1\] and are now"
+    with pytest.raises(ValueError, match=message):
+        compare(over=over, extend=0, varying={"optimizer": optimizers})
+    as_in_earlier_releases()
+    with pytest.raises(ValueError, match=message):
+        compare(over=over, extend=0, varying={"optimizer": optimizers})
+
+
+def test_a_directory_keeps_its_tuning_and_says_how_to_repeat_it(trained, capsys):
+    optuna = {"tune": "optuna", "trials": 2}
+    first = compare(**optuna)
+    assert "elsewhere" not in capsys.readouterr().err
+    trained.clear()
+    grown = compare(**optuna, seeds=[2, 0])
+    assert (len(trained), grown.entries[0].rate) == (1, first.entries[0].rate)
+    notice = capsys.readouterr().err
+    assert notice.count("tuning_seeds=[1000, 1001, 1002]") == notice.count("list 0 first") == 1
+    again = compare(**optuna, seeds=[0, 2], tuning_seeds=range(1000, 1003), directory=None)
+    assert models(again) == models(grown)
+
+
+def test_another_optimizer_brings_its_own_default_grid(trained):
+    options = {"rates": None, "extend": 0, "tuning_seeds": [7]}
+    optimizers = [partial(torch.optim.Adam, lr=0.001), partial(torch.optim.SGD, lr=0.1)]
+    compare(**options, varying={"optimizer": optimizers[1:]})
+    assert compare(**options, varying={"optimizer": optimizers}).rates[0] == 0.0001
+    assert len(trained) == 2 * 7
+
+
+def test_a_new_method_that_only_raised_can_be_corrected_but_not_one_with_results():
+    def mine(divisor):
+        @dataclasses.dataclass(frozen=True, kw_only=True)
+        class Mine(AsyncSGD):
+            async def serve(self, node):
+                assert 1 / divisor
+                await super().serve(node)
+
+        return [AsyncSGD(), Mine()]
+
+    compare(tuning_seeds=[7])
+    assert "ZeroDivisionError" in compare(methods=mine(0)).entries[1].error
+    assert len(compare(methods=mine(1)).runs) == 2
+    compare()
+    with pytest.raises(ValueError, match="from before the code or data of its method changed"):
+        compare(methods=mine(2))
+
+
+def test_rows_of_an_earlier_release_are_checked_against_their_final_runs(trained):
+    methods = {"b": AsyncSGD(), "a": LocalSGD(local_steps=2)}
+    compare(methods=methods)
+    as_in_earlier_releases()
+    shutil.copytree("out", "partial", ignore=shutil.ignore_patterns("a"))
+    trained.clear()
+    compare(methods={"b": AsyncSGD()}, seeds=[0, 1])
+    assert len(trained) == 1
+    for directory in ("out", "partial"):
+        with pytest.raises(ValueError, match="local_steps was 2"):
+            compare(methods=methods | {"a": LocalSGD(local_steps=3)}, directory=directory)
+    with pytest.raises(ValueError, match="lacks the settings of a; first repeat it"):
+        compare(methods={"b": AsyncSGD()}, directory="partial")
+    compare(methods={"c": AllReduceSGD()} | methods, directory="partial")
+    assert len(trained) == 1 + 1 + 7
+
+
+def test_the_shell_refuses_an_edit_of_any_rows_file(project, monkeypatch, capsys):
+    monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
+    line = "compare SGD --rates 0.1 --tuning_seeds 7 --varying cluster=a.yaml,b.yaml"
+    Path("a.yaml").write_text("latency: 0.1")
+    Path("b.yaml").write_text("latency: 0.2")
+    assert command(line) == 0
+    assert {path.name[-6:] for path in Path("out/trials").iterdir()} == {"seed=7"}
+    Path("b.yaml").write_text("latency: 0.3")
+    assert command(f"{line} --num_seeds 2") == 2
+    assert "cluster.latency was 0.2 and is now 0.3" in capsys.readouterr().err
+
+
+def test_a_tuned_experiment_starts_a_sweep():
+    options = {"over": {"optimizer.momentum": [0.5]}, "tuning_seeds": [7], "directory": None}
+    baseline = compare(**options)
+    tuned = baseline.tuned_experiment()
+    (run,) = offbeat.run_sweep(LocalSGD(), tuned, {"seed": [0]}).runs
+    assert run.experiment.optimizer.keywords == {"lr": baseline.entries[0].rate, "momentum": 0.5}
+    assert run.experiment.method == LocalSGD()
+    both = compare(**options, one_machine=True)
+    assert both.tuned_experiment("SGD (one machine)").method == SGD()
+    with pytest.raises(ValueError, match="name is None; choose a row from 'AsyncSGD', "):
+        both.tuned_experiment()
