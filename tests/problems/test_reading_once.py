@@ -173,6 +173,38 @@ def test_preloading_gives_the_same_run_and_reads_no_more():
     assert record_inputs([run.experiment]) == before
 
 
+@pytest.mark.parametrize(
+    ("values", "dtype"),
+    [
+        ([0, 0.5, 1, 1.5], torch.float32),
+        ([0, 1, 0.1, 2], torch.float64),
+        ([0.1, 1, 2, 3], torch.float64),
+        ([True, False, 2, 3, 4, 0.5], torch.float32),
+    ],
+)
+def test_preloading_promotes_mixed_dtypes(values, dtype, monkeypatch):
+    monkeypatch.setattr(preloading, "CHUNK_SIZE", 2)
+    test = problem_of(test=[(value, value) for value in values], preload=True).data().test
+    for whole in test.dataset.tensors:
+        assert (whole.tolist(), whole.dtype) == (values, dtype)
+
+
+@pytest.mark.parametrize(
+    ("last", "reason"),
+    [
+        (torch.zeros(1000, dtype=torch.float64), "the limit is 2"),
+        (torch.zeros(1000, dtype=torch.uint16), "differ in dtype"),
+        (torch.zeros(1, dtype=torch.int8), "differ in shape"),
+    ],
+)
+def test_a_later_chunk_can_rule_out_preloading(last, reason, capsys, monkeypatch):
+    monkeypatch.setattr(preloading, "CHUNK_SIZE", 1)
+    monkeypatch.setattr(preloading, "MAX_BYTES", 10_000)
+    samples = [(torch.zeros(1000, dtype=torch.int8), 0), (last, 0)]
+    assert not problem_of(test=samples, preload=True).data().test.is_one_tensor
+    assert reason in capsys.readouterr().err
+
+
 def test_a_wrapper_that_forwards_attributes_is_preloaded():
     class Wrapper(Subset):
         def __getattr__(self, name):

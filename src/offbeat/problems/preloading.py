@@ -69,22 +69,49 @@ def _read_all(split: Samples) -> DatasetSplit:
     checked = private_copy(split).sample(CHECKED_SAMPLES)
     first = _read(checked, torch.arange(1))
     sample_bytes = max(1, sum(part.nbytes for part in first))
-    if (size := len(split) * sample_bytes) > MAX_BYTES:
+    _require_fitting(len(split) * sample_bytes)
+    chunk_size = max(1, min(CHUNK_SIZE, CHUNK_BYTES // sample_bytes))
+    if not _is_repeatable(checked, first, chunk_size):
+        raise NotPreloadable(_RANDOM)
+    return DatasetSplit(Preloaded(split, *_concatenate(private_copy(split), chunk_size)))
+
+
+def _require_fitting(size: int) -> None:
+    if size > MAX_BYTES:
         raise NotPreloadable(
             f"it would take {size / 2**30:.1f} GiB, and the limit is 2; use a subset, or return "
             "uint8 images and convert them in the model"
         )
-    chunk_size = max(1, min(CHUNK_SIZE, CHUNK_BYTES // sample_bytes))
-    if not _is_repeatable(checked, first, chunk_size):
-        raise NotPreloadable(_RANDOM)
-    wholes = [part.new_empty(len(split), *part.shape[1:]) for part in first]
-    source = private_copy(split)
+
+
+def _concatenate(split: Samples, chunk_size: int) -> list[Tensor]:
+    """Return all inputs and all targets, as `torch.cat` would, but hold one chunk at a time."""
+    wholes: list[Tensor] = []
     for indices in torch.arange(len(split)).split(chunk_size):
-        for whole, part in zip(wholes, _read(source, indices), strict=True):
-            if (part.shape[1:], part.dtype) != (whole.shape[1:], whole.dtype):
-                raise NotPreloadable("its samples differ in shape or dtype; make them equal")
-            whole[indices] = part
-    return DatasetSplit(Preloaded(split, *wholes))
+        parts, start = _read(split, indices), int(indices[0])
+        wholes = wholes or [part.new_empty(len(split), *part.shape[1:]) for part in parts]
+        for k, part in enumerate(parts):
+            wholes[k] = _promoted(wholes[k], part, start)
+            wholes[k][indices] = part.to(wholes[k].dtype)
+        _require_fitting(sum(whole.nbytes for whole in wholes))
+        del parts  # Free the chunk before the next one is read.
+    return wholes
+
+
+def _promoted(whole: Tensor, part: Tensor, filled: int) -> Tensor:
+    """Return `whole` in a dtype that also holds `part`, keeping its first `filled` rows."""
+    if part.shape[1:] != whole.shape[1:]:
+        raise NotPreloadable("its samples differ in shape; make them equal")
+    try:
+        dtype = torch.promote_types(whole.dtype, part.dtype)
+    except RuntimeError as error:
+        raise NotPreloadable("its samples differ in dtype; make them equal") from error
+    if dtype == whole.dtype:
+        return whole
+    _require_fitting(whole.numel() * dtype.itemsize)
+    promoted = torch.empty_like(whole, dtype=dtype)
+    promoted[:filled] = whole[:filled]
+    return promoted
 
 
 def _is_repeatable(split: Samples, first: Batch, chunk_size: int) -> bool:
