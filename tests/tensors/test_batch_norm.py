@@ -26,7 +26,7 @@ from offbeat.experiments.training.gradient_backends import (
 )
 from offbeat.experiments.training.vmap import VmapEvaluator
 from offbeat.methods import ADPSGD, METHODS, SGD, AllReduceSGD, AsyncSGD
-from offbeat.problems import Split, Supervised
+from offbeat.problems import Digits, Split, Supervised
 from offbeat.tensors.batch_norm import estimation_batches
 from tests.support.runtime import distribute
 
@@ -126,9 +126,10 @@ def test_one_worker_is_bitwise_identical_to_a_plain_loop_with_update_bn(method):
 
     count = len(data.train)
     assert count > 2048
-    chosen = torch.tensor([i * count // 2048 for i in range(2048)])
+    order = torch.randperm(count, generator=torch.Generator().manual_seed(0))
+    chosen = order[[i * count // 2048 for i in range(2048)]]
     torch.manual_seed(0)
-    update_bn([data.train.inputs[chosen[part::4]] for part in range(4)], module)
+    update_bn([data.train.inputs[chosen[part::4].sort().values] for part in range(4)], module)
     last = run.metrics[-1]
     assert (last.loss, last.accuracy) == judged(module, data.test)
     for name, value in module.state_dict().items():
@@ -181,6 +182,36 @@ def test_real_runs_train_batch_norm_and_save_reestimated_statistics(method, tmp_
         simulated = trained(method, workers=2, evaluator="serial")
         assert torch.equal(run.vector, simulated.vector)
         assert all(torch.equal(value, simulated.buffers[key]) for key, value in run.buffers.items())
+
+
+def initial_buffers(problem) -> dict[str, Tensor]:
+    settings = {"cluster": Cluster(workers=1), "budget": Budget(samples=64)}
+    setup = ExperimentSetup(Experiment(method=SGD(), problem=problem, optimizer=PLAIN, **settings))
+    return setup.buffers(setup.initial)
+
+
+@pytest.mark.parametrize("count", [1024, 4096])
+def test_statistics_cover_classes_that_alternate(count):
+    classes = torch.arange(count) % 2
+    split = Split(F.one_hot(classes).float(), classes)
+    problem = Supervised(
+        model_factory=lambda: nn.BatchNorm1d(2),
+        train=split,
+        test=split,
+        validation=0,
+        loss_function=F.cross_entropy,
+        batch_size=8,
+    )
+    buffers = initial_buffers(problem)
+    assert buffers["running_mean"].tolist() == pytest.approx([0.5, 0.5], abs=0.03)
+    assert buffers["running_var"].tolist() == pytest.approx([0.25, 0.25], abs=0.01)
+
+
+def test_a_built_in_problem_estimates_from_evenly_spaced_samples(monkeypatch):
+    monkeypatch.setattr(Digits, "model", lambda _: nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64)))
+    module = Digits().model()
+    update_bn(estimation_batches(Digits().data().train.inputs), module)
+    assert torch.equal(initial_buffers(Digits())["1.running_var"], module[1].running_var)
 
 
 def test_estimation_batches_are_spread_evenly_over_the_data():

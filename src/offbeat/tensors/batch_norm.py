@@ -34,10 +34,12 @@ def reestimate_statistics(
 ) -> None:
     """Recompute the batch norm running statistics of `model` for its current parameters.
 
-    The statistics are averaged over `batches`. Frozen layers, other layers and all training modes
-    are unchanged. A layer is frozen if it is in eval mode while the model trains, or if its
-    momentum is 0. In a model that is in eval mode, a layer is also frozen if its weight requires no
-    gradient while other parameters do.
+    The statistics are averaged over `batches`. The forward passes run in training mode, so layers
+    such as instance norm and spectral norm update their buffers too. All modes are then restored.
+
+    Frozen batch norm layers are unchanged. A layer is frozen if it is in eval mode while the model
+    trains, or if its momentum is 0. In a model that is in eval mode, a layer is also frozen if its
+    weight requires no gradient while other parameters do.
 
     Args:
         batches: training inputs (b, ...), or tuples that start with them, on any device.

@@ -329,12 +329,20 @@ class Evaluation:
         limit = max(SMALL_ACTIVATION_BYTES, self._problem.batch_size * self._cost.total_bytes)
         return min(MAX_ESTIMATION_BATCH_SIZE, int(limit / self._cost.largest_bytes))
 
+    @cached_property
+    def _statistics_indices(self) -> list[Tensor]:
+        """The indices of each batch of a `Split` from which batch norm statistics are estimated."""
+        count, size = len(self._train), self._estimation_batch_size()
+        if not self.policy.shuffles_statistics:
+            return estimation_batches(torch.arange(count), size)
+        order = torch.randperm(count, generator=torch.Generator().manual_seed(0))
+        return [indices.sort().values for indices in estimation_batches(order, size)]
+
     def _statistics_batches(self) -> Iterator[Batch]:
         """Return the training batches from which batch norm statistics are re-estimated."""
         train, size = self._train, self._problem.batch_size
         if isinstance(train, Split):
-            indices = torch.arange(len(train))
-            return map(train.batch, estimation_batches(indices, self._estimation_batch_size()))
+            return map(train.batch, self._statistics_indices)
         count = max(1, min(MAX_ESTIMATION_SAMPLES, len(train)) // size)
         if train.sequential:
             return islice(train.batches(size), count)

@@ -18,6 +18,8 @@ class Policy:
         adapts_schedule: whether a costly model is evaluated less often.
         adapts_evaluation: whether the model's cost decides on the loss checks, and on the batches
             within an evaluation.
+        shuffles_statistics: whether batch norm statistics come from a fixed permutation of a
+            `Split`. Evenly spaced samples can all have one class if the classes alternate.
         activation_bytes: the size that the largest tensor of an evaluation should have on the CPU.
         max_vmap_parameters: the largest model that `vmap` batches on the CPU. Beyond it, memory
             traffic costs more than batching saves.
@@ -29,6 +31,7 @@ class Policy:
 
     adapts_schedule: bool
     adapts_evaluation: bool
+    shuffles_statistics: bool
     activation_bytes: int
     max_vmap_parameters: int
     runs_trial: bool
@@ -47,6 +50,7 @@ def resolve_policy(experiment: Experiment, is_legacy: bool | None = None) -> Pol
     return Policy(
         adapts_schedule=adapts and is_default and experiment.budget.accuracy is None,
         adapts_evaluation=adapts,
+        shuffles_statistics=adapts,
         activation_bytes=(2 if adapts else 8) << 20,
         max_vmap_parameters=64_000 if is_own else 200_000,
         runs_trial=is_own or not experiment.device.startswith("cpu"),
