@@ -167,8 +167,10 @@ class Results:
         ]
         return DataFrame(identities).assign(**self.columns())
 
-    def save(self, directory: Path) -> None:
+    def save(self, directory: Path | str) -> None:
         """Write the scalars to analysis.csv, and all results to analysis.json."""
+        directory = Path(directory)
+        directory.mkdir(parents=True, exist_ok=True)
         columns = {
             "run": list(self.analyses),
             "directory": [self.directories.get(name) for name in self.analyses],
@@ -193,9 +195,9 @@ class Results:
         write_text(directory / "analysis.json", json.dumps(_to_json(document), indent=1) + "\n")
 
     @staticmethod
-    def load(directory: Path) -> Results:
+    def load(directory: Path | str) -> Results:
         """Read the analysis.json that `save` wrote. Raises ValueError if it is invalid."""
-        path = directory / "analysis.json"
+        path = Path(directory) / "analysis.json"
         text = read_text(path)
         try:
             pop_format_version("analysis", saved := json.loads(text), path)
