@@ -609,6 +609,30 @@ def test_edge_lists_may_count_from_one_name_nodes_or_have_weights(tmp_path, caps
     assert notice in said if notice else not said
 
 
+@pytest.mark.parametrize("check", [EdgeList.validate, EdgeList.require_size])
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("3 2\n0 1\n1 2\n", 1),
+        ("# both ways\r\n\r\n3,5\r\n1,2\r\n2,1\r\n2,3\r\n3,2\r\n3,1\r\n", 3),
+        ("3 2\na b\nb c\n", 1),
+        ("3 2\n0 1 0.5\n1 2 0.5\n", 1),
+        ("%%MatrixMarket\n3 3 2\n1 2\n2 3\n", 2),
+    ],
+)
+def test_a_refused_edge_list_names_its_line_of_counts(tmp_path, check, text, line):
+    (path := tmp_path / "edges").write_bytes(text.encode())
+    with pytest.raises(ValueError, match=f"If line {line} counts the nodes and edges, delete it"):
+        check(EdgeList(path=str(path)), 3)
+
+
+def test_a_first_edge_may_equal_the_counts(tmp_path):
+    (path := tmp_path / "edges").write_text("3 2\n2 1\n1 3\n")
+    triangle = EdgeList(path=str(path))
+    triangle.validate(3)
+    assert triangle.out_neighbors(2, 3, 0) == (0, 1)
+
+
 def test_rounds_of_edge_lists_keep_one_numbering(tmp_path):
     def rounds(*texts):
         for k, text in enumerate(texts):

@@ -12,10 +12,11 @@ from ..util.notices import say_once
 Edges = tuple[tuple[int, int], ...]
 
 
-def read_edges(path: Path) -> tuple[Edges, list[str]]:
+def read_edges(path: Path) -> tuple[Edges, list[str], str]:
     """Return the (source, target) numbers in a file, or raise DataError with the invalid line.
 
-    Named nodes are numbered from 0 in sorted order, and their names are returned too.
+    Named nodes are numbered from 0 in sorted order, and their names are returned too. The last
+    value is advice to append to errors about the graph, or "".
     """
     text, attributes = re.subn(r"\{.+\}", "", read_text(path, "edge list").replace("{}", ""))
     # Treat lines that start with % as comments too.
@@ -25,6 +26,26 @@ def read_edges(path: Path) -> tuple[Edges, list[str]]:
             f"{path} is a GML file, not an edge list; "
             "load it with Graph.from_networkx(networkx.read_gml(path, label='id'))"
         )
+    advice = _advice_on_counts(text)
+    try:
+        edges, names = _parse_edges(text, path, has_attributes=attributes > 0)
+    except DataError as error:
+        raise DataError(f"{error}{advice}") from None
+    return edges, names, advice
+
+
+def _advice_on_counts(text: str) -> str:
+    """Return advice if the first row counts the nodes and edges below it. It may be an edge too."""
+    lines = [re.findall(r'[^\s,;|"]+', line) for line in text.splitlines()]
+    rows = [values for values in lines if values]
+    nodes = str(len({node for row in rows[1:] for node in row[:2]}))
+    edges = str(len(rows) - 1)
+    if rows and rows[0] in ([nodes, edges], [nodes, nodes, edges]):  # Matrix Market has three.
+        return f". If line {lines.index(rows[0]) + 1} counts the nodes and edges, delete it first"
+    return ""
+
+
+def _parse_edges(text: str, path: Path, *, has_attributes: bool) -> tuple[Edges, list[str]]:
     # The file may begin with the number of nodes on a line of its own.
     node_count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
     if node_count:
@@ -45,7 +66,7 @@ def read_edges(path: Path) -> tuple[Edges, list[str]]:
         edges = _numbered_edges(table, columns, int(node_count[1]) if node_count else None)
     else:
         edges, names = _named_edges(table, columns)
-    if attributes or sum(map(bool, table.names)) > 2:
+    if has_attributes or sum(map(bool, table.names)) > 2:
         say_once(
             f"{path.name}: ignoring weights and other attributes, so each row is one unweighted "
             "edge; to set mixing weights, use WeightedGraph"

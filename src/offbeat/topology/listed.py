@@ -104,12 +104,14 @@ class EdgeList(Listed):
 
     path: str
     directed: bool = False
+    _advice = ""
 
     def __post_init__(self) -> None:
         path = Path(self.path).expanduser().absolute()
         object.__setattr__(self, "path", str(path))
         # Not a dataclass field, so that a saved config has the path but not the edges.
-        vars(self)["_edges"], vars(self)["_names"] = read_edges(path)
+        edges, names, advice = read_edges(path)
+        vars(self).update(_edges=edges, _names=names, _advice=advice)
 
     @property
     def edges(self) -> tuple[tuple[int, int], ...]:
@@ -149,7 +151,7 @@ class EdgeList(Listed):
 
     def require_size(self, size: int) -> None:
         if not self._first_number(size):
-            _require_ranks(Path(self.path).name, self.edges, size)
+            _require_ranks(Path(self.path).name, self.edges, size, self._advice)
 
     def validate(self, size: int) -> None:
         name, count = Path(self.path).name, len(self._nodes)
@@ -157,12 +159,12 @@ class EdgeList(Listed):
         if size > 1 and (first > 1 or last - first >= count):  # No number of workers would fit.
             raise ValueError(
                 f"{name} has {count} nodes with numbers from {first} to {last}: renumber them from "
-                f"0 to {count - 1}, and use {count} workers"
+                f"0 to {count - 1}, and use {count} workers{self._advice}"
             )
         if size > 1 and count != size:
             raise ValueError(
                 f"{name} has {count} nodes but there are {size} workers: use {count} workers, or "
-                "change the file"
+                f"change the file{self._advice}"
             )
         super().validate(size)
 
@@ -294,10 +296,12 @@ def _both_ways(edges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
     return [*edges, *((j, i) for i, j in edges)]
 
 
-def _require_ranks(name: str, edges: Iterable[tuple[int, int]], size: int) -> None:
+def _require_ranks(
+    name: str, edges: Iterable[tuple[int, int]], size: int, advice: str = ""
+) -> None:
     for i, j in edges:
         if not (0 <= i < size and 0 <= j < size):
             raise ValueError(
                 f"{name} has an edge ({i}, {j}) but {size} workers, ranked from 0: "
-                "renumber its nodes or change the number of workers"
+                f"renumber its nodes or change the number of workers{advice}"
             )
