@@ -20,8 +20,9 @@ from offbeat.charts.markup import markdown_text
 from offbeat.charts.model import Table
 from offbeat.studies import StudyError, StudyResult, Verdict, load_results, study_names
 from offbeat.studies.claims import Finding
-from offbeat.studies.report.panels import chart_of
-from offbeat.studies.report.tables import part_table, published_table, tuning_table
+from offbeat.studies.panels import chart_of
+from offbeat.studies.report.tables import part_table
+from offbeat.studies.results import published_table, tuning_table
 from offbeat.studies.saved import INCLUDED_RESULTS, MANIFEST, write_table
 from offbeat.textio.csv_output import read_rows
 

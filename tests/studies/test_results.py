@@ -10,8 +10,9 @@ from offbeat import export_results
 from offbeat.cli import main
 from offbeat.studies import StudyError, load_results, load_study, run_study
 from offbeat.studies.adapting.cost import Cost
-from offbeat.studies.report.panels import chart_of
-from offbeat.studies.report.tables import part_table, published_table, tuning_table
+from offbeat.studies.panels import chart_of
+from offbeat.studies.report.tables import part_table
+from offbeat.studies.results import published_table, tuning_table
 from offbeat.textio.csv_output import read_rows
 from website import studies as publish
 

@@ -1,7 +1,8 @@
-"""`StudyResult`: the verdicts, summary sentences and tables of a finished study."""
+"""`StudyResult`: the verdicts, summary sentences, tables and charts of a finished study."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -11,13 +12,16 @@ import pandas as pd
 
 from ..charts.model import Exhibits, Table
 from ..experiments.outcome import MISSED_TARGET
+from ..report.ready_made import select_figures
 from ..util.labels import label
 from .claims import Finding, Verdict, missed_target_advice
-from .formatting import problem_text, setup_caption, shortfalls, summarize
-from .grid import axis_of, points
+from .formatting import number, problem_text, setup_caption, shortfalls, summarize
+from .grid import NoMatch, axis_of, describe_point, points, select_one
 from .measures import Measurements
-from .schema import Study
+from .panels import study_charts
+from .schema import Published, Study
 from .tuning import Search
+from .validation import locate_errors
 
 _PRINTED_ROWS = 24
 
@@ -160,10 +164,6 @@ class StudyResult:
         return f"{table}\n{self.answer}"
 
     def _exhibits(self, figures: Sequence[str] | None) -> Exhibits:
-        # Imported here, because the report is built on this class.
-        from ..report.ready_made import select_figures
-        from .report.page import study_exhibits
-
         return select_figures(study_exhibits(self), figures)
 
     def _repr_html_(self) -> str:
@@ -203,3 +203,59 @@ class StudyResult:
         return pd.DataFrame(self.rows())
 
     to_pandas = to_dataframe
+
+
+def study_exhibits(result: StudyResult) -> Exhibits:
+    """Return the charts and tables that `plot` and exports show."""
+    study = result.study
+    charts, published = study_charts(result.data), published_tables(result)
+    tuning = {"tuning": tuning_table(result)} if result.searches else {}
+    tables = {"verdicts": result.verdict_table()} if result.findings else {}
+    tables |= {f"results-{name}": result.table(name) for name in study.parts} | tuning
+    tables |= {f"published-{k}": table for k, table in enumerate(published, 1) if table.rows}
+    verdicts = " ".join(f"{f.label.capitalize()}: {f.claim.rstrip('.')}." for f in result.headlines)
+    summary = "\n".join(filter(None, [verdicts, study.description, " ".join(study.notes)]))
+    return Exhibits(charts, tables, study.question, summary)
+
+
+def published_tables(result: StudyResult) -> list[Table]:
+    """Return a table for each source of published numbers."""
+    with locate_errors(result.study, "published"):
+        return [published_table(result, table) for table in result.study.published]
+
+
+def published_table(result: StudyResult, source: Published) -> Table:
+    """Return a table of published numbers beside this study's."""
+    rows: list[list[str]] = []
+    for row in source.rows:
+        ours, selector = "", source.of | row.of
+        if measure := row.measure or source.measure:
+            try:
+                point = select_one(result.study, selector)
+                ours = summarize(result.data, result.study.part_of(selector), point, measure)
+            except NoMatch:
+                ours = "not run at this scale"
+        rows.append([row.label, row.value, ours])
+    return Table(source.source, ["", "Published", "This study"], rows, source.note)
+
+
+def tuning_table(result: StudyResult) -> Table:
+    """Return the values that each search selected."""
+    rows: list[list[str]] = []
+    for search in result.searches:
+        values, score = search.best
+        measure = result.study.measure(search.part, search.tuning.by)
+        score_text = number(score, measure.unit) if math.isfinite(score) else "n/a"
+        rows.append(
+            [
+                search.part,
+                describe_point(result.study, search.point),
+                ", ".join(f"{name}={label(value)}" for name, value in values.items()),
+                f"{measure.label.removeprefix('test ')} {score_text}",
+                str(len(search.trials)),
+                search.warning,
+            ]
+        )
+    head = ["Part", "Tuned for", "Selected", "Validation score", "Trials", "Warning"]
+    note = "Selected on the validation split with separate seeds."
+    return Table("Tuning", head, rows, note, stub=2)

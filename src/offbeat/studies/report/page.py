@@ -9,34 +9,13 @@ from collections import Counter
 from ...charts.drawing import draw
 from ...charts.images import save_figure
 from ...charts.markup import markdown_text
-from ...charts.model import Exhibits, Table
 from ...experiments.runs import versions
 from ...report.html.document import render_template
 from ...util.files import atomic_write
 from ..formatting import setup_caption
-from ..results import StudyResult
+from ..results import StudyResult, published_tables, study_exhibits
 from ..schema import CATALOG, Figure, Study
-from ..validation import locate_errors
-from .panels import study_charts
-from .tables import part_table, published_table, tuning_table
-
-
-def study_exhibits(result: StudyResult) -> Exhibits:
-    """Return the charts and tables that `plot` and exports show."""
-    study = result.study
-    charts, published = study_charts(result.data), _published_tables(result)
-    tuning = {"tuning": tuning_table(result)} if result.searches else {}
-    tables = {"verdicts": result.verdict_table()} if result.findings else {}
-    tables |= {f"results-{name}": result.table(name) for name in study.parts} | tuning
-    tables |= {f"published-{k}": table for k, table in enumerate(published, 1) if table.rows}
-    verdicts = " ".join(f"{f.label.capitalize()}: {f.claim.rstrip('.')}." for f in result.headlines)
-    summary = "\n".join(filter(None, [verdicts, study.description, " ".join(study.notes)]))
-    return Exhibits(charts, tables, study.question, summary)
-
-
-def _published_tables(result: StudyResult) -> list[Table]:
-    with locate_errors(result.study, "published"):
-        return [published_table(result, table) for table in result.study.published]
+from .tables import part_table
 
 
 def write_report(result: StudyResult) -> None:
@@ -63,7 +42,7 @@ def write_report(result: StudyResult) -> None:
         "statuses": Counter(run.record.status for run in result.data.all_runs()),
         "warnings": sum(bool(search.warning) for search in result.searches),
         "figures": figures,
-        "published": _published_tables(result),
+        "published": published_tables(result),
         "tables": [*(part_table(result, name) for name in study.parts), *tuning],
         "versions": versions(),
     }

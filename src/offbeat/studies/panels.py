@@ -11,15 +11,15 @@ from typing import Any
 
 import numpy as np
 
-from ...charts.model import Chart, Mark, Panel, Series
-from ...experiments.outcome import summarize_labels
-from ...textio.tables import read_table
-from ..curves import column
-from ..formatting import finite_mean, setup_caption
-from ..grid import axis_of, describe_point, select, varying
-from ..measures import Measurements
-from ..schema import Figure, Point, PublishedData, Study, StudyError, as_list, unknown
-from ..validation import locate_errors, optional_at_smoke
+from ..charts.model import Chart, Mark, Panel, Series
+from ..experiments.outcome import summarize_labels
+from ..textio.tables import read_table
+from .curves import column
+from .formatting import finite_mean, setup_caption
+from .grid import axis_of, describe_point, select, varying
+from .measures import Measurements
+from .schema import Figure, Point, PublishedData, Study, StudyError, as_list, unknown
+from .validation import locate_errors, optional_at_smoke
 
 
 def study_charts(data: Measurements) -> dict[str, Chart]:
