@@ -244,13 +244,15 @@ def print_tutorial(folder: Path, rounds: int, size: int) -> dict[str, dict[str, 
     for name in TUTORIAL_MODELS:
         times = figures[name] = measure_tutorial(name, folder, rounds, size)
         pairs = ("tensors", "tensors"), ("pictures", "pictures"), ("preloaded", "pictures")
-        cells = [speedup(times[f"run, {ours}"], times[f"loop, {loop}"]) for ours, loop in pairs]
+        cells = [
+            relative_time(times[f"run, {ours}"], times[f"loop, {loop}"]) for ours, loop in pairs
+        ]
         print(f"| {' | '.join([name, *cells])} |", flush=True)
     return figures
 
 
-def speedup(baseline: Sequence[float], own: Sequence[float]) -> str:
-    ratios = [theirs / ours for theirs, ours in zip(baseline, own, strict=True)]
+def relative_time(own: Sequence[float], baseline: Sequence[float]) -> str:
+    ratios = [ours / theirs for ours, theirs in zip(own, baseline, strict=True)]
     return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
@@ -269,13 +271,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     torch.set_num_threads(1)
     os.sched_setaffinity(0, {max(cores)})
     figures = {}
-    print("| Model | Method | ms per gradient | Speedup over a DataLoader | Over indexing |")
+    print("| Model | Method | ms per gradient | Time relative to a DataLoader | To indexing |")
     for name in asked.cases:
         case = replace(CASES[name], gradients=8, test_size=8) if asked.quick else CASES[name]
         times = figures[name] = measure(case, asked.data_dir, 1 if asked.quick else asked.rounds)
         for method in SIMULATIONS:
             cells = [f"{statistics.median(times[method]):.2f}"]
-            cells += [speedup(times[baseline], times[method]) for baseline in LOOPS]
+            cells += [relative_time(times[method], times[baseline]) for baseline in LOOPS]
             print(f"| {' | '.join([name, method, *cells])} |", flush=True)
     os.sched_setaffinity(0, cores)
     options.write(figures, asked.out)

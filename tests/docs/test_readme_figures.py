@@ -26,16 +26,16 @@ def test_delay():
 
 
 def test_speed_against_a_plain_loop():
-    speedups = {
+    ratios = {
         model: [
-            np.median(np.divide(times[loop], times[method]))
+            np.median(np.divide(times[method], times[loop]))
             for loop in ("DataLoader", "indexed")
             for method in ("AllReduceSGD", "AsyncSGD")
         ]
         for model, times in json.loads((BENCHMARKS / "own_models.json").read_text()).items()
     }
-    for speedup in (max(speedups["lenet"]), min(speedups["mlp"])):
-        assert f"| {speedup:.2f} (" in page("docs/reference/performance")
+    for ratio in (min(ratios["lenet"]), max(ratios["mlp"])):
+        assert f"| {ratio:.2f} (" in page("docs/reference/performance")
 
 
 def test_wall_time_on_two_cores():
