@@ -102,7 +102,13 @@ def navigation(contents: str, generated: dict[str, list[str]]) -> str:
     sections = {"Home": ["- [offbeat](index.md)", "- [Contents](contents.md)"]}
     for section in contents.split("\n## ")[1:]:
         title, *lines = section.splitlines()
-        sections[title] = [line for line in lines if line.startswith("- [")]
+        sections[title], indent = [], ""
+        for line in lines:
+            if line.startswith("### "):
+                sections[title].append(f"- {line.removeprefix('### ')}")
+                indent = "    "
+            elif line.startswith("- ["):
+                sections[title].append(indent + line)
     for title, lines in generated.items():
         sections[title][1:1] = lines  # Directly after the section's index page.
     return UNSEARCHED + "".join(
