@@ -74,7 +74,7 @@ def interrupt_after(count):
     return progress
 
 
-@pytest.mark.parametrize(("seed", "tune"), list(enumerate(["grid", "none"])))
+@pytest.mark.parametrize(("seed", "tune"), list(enumerate(["race", "none"])))
 def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, tune, trained):
     rng = random.Random(seed)
 

@@ -279,7 +279,8 @@ def _matches_search(
     """
     is_grid = all({trial.rate for trial in entry.trials} == set(rates) for entry in entries)
     in_range = bool(tried) and rates[0] <= tried[0] and tried[-1] <= rates[-1]
-    return {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}[tune]
+    matches = {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}
+    return matches.get(tune, False)
 
 
 def publish(comparison: Comparison, plan: Plan) -> None:

@@ -33,6 +33,7 @@ from ..util.notices import say
 from ..util.progress import Counter, count_runs
 from .directory import open_comparison_directory, publish, saved_manifest, with_data_version_of
 from .grids import Grids, choose_grids
+from .race import as_race
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import RateSearch, best_trial, score_rate
 from .seeds import choose_seeds, how_to_repeat
@@ -79,8 +80,10 @@ def compare_methods(
             with all of the data, the same budget and no faults. It is tuned like the others.
         rates: the learning rate grid; "optuna" searches between its minimum and maximum. Defaults
             to six values of ..., 0.01, 0.03, 0.1, ... around the optimizer's learning rate.
-        tune: "grid" tries every learning rate, "optuna" samples `trials` of them with TPE, and
-            "none" uses the experiment's learning rate.
+        tune: "grid" tries every learning rate on every tuning seed. "race" tries each on one seed,
+            and gives further seeds only to those within 20% of the best, which saves about half
+            of the trials. "optuna" samples `trials` learning rates with TPE, and "none" uses the
+            experiment's learning rate.
         trials: number of Optuna trials per method.
         extend: how many times a method's grid may grow, by one learning rate at either end or
             both. Defaults to 8, or with `rates` to 0. If you give `rates` and the optimizer varies,
@@ -139,11 +142,11 @@ def compare_methods(
     )
     base_rate = learning_rate(experiment)  # It is NaN if the optimizer has no argument `lr`.
     _check_arguments(seeds, trials)
-    grids = choose_grids(contenders, tune, rates, extend, directory)
+    grids = choose_grids(contenders, "grid" if tune == "race" else tune, rates, extend, directory)
     rate_grid = (base_rate,) if tune == "none" else grids.rates
     timed = tune_for == "time"
     goal = check_goals(DEFAULT_TARGET if timed and target is None else target, seconds)
-    _check_objective(goal, tune, tune_for)
+    _check_objective(goal, tune, tune_for, early_stopping)
     _require_fixed_budgets([each.experiment for each in contenders.values()])
     execution = Execution(jobs, backend, replicas, early_stopping)
     saved = saved_manifest(directory)
@@ -164,7 +167,11 @@ def compare_methods(
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
     searches = grids.searches(other_spaces, trials=trials, seed=tuning.sampler, timed=timed)
-    total = sum(each.size * len(tuning.trials) + len(seeds) for each in searches.values())
+    if tune == "race":
+        searches = {
+            n: as_race(grid, len(tuning.trials), goal.metric) for n, grid in searches.items()
+        }
+    total = sum(each.fewest_trials(len(tuning.trials)) + len(seeds) for each in searches.values())
     runner, interrupted, executor = _ComparisonRunner(plan, searches), False, None
     opened = open_comparison_directory(plan, searches, tune, rate_grid, trials, over, grids.version)
     with ExitStack() as locked:
@@ -260,6 +267,9 @@ class _ComparisonRunner:
             if rate is not None
             for seed in self.plan.seeds
         ]
+        if self.counter is not None:  # A row that failed takes fewer runs than were planned.
+            self.counter.total = sum(map(len, self._trials.values())) + len(finals)
+            self.counter.partly(0)
         _collect_results(finals, executor.run(finals), self._outcomes)
 
     def final_runs(self, name: str) -> list[Run]:
@@ -289,8 +299,9 @@ class _ComparisonRunner:
     def _run_and_score(
         self, executor: Executor, proposals: list[tuple[RateSearch, Values]]
     ) -> list[Score]:
-        """Run each proposal on every tuning seed, keep the trials, and score each proposal."""
-        seeds = self.plan.tuning_seeds.trials
+        """Run each proposal on its tuning seeds, keep the trials, and score each proposal."""
+        all_seeds = self.plan.tuning_seeds.trials
+        seeds_of = [search.next_seeds(values, all_seeds) for search, values in proposals]
         tasks = [
             self.plan.trial(
                 search.label,
@@ -298,15 +309,15 @@ class _ComparisonRunner:
                 seed,
                 tuple((name, value) for name, value in values.items() if name != "rate"),
             )
-            for search, values in proposals
+            for (search, values), seeds in zip(proposals, seeds_of, strict=True)
             for seed in seeds
         ]
         if self.counter is not None:
             finished = sum(map(len, self._trials.values()))
             finals = len(self.plan.entries) * len(self.plan.seeds)
             self.counter.total = max(self.counter.total, finished + len(tasks) + finals)
-        trials = _collect_results(tasks, executor.run_trials(tasks), self._trials)
-        return [score_rate(trials[k : k + len(seeds)]) for k in range(0, len(trials), len(seeds))]
+        trials = iter(_collect_results(tasks, executor.run_trials(tasks), self._trials))
+        return [score_rate([next(trials) for _ in seeds]) for seeds in seeds_of]
 
 
 def _missed_target_notes(entries: Sequence[Entry], goal: Target) -> list[str]:
@@ -345,9 +356,13 @@ def check_goals(target: float | str | None, seconds: float | None) -> Target:
     return Target.parse(target)
 
 
-def _check_objective(goal: Target, tune: str, tune_for: str) -> None:
-    if tune not in ("grid", "optuna", "none"):
-        raise ValueError(f"tune is {tune!r}; choose from grid, optuna, none")
+def _check_objective(goal: Target, tune: str, tune_for: str, early_stopping: bool) -> None:
+    if tune not in ("grid", "race", "optuna", "none"):
+        raise ValueError(f"tune is {tune!r}; choose from grid, race, optuna, none")
+    if tune == "race" and tune_for == "time":
+        raise ValueError("cannot tune for time when tune is race; use grid or optuna")
+    if tune == "race" and early_stopping:
+        raise ValueError("cannot use early_stopping when tune is race; remove one of them")
     if tune_for not in ("final", "time"):
         raise ValueError(f"tune_for is {tune_for!r}; choose from final, time")
     if tune_for == "time" and tune == "none":

@@ -37,8 +37,8 @@ _RESERVED = (*_IDENTITY, "error", "target", "target_given", "shortfall")
 TuneFor = Literal["final", "time"]
 """The tuning objective: the final value of the target's metric, or the time to the target."""
 
-Tune = Literal["grid", "optuna", "none"]
-"""The learning rate search: a grid, Optuna, or no tuning."""
+Tune = Literal["grid", "race", "optuna", "none"]
+"""The learning rate search: a grid, a race on that grid, Optuna, or no tuning."""
 
 
 @dataclass(frozen=True, kw_only=True)

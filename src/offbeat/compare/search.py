@@ -9,7 +9,7 @@ import itertools
 import math
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 
@@ -68,6 +68,14 @@ class RateSearch(Search):
     def edges(self) -> list[str]:
         """The grids to extend: only the learning rate's, since other values may be invalid."""
         return [name for name in super().edges if name == "rate"]
+
+    def fewest_trials(self, seed_count: int) -> int:
+        """Return the number of trials that are planned before any result is known."""
+        return self.size * seed_count
+
+    def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:
+        """Return the tuning seeds on which proposed values run in this round."""
+        return seeds
 
 
 @dataclass(kw_only=True)
@@ -143,6 +151,8 @@ def rate_search(
         return RateSearch(label=label, space={})
     if tune == "grid":
         return RateSearch(label=label, space={**others, "rate": list(rates)}, extend=extend)
+    if tune != "optuna":
+        raise ValueError(f"tune is {tune!r}; choose from grid, optuna, none")
     return RateSearch(
         label=label,
         space={"rate": Range(float(min(rates)), float(max(rates)), log=True), **others},
@@ -176,12 +186,21 @@ def best_rate(trials: Iterable[Trial]) -> float | None:
 
 def best_trial(trials: Iterable[Trial]) -> Trial | None:
     """Like `best_rate`, but return one trial with the best learning rate and other settings."""
+
+    def rank(point: Sequence[Trial]) -> Score:
+        # Count the seeds that reached the target, since the points of a race have unequally many.
+        score = score_rate(point)
+        return replace(score, missed=score.missed - len(point))
+
+    usable = [point for point in trials_by_point(trials) if not score_rate(point).failed]
+    return min(usable, key=rank)[0] if usable else None
+
+
+def trials_by_point(trials: Iterable[Trial]) -> list[list[Trial]]:
+    """Group the trials that differ only in their seed."""
     # Optuna may propose the same values twice, which must not count their seeds twice.
     groups: dict[object, dict[int, Trial]] = {}
     for trial in trials:
         point = (trial.rate, *settings_as_text(trial.settings).items())
         groups.setdefault(point, {})[trial.seed] = trial
-    by_point = [list(by_seed.values()) for by_seed in groups.values()]
-    scored = [(score_rate(group), group[0]) for group in by_point]
-    usable = [(score, trial) for score, trial in scored if not score.failed]
-    return min(usable, key=lambda pair: pair[0])[1] if usable else None
+    return [list(by_seed.values()) for by_seed in groups.values()]

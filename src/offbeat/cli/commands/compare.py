@@ -82,8 +82,8 @@ SAVED_RUN_OPTIONS = ("target", "at", "varying", "out")
 
 _TUNE_MODES = {
     "optimizer.lr": ("none",),
-    "rates": ("grid", "optuna"),
-    "tuning_seeds": ("grid", "optuna"),
+    "rates": ("grid", "race", "optuna"),
+    "tuning_seeds": ("grid", "race", "optuna"),
     "trials": ("optuna",),
 }
 """Maps an option to the values of --tune with which it has an effect."""
@@ -176,9 +176,10 @@ def _parser() -> ArgumentParser:
     )
     parser.add_argument(
         "--tune",
-        type=Literal["grid", "optuna", "none"],
+        type=Literal["grid", "race", "optuna", "none"],
         default="grid",
-        help="How to tune each method's learning rate; none uses --optimizer.lr.",
+        help="How to tune each method's learning rate. race searches the grid with about half of "
+        "the trials, and none uses --optimizer.lr.",
     )
     parser.add_argument(
         "--trials", type=int, default=20, help="Number of Optuna trials per method."

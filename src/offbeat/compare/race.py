@@ -1,0 +1,79 @@
+"""Search a grid as a race, in which only the points that may win get further seeds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+from ..experiments.curves import PERCENT_METRICS
+from ..grid.search import Values
+from .results import Trial
+from .search import HalfDecadeSearch, RateSearch, score_rate, trials_by_point
+
+MARGIN = 0.2
+"""A point may win while its mean is within this fraction of the leader's."""
+
+
+@dataclass(kw_only=True)
+class Race(RateSearch):
+    """A grid whose points get one seed in each round.
+
+    Args:
+        seed_count: the number of tuning seeds.
+        metric: the name of the metric that ranks the points.
+    """
+
+    seed_count: int
+    metric: str
+
+    def fewest_trials(self, seed_count: int) -> int:
+        return self.size + seed_count - 1
+
+    def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:
+        done = sum(_values_of(trial) == values for trial in self.trials)
+        return [seeds[done]]
+
+    def rounds(self) -> Iterator[list[Values]]:
+        proposed, extensions = self._untried_grid(), 0
+        while proposed:
+            yield proposed
+            points = trials_by_point(self.trials)
+            # Score each point over all of its seeds. A race has no target that they could miss.
+            self.scores = [(_values_of(p[0]), replace(score_rate(p), missed=0)) for p in points]
+            if extensions < self.extend:
+                self.extend_lists()
+            added = self._untried_grid()
+            extensions += bool(added)
+            unfinished = (p for p in self._contenders(points) if len(p) < self.seed_count)
+            proposed = added + [_values_of(point[0]) for point in unfinished]
+
+    def _contenders(self, points: Sequence[Sequence[Trial]]) -> list[Sequence[Trial]]:
+        """Return the points that have not failed and are near the leader, which is among them."""
+        costs = [(fmean(map(self._cost, p)), p) for p in points if not score_rate(p).failed]
+        least = min((cost for cost, _ in costs), default=0)
+        limit = least + MARGIN * abs(least)
+        return [point for cost, point in costs if cost <= limit or math.isclose(cost, limit)]
+
+    def _cost(self, trial: Trial) -> float:
+        """Return the error rate for an accuracy, or else the metric with lower being better."""
+        if trial.value is None and math.isnan(trial.accuracy):
+            return trial.loss
+        metric, _ = trial.score
+        return 1 - metric if self.metric in PERCENT_METRICS else -metric
+
+
+@dataclass(kw_only=True)
+class HalfDecadeRace(Race, HalfDecadeSearch):
+    """A race on the default grid."""
+
+
+def as_race(grid: RateSearch, seed_count: int, metric: str) -> Race:
+    """Return the race over the points of a grid search, with the same rules of growth."""
+    kind = HalfDecadeRace if isinstance(grid, HalfDecadeSearch) else Race
+    return kind(**vars(grid), seed_count=seed_count, metric=metric)
+
+
+def _values_of(trial: Trial) -> Values:
+    return {**dict(trial.settings), "rate": trial.rate}
