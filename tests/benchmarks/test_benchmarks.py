@@ -485,7 +485,7 @@ def test_simulator_quick_mode_reports_every_row(
     ratios = dict(re.findall(r"^(.+?) +([\d.]+)  not judged$", printed, re.MULTILINE))
     assert list(ratios) == [row.title for row in simulator.ROWS.values()]
     assert re.search(r"peak memory \d", printed)
-    assert simulator.ROWS["digits"].verdict(2.9) == "at least 3: missed"
+    assert simulator.ROWS["digits"].verdict(0.35) == "at most 0.33: missed"
     assert simulator.ROWS["workers"].verdict(1.4) == "at most 1.5: met"
 
 

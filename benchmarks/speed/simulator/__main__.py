@@ -4,7 +4,8 @@
     python -m benchmarks.speed.simulator --repeats 3 --only digits transformer
     python -m benchmarks.speed.simulator --quick
 
-Variants are interleaved so that machine load affects them equally. Ratios are ratios of medians.
+Variants are interleaved so that machine load affects them equally. A ratio is the simulator's
+median time over the loop's, so lower is better.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def median_costs(
     return medians
 
 
-def speedup(problem: Supervised, workers: int, gradients: int, repeats: int) -> float:
+def relative_time(problem: Supervised, workers: int, gradients: int, repeats: int) -> float:
     """Compare `AsyncSGD` with a plain loop on one thread or on all cores, whichever is faster."""
     simulated, cores = partial(simulate, AsyncSGD(), problem, workers), available_cores()
     variants = {
@@ -70,26 +71,26 @@ def speedup(problem: Supervised, workers: int, gradients: int, repeats: int) -> 
     costs = median_costs(variants, repeats)
     ours = costs.pop("simulator")
     print(f"  the first simulation took {first - gradients * ours / 1e6:.1f} s more")
-    return min(costs.values()) / ours
+    return ours / min(costs.values())
 
 
 def digits_run(repeats: int, quick: bool) -> float:
-    return speedup(digits(16, 64), 64, 128 if quick else 6400, repeats)
+    return relative_time(digits(16, 64), 64, 128 if quick else 6400, repeats)
 
 
 def transformer_run(repeats: int, quick: bool) -> float:
-    return speedup(random_text(16), 8, 8 if quick else 240, repeats)
+    return relative_time(random_text(16), 8, 8 if quick else 240, repeats)
 
 
 def lenet_run(repeats: int, quick: bool) -> float:
-    return one_core_speedup(mnist_shaped(64), repeats, quick)
+    return one_core_relative_time(mnist_shaped(64), repeats, quick)
 
 
 def cifar_run(repeats: int, quick: bool) -> float:
-    return one_core_speedup(cifar_shaped(2 if quick else 64), min(repeats, 3), quick)
+    return one_core_relative_time(cifar_shaped(2 if quick else 64), min(repeats, 3), quick)
 
 
-def one_core_speedup(problem: Supervised, repeats: int, quick: bool) -> float:
+def one_core_relative_time(problem: Supervised, repeats: int, quick: bool) -> float:
     """Compare one worker, with the default budget and evaluations, with a plain loop."""
     gradients = 1 if quick else DEFAULT_SAMPLES // problem.batch_size
     simulated = partial(simulate, SGD(), problem, 1)
@@ -100,8 +101,8 @@ def one_core_speedup(problem: Supervised, repeats: int, quick: bool) -> float:
     }
     with one_core():
         ours, ends_only, plain = median_costs(variants, repeats).values()
-    print(f"  ratio with 2 evaluations {plain / ends_only:.2f}")
-    return plain / ours
+    print(f"  ratio with 2 evaluations {ends_only / plain:.2f}")
+    return ours / plain
 
 
 def scaling(repeats: int, quick: bool) -> float:
@@ -129,27 +130,22 @@ def scaling(repeats: int, quick: bool) -> float:
 class Row:
     title: str
     measure: Callable[[int, bool], float]
-    at_least: float | None = None
-    at_most: float | None = None
+    at_most: float
 
     def verdict(self, ratio: float) -> str:
-        if self.at_least is not None:
-            return f"at least {self.at_least:g}: {'met' if ratio >= self.at_least else 'missed'}"
-        if self.at_most is not None:
-            return f"at most {self.at_most:g}: {'met' if ratio <= self.at_most else 'missed'}"
-        return "none"
+        return f"at most {self.at_most:.2g}: {'met' if ratio <= self.at_most else 'missed'}"
 
 
 ROWS = {
-    "lenet": Row("LeNet-5, batch 64, one run on one core", lenet_run, at_least=3),
-    "lenet-grid": Row("LeNet-5, 8 workers, 6 learning rates x 2 seeds", lenet_grid, at_least=4),
-    "cifar": Row("CIFAR-100 LeNet, augmented, batch 64, one core", cifar_run, at_least=2.5),
+    "lenet": Row("LeNet-5, batch 64, one run on one core", lenet_run, at_most=1 / 3),
+    "lenet-grid": Row("LeNet-5, 8 workers, 6 learning rates x 2 seeds", lenet_grid, at_most=1 / 4),
+    "cifar": Row("CIFAR-100 LeNet, augmented, batch 64, one core", cifar_run, at_most=1 / 2.5),
     "digits-grid": Row(
-        "digits MLP, 16 workers, 18 learning rates, one core", digits_grid, at_least=10
+        "digits MLP, 16 workers, 18 learning rates, one core", digits_grid, at_most=1 / 10
     ),
-    "digits": Row("digits MLP, 64 workers, one run", digits_run, at_least=3),
+    "digits": Row("digits MLP, 64 workers, one run", digits_run, at_most=1 / 3),
     "transformer": Row(
-        "small Transformer with dropout, 8 workers, one run", transformer_run, at_least=1.3
+        "small Transformer with dropout, 8 workers, one run", transformer_run, at_most=1 / 1.3
     ),
     "workers": Row("cost per gradient, 4,096 workers over 64", scaling, at_most=1.5),
 }

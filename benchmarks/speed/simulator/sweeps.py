@@ -26,17 +26,17 @@ from .workloads import SGD, digits, mnist_shaped, one_core, train
 
 
 def digits_grid(repeats: int, quick: bool) -> float:
-    """Return the speedup for the digits MLP with 16 workers and 18 learning rates, on one core."""
+    """Return the relative time for the digits MLP with 16 workers and 18 rates, on one core."""
     with one_core():
-        return _speedup(digits(16, 16), 16, 18, 1, repeats, quick)
+        return _relative_time(digits(16, 16), 16, 18, 1, repeats, quick)
 
 
 def lenet_grid(repeats: int, quick: bool) -> float:
-    """Return the speedup for LeNet-5 with 8 workers, 6 learning rates and 2 seeds."""
-    return _speedup(mnist_shaped(32), 8, 6, 2, min(repeats, 3), quick)
+    """Return the relative time for LeNet-5 with 8 workers, 6 learning rates and 2 seeds."""
+    return _relative_time(mnist_shaped(32), 8, 6, 2, min(repeats, 3), quick)
 
 
-def _speedup(
+def _relative_time(
     problem: Supervised, workers: int, rates: int, seeds: int, repeats: int, quick: bool
 ) -> float:
     gradients = DEFAULT_SAMPLES // problem.batch_size
@@ -66,9 +66,9 @@ def _speedup(
     print(f"  {cells} cells of {gradients} gradients, {jobs} processes, {repeats} repetitions")
     for label, median in medians.items():
         spread = f"({min(times[label]):.2f} to {max(times[label]):.2f})"
-        print(f"  {label:22} {median:6.2f} s {spread}, {medians['plain loops'] / median:.2f}x")
+        print(f"  {label:22} {median:6.2f} s {spread}, ratio {median / medians['plain loops']:.2f}")
     print(f"  the first sweep took {first:.2f} s", flush=True)
-    return medians["plain loops"] / medians["sweep"]
+    return medians["sweep"] / medians["plain loops"]
 
 
 def _sweep(experiment: Experiment, rates: int, seeds: int, jobs: int) -> float:
