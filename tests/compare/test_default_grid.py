@@ -186,7 +186,7 @@ def test_extend_limits_the_growth_and_an_exception_prevents_it():
     counter = Counter(None, 0, "run", log=False)
     (entry,) = tuned(regression(100), extend=1, progress=counter).entries
     assert tried(entry) == [0.003, *HALF_DECADES]
-    assert counter.total == len(entry.trials) + 1, "the progress bar counts the added runs"
+    assert counter.total == len(entry.trials), "the progress bar counts the added runs"
     assert tried(tuned(regression(loss=broken)).entries[0]) == list(HALF_DECADES)
 
 

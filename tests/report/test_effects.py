@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat import effect
+from offbeat.charts.look import relabel_exhibits
 from offbeat.methods import SGD, LocalSGD
 from offbeat.problems import Supervised
 from offbeat.schedule import Constant, Cosine
@@ -82,7 +83,7 @@ def test_the_table_and_the_figure_show_the_estimates_verdicts_and_failures(tmp_p
         "5 \u2013 1 of 3 diverged",
         "6 \u2013 missed the target",
     ]
-    assert "one line in ten" in result._repr_html_()
+    assert "one row in ten" in result._repr_html_()
     assert effect(sweep, "delay", reference=5).to_dataframe()["estimate"].isna().all()
     (axes,) = offbeat.plot(result).axes
     pyplot.close("all")
@@ -91,6 +92,30 @@ def test_the_table_and_the_figure_show_the_estimates_verdicts_and_failures(tmp_p
     assert list(axes.lines[-1].get_ydata()) == [0, 0]
     (path,) = offbeat.export_results(result, "latex", tmp_path)
     assert "9.3 to 12.7" in path.read_text()
+
+
+def test_a_ratio_on_the_other_side_of_one_from_its_interval_is_unclear():
+    def fields(delay, seed):
+        return {"loss": 1, "seconds": [1, 2][delay] if seed else [1000, 900][delay]}
+
+    sweep = made_up_sweep({"delay": [0, 1], "seed": range(6)}, fields)
+    line = effect(sweep, "delay", "seconds").to_dataframe().iloc[1]
+    assert line["estimate"] < 1 < line["lower"]
+    assert line["verdict"] == "unclear"
+
+
+@pytest.mark.parametrize(
+    ("over", "labels", "cells"),
+    [
+        ({"delay": [0, 2, 4]}, ["Mild", "Severe"], "0; Mild; Severe"),
+        ({"delay": [0, 2]}, ["Mild"], "0; Mild"),
+        ({"clip_norm": [1, 2], "delay": [0, 2]}, {"delay 2": "Mild"}, "1 0; 1 Mild; 2 0; 2 Mild"),
+    ],
+)
+def test_labels_rename_the_values_in_the_table(over, labels, cells):
+    exhibits = effect(random_sweep(over), "delay")._exhibits(None)
+    (table,) = relabel_exhibits(exhibits, labels).tables.values()
+    assert "; ".join(" ".join(row[: table.stub]) for row in table.rows) == cells
 
 
 def test_two_seeds_give_no_interval():
@@ -192,6 +217,7 @@ def test_an_analysis_stores_what_was_varied_and_tuned(compared, tmp_path):
     expected, found = (
         effect(r, "method", "parameter_norm").to_dataframe() for r in (comparison, tmp_path)
     )
+    assert "training loss" in str(effect(tmp_path, "method", "loss")).splitlines()[0]
     assert found.iloc[:, :3].equals(expected.iloc[:, :3])
     np.testing.assert_allclose(found["estimate"], expected["estimate"], atol=1e-6)
     with pytest.raises(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from .model import Chart, Exhibits, Mark, Series, Table, position_text
@@ -47,6 +47,13 @@ class Look:
         x = chart.x if self.xlabel is None else self.xlabel
         log = self.xscale == "log" if self.xscale else chart.log
         return replace(chart, panels=panels, x=x, log=log, size=self.size or chart.size)
+
+
+@dataclass(frozen=True, repr=False)
+class AbbreviatedTable(Table):
+    """A table whose last stub column shortens the names in its chart, as "2" does "delay 2"."""
+
+    full_names: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 def resolve_labels(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
@@ -129,6 +136,13 @@ def relabel_exhibits(
 
     def relabel_table(table: Table) -> Table:
         rows = [[*map(rename, row[: table.stub]), *row[table.stub :]] for row in table.rows]
+        if isinstance(table, AbbreviatedTable):
+            for row, old in zip(rows, table.rows, strict=True):
+                name = table.full_names[old[table.stub - 1]]
+                if old_names == [""] and list(first.panels[0].positions) == [name]:
+                    name = ""  # The label of the only series names its only value.
+                if new_names.get(name, name) != name:
+                    row[table.stub - 1] = new_names[name]
         return replace(table, head=list(map(rename, table.head)), rows=rows)
 
     charts = {name: relabel_chart(chart) for name, chart in exhibits.charts.items()}

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
 from ..experiments.curves import failure_label
+from ..experiments.description import Description
+from ..experiments.naming import LR_SETTING, setting_label
 from ..methods import DelayCompensatedSGD
 from ..methods.capabilities import UNSEEN_DELAY
 from .by_time import ByTime
@@ -51,6 +54,10 @@ class Standings:
             sentences.append("The budgets of these runs differ")
         if edges := [entry for entry in ranked if entry.at_edge]:
             sentences.append(f"The learning rate is at the edge of the grid for {listed(edges)}")
+        for name in (name for name in table.varying if name != LR_SETTING):
+            if edges := [entry for entry in ranked if name in entry._record.edges]:
+                what = setting_label(name)
+                sentences.append(f"The tuned {what} is at the edge of the grid for {listed(edges)}")
         if unfit := [e for e in ranked if any(n.startswith("schedule:") for n in e.runs[0].notes)]:
             sentences.append(f"The learning rate schedule does not fit the runs of {listed(unfit)}")
         sentences += self._staleness_notes()
@@ -79,21 +86,10 @@ class Standings:
         return contest.sentences()
 
     def _staleness_notes(self) -> list[str]:
-        """Return the reasons why a method that corrects for staleness may show no benefit."""
-        runs = self.table.runs
-        unaware = {r.description.method for r in runs if any(UNSEEN_DELAY in n for n in r.notes)}
-        notes = [f"{' and '.join(sorted(unaware))} {UNSEEN_DELAY}"] if unaware else []
-        name, default = DelayCompensatedSGD.__name__, DelayCompensatedSGD.strength
-        own = [run.description for run in runs if run.description.method == name]
-        labels = {each.label for each in own if each.workers > 1}  # They omit default settings.
-        is_default = labels and not any("strength=" in label for label in labels)
-        is_compared = len(self.table.entries) > 1 or self.table.entries[0].trials
-        if is_default and is_compared and "method.strength" not in self.table.varying:
-            notes.append(
-                f"{name} has its default strength of {default}, which often has no effect; tune it "
-                'with over={"method.strength": [1, 4, 16]} or --over method.strength=1,4,16'
-            )
-        return notes
+        table = self.table
+        runs = [(run.description, run.notes) for run in table.runs]
+        is_compared = len(table.entries) > 1 or bool(table.entries[0].trials)
+        return staleness_notes(runs, table.varying, is_compared=is_compared)
 
     def _tuning_notes(self) -> list[str]:
         """Return a note if final values selected the learning rates whose times are ranked."""
@@ -106,3 +102,24 @@ class Standings:
             "The learning rates were tuned for the final value, so these times may be longer than "
             "necessary; set tune_for to time, with a target that is also reached in validation"
         ]
+
+
+def staleness_notes(
+    runs: Sequence[tuple[Description, Sequence[str]]], varied: Collection[str], *, is_compared: bool
+) -> list[str]:
+    """Return the reasons why a method that corrects for staleness may show no benefit.
+
+    Each run is given with its own notes.
+    """
+    unaware = {run.method for run, texts in runs if any(UNSEEN_DELAY in text for text in texts)}
+    notes = [f"{' and '.join(sorted(unaware))} {UNSEEN_DELAY}"] if unaware else []
+    name, default = DelayCompensatedSGD.__name__, DelayCompensatedSGD.strength
+    own = [run for run, _ in runs if run.method == name]
+    labels = {each.label for each in own if each.workers > 1}  # They omit default settings.
+    is_default = labels and not any("strength=" in label for label in labels)
+    if is_default and is_compared and "method.strength" not in varied:
+        notes.append(
+            f"{name} has its default strength of {default}, which often has no effect; tune it "
+            'with over={"method.strength": [1, 4, 16]} or --over method.strength=1,4,16'
+        )
+    return notes

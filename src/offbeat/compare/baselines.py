@@ -15,6 +15,7 @@ BASELINES = ("AllReduceSGD", "SGD")
 
 def choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
     """Return the entry with this label, else one in `BASELINES`, else preferably one with runs."""
+    entries = sorted(entries, key=lambda entry: entry._record.position)
     with_runs = [entry for entry in entries if entry.runs]
     preferred = [e for name in BASELINES for e in with_runs if e.runs[0].description.method == name]
     requested = [entry for entry in entries if entry.label == label]

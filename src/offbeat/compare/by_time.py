@@ -96,12 +96,18 @@ class ByTime(Contest):
         speedup = times.mean / self._times(self.best).mean
         if bounds is None:
             return f"{plain} ({speedup:.2f} times as long)"
+        speedup, shared = self._paired_speedup(rival), self.shared_seeds_text(rival)
         interval = f"{bounds[0]:.2f} to {bounds[1]:.2f}"
-        if rival in self._close and bounds[0] > 1:
+        if rival in self._close and min(bounds[0], speedup) > 1:
             return f"{plain}, less than one evaluation later"
         if rival in self._close or self.table.axis != "seconds":
-            return f"{plain} (90% interval of the ratio: {interval})"
-        return f", {speedup:.2f} times as fast as {rival.label} (90% interval: {interval})"
+            return f"{plain} (90% interval of the ratio{shared}: {interval})"
+        return f", {speedup:.2f} times as fast as {rival.label}{shared} (90% interval: {interval})"
+
+    def _paired_speedup(self, rival: Entry) -> float:
+        """Return the ratio of the mean times on the seeds that both rows have."""
+        ours, theirs = zip(*self.pairs(rival, self._time_or_length), strict=True)
+        return sum(theirs) / sum(ours)
 
     @cached_property
     def _rivals(self) -> list[Entry]:
@@ -127,7 +133,9 @@ class ByTime(Contest):
             gap = self._times(rival).finite.mean - self._times(self.best).mean
             spacing = max(map(self._evaluation_spacing, (self.best, rival)))
             bounds = self.speedup_interval(rival)
-            if gap >= 0 and bounds and (bounds[0] <= 1 or gap < spacing):
+            if not (gap >= 0 and bounds):
+                continue
+            if min(bounds[0], self._paired_speedup(rival)) <= 1 or gap < spacing:
                 close.append(rival)
         return close
 

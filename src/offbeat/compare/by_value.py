@@ -64,13 +64,16 @@ class ByFinalValue(Contest):
     def _gap_sentence(self, rival: Entry) -> str:
         effect = self._gap(rival)
         scale, unit = (100, " points") if is_percent(self.table.measure, rival.runs) else (1, "")
-        gap = scale * abs(self._value(self.best) - self._value(rival))
+        shared = self.shared_seeds_text(rival)
+        lead = effect.estimate if shared else abs(self._value(self.best) - self._value(rival))
+        gap = scale * abs(lead)
         # The gap gets two significant digits, and its bounds as many decimals.
         form = f"z,.{max(0, 1 - math.floor(math.log10(gap)))}f" if 1e-4 <= gap < 1e6 else ".2g"
-        direction = "lower" if rival.mode == "max" else "higher"
-        text = f"{rival.label} ends {gap:{form}}{unit} {direction}"
+        direction = "lower" if (rival.mode == "max") == (lead >= 0) else "higher"
+        text = f"{rival.label} ends {gap:{form}}{unit} {direction}{shared}"
         if not self.table.few_seeds_note:
-            lower, upper = scale * effect.lower, scale * effect.upper
+            factor = math.copysign(scale, lead)
+            lower, upper = sorted([factor * effect.lower, factor * effect.upper])
             text += f" (90% interval: {lower:{form}} to {upper:{form}})"
         if self._is_timed:
             seconds = self._seconds(rival)

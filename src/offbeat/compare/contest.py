@@ -70,6 +70,13 @@ class Contest(ABC):
         ours, theirs = ({run.description.seed for run in e.runs} for e in (self.best, rival))
         return [(mean(self.best, seed), mean(rival, seed)) for seed in sorted(ours & theirs)]
 
+    def shared_seeds_text(self, rival: Entry) -> str:
+        """Return " on the 3 shared seeds" if an interval omits seeds of either row, or else ""."""
+        ours, theirs = ({run.description.seed for run in e.runs} for e in (self.best, rival))
+        if ours == theirs or self.table.few_seeds_note:
+            return ""
+        return f" on the {len(ours & theirs)} shared seeds"
+
     def duration(self, times: Summary, entry: Entry) -> str:
         """Return times on the table's axis with their unit."""
         mode = entry.runs[0].mode

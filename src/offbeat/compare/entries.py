@@ -12,6 +12,7 @@ from ..experiments.metrics import REQUIRED_COLUMNS
 from ..experiments.naming import LR_SETTING, group_runs, without_replaced
 from ..experiments.outcome import artifacts_of
 from ..experiments.runs import Metrics, Run
+from .record import Record
 from .settings import Settings
 from .target import Mode, Target
 
@@ -87,6 +88,7 @@ class Entry:
     varied: Sequence[str] = ()
     _is_untuned: bool = False
     """Whether only one learning rate was tried because the scheduler overrides it."""
+    _record: Record = field(default=Record(), compare=False)
 
     def __repr__(self) -> str:
         error = f", error={self.error!r}" if self.error else ""

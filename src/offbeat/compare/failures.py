@@ -1,4 +1,4 @@
-"""Describe the methods and learning rates of a comparison that failed."""
+"""Describe the methods and learning rates of a comparison that failed, or the cells of a sweep."""
 
 from __future__ import annotations
 
@@ -23,6 +23,22 @@ def failure_notes(entries: Sequence[Entry]) -> list[str]:
             notes.append(f"{name}: {word} at {_describe_rates(failed)}")
             if raised := [t.error for t in failed if failure_of(t.error).is_exception]:
                 notes[-1] += f": {raised[0]}"
+    return notes
+
+
+def cell_failure_notes(cells: Sequence[tuple[str, str | None]]) -> list[str]:
+    """Return sentences on the cells that were stopped early or failed, given names and errors."""
+    notes: list[str] = []
+    if stopped := sum(failure_of(error) is Failure.STOPPED for _, error in cells):
+        advice = "rerun without early stopping to complete them"
+        notes.append(f"{stopped} of {len(cells)} cells were stopped early; {advice}")
+    failed = [
+        (n, error) for n, error in cells if error and failure_of(error) is not Failure.STOPPED
+    ]
+    if failed:
+        # Divergence must not hide a bug.
+        name, error = max(failed, key=lambda cell: failure_of(cell[1]).is_exception)
+        notes.append(f"{len(failed)} of {len(cells)} cells failed. First error: {name}: {error}")
     return notes
 
 

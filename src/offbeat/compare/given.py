@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
 from ..experiments.runs import Run
 from ..grid.cell_names import current_runs
+from ..grid.storage import CELLS_FOLDER
+from .kept import saved_entries_of
+from .record import Record
+from .recording import saved_sweep_records
 from .results import Comparison, Entry
 from .target import Target
+from .unfinished import unfinished_notes
 
 
 class Given:
@@ -20,6 +26,10 @@ class Given:
         runs: the runs in memory, and the directories of the others.
         entries: the rows of the comparisons and sweeps in memory.
         labels: the name of each run's row. With `uses_keys`, the keys of a dict are such names.
+        stored: the entry that a comparison or sweep has for a run.
+        records: the record of each run, whose position starts with the number of its source.
+        failed: the entries without runs.
+        without_runs: the records of a sweep's rows that have no runs, and so no entry.
 
     Raises:
         ValueError: if a source is missing or has no runs, or a run is given twice.
@@ -28,12 +38,19 @@ class Given:
     def __init__(self, sources: Any, *, uses_keys: bool) -> None:
         self.entries, self.notes, self._goals = list[Entry](), list[str](), set[Target]()
         self.labels: dict[Run, str] = {}
-        self._uses_keys = uses_keys
+        self.stored: dict[Run | Path, Entry] = {}
+        self.records: dict[Run | Path, Record] = {}
+        self.failed, self.without_runs = list[Entry](), list[Record]()
+        self._uses_keys, self.source_count = uses_keys, 0
         self.runs = self._read(sources)
-        resolved = [run.resolve() if isinstance(run, Path) else run for run in self.runs]
-        for k, folder in enumerate(self.runs):
-            if resolved[k] in resolved[:k]:
-                raise ValueError(f"{folder} is given twice")
+        seen = set[Run | Path]()
+        for run in self.runs:
+            if (resolved := run.resolve() if isinstance(run, Path) else run) in seen:
+                raise ValueError(f"{run} is given twice")
+            seen.add(resolved)
+        self._read_tables([run for run in self.runs if isinstance(run, Path)])
+        records = sorted(self.records.values(), key=lambda record: record.position)
+        self.notes += dict.fromkeys(note for record in records for note in record.notes)
 
     @property
     def goal(self) -> Target | None:
@@ -42,15 +59,15 @@ class Given:
 
     def _read(self, source: Any) -> list[Run | Path]:
         if isinstance(source, Run):
-            return [source]
+            return self._add_runs([source])
         if isinstance(source, str | PathLike):
-            return [*_runs_in(Path(source))]
+            return self._add_directory(Path(source))
         if isinstance(source, Comparison):
             self._goals.add(source.goal)
-            return self._add(source.entries)
+            self.notes += ["The comparison is unfinished"] if source.interrupted else []
+            return self._add(source.entries, source._without_runs)
         if hasattr(source, "_as_entries"):  # A sweep, which this package cannot import.
-            self.notes += filter(None, [*source.failures, source._selection.note])
-            return self._add(source._as_entries())
+            return self._add(*source._as_entries())
         values = source.values() if isinstance(source, Mapping) else ()
         if any(isinstance(each, Run | list | tuple) for each in values):  # Or else, read the keys.
             named = [(run, str(key)) for key in source for run in self._read(source[key])]
@@ -64,10 +81,55 @@ class Given:
             )
         return [run for each in source for run in self._read(each)]
 
-    def _add(self, entries: list[Entry]) -> list[Run | Path]:
+    def _add_runs(self, runs: list[Run | Path]) -> list[Run | Path]:
+        """Begin a new source with these runs."""
+        self.source_count += 1
+        self.records |= dict.fromkeys(runs, Record(position=(self.source_count,)))
+        return runs
+
+    def _add(self, entries: list[Entry], without_runs: Iterable[Record]) -> list[Run | Path]:
+        runs = self._add_runs([run for entry in entries for run in entry.runs])
         self.entries += entries
-        self.labels |= {run: entry.label for entry in entries for run in entry.runs}
-        return [run for entry in entries for run in entry.runs]
+        self.without_runs += [_within(self.source_count, record) for record in without_runs]
+        for entry in entries:
+            self.labels |= dict.fromkeys(entry.runs, entry.label)
+            self._store(entry, [*entry.runs], self.source_count)
+        return runs
+
+    def _add_directory(self, folder: Path) -> list[Run | Path]:
+        runs = self._add_runs([*_runs_in(folder)])
+        sweep = folder.parent if folder.name == CELLS_FOLDER else folder
+        for record, cells in saved_sweep_records(sweep):
+            record = _within(self.source_count, record)
+            self.records |= dict.fromkeys(cells, record)
+            self.without_runs += [] if cells else [record]
+        return runs
+
+    def _read_tables(self, folders: list[Path]) -> None:
+        """Add what saved comparisons record, also about runs that were given one by one."""
+        by_parent: dict[Path, list[Path]] = {}
+        for folder in folders:
+            by_parent.setdefault(folder.resolve().parent, []).append(folder)
+        in_memory, self.failed = self.failed, []
+        for siblings in by_parent.values():
+            entries, failed = saved_entries_of(siblings)
+            for folder, entry in entries.items():
+                self._store(entry, [folder], self.records[folder].position[0])
+            for entry in failed:
+                self._store(entry, [], self.records[siblings[-1]].position[0])
+        self.failed += in_memory
+        self.notes += unfinished_notes(folders)
+
+    def _store(self, entry: Entry, runs: list[Run | Path], source: int) -> None:
+        record = _within(source, entry._record)
+        self.stored |= dict.fromkeys(runs, entry)
+        self.records |= dict.fromkeys(runs, record)
+        if not runs:
+            self.failed.append(replace(entry, _record=record))
+
+
+def _within(source: int, record: Record) -> Record:
+    return replace(record, position=(source, *record.position))
 
 
 def _runs_in(folder: Path) -> list[Path]:

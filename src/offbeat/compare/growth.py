@@ -24,7 +24,7 @@ from ..grid.manifest import (
     changed_config,
     read_document,
 )
-from .kept import entries_from_tables, listed_order
+from .kept import entries_from_tables
 from .search import RateSearch
 from .seeds import saved_seeds
 from .tasks import Plan
@@ -140,7 +140,8 @@ def _migrated(directory: Path, saved: Settings, manifest: Settings) -> dict[str,
                 rows[name] = SavedRow(name=name, rates=rates, experiment=config)
                 break
     varying = varied_names(entry.varied for entry in entries.values())
-    order, seeds = listed_order(directory), saved_seeds(saved)
+    order = sorted(entries, key=lambda name: entries[name]._record.position)
+    seeds = saved_seeds(saved)
     return {
         **saved,
         "methods": order if sorted(order) == saved["methods"] else saved["methods"],

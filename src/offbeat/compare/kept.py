@@ -16,10 +16,11 @@ from pathlib import Path
 
 from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
 from ..grid.cell_names import current_runs
-from ..grid.manifest import read_flat
+from ..grid.manifest import Settings, read_flat
 from ..textio.csv_output import unescape
 from ..textio.tables import read_table
 from ..util.labels import file_name
+from .recording import with_record
 from .results import Entry, Trial
 from .target import DEFAULT_TARGET, Target
 
@@ -33,12 +34,18 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     rows = _read_rows(folder / "comparison.csv")
     if not rows:
         return {}
-    trials = _read_trials(folder, _read_target(folder) or Target.parse("accuracy"))
+    goal = _read_target(folder)
+    trials = _read_trials(folder, goal or Target.parse("accuracy"))
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
-    is_searched = False  # Whether a row tries several rates unless its scheduler overrides them.
+    manifest: Settings = {}
     with suppress(ValueError):  # There is no valid manifest.
         manifest = read_flat(folder / MANIFEST)
-        is_searched = "default_rates" in manifest and manifest.get("trials") != 1
+    # Whether a row tries several rates unless its scheduler overrides them.
+    is_searched = "default_rates" in manifest and manifest.get("trials") != 1
+    timed_for = goal if manifest.get("tune_for") == "time" else None
+    # Earlier releases sorted the manifest's methods. comparison.csv has the failures last.
+    listed = manifest.get("methods") if "rows" in manifest else [trial.label for trial in trials]
+    order = list(dict.fromkeys([*(listed or ()), *map(_entry_name, rows)]))
     entries: dict[str, Entry] = {}
     for row in rows:
         name, seed, rate = _entry_name(row), row.get("seed"), row.get("rate")
@@ -58,16 +65,11 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
             error=errors.get(name) or None,
             varying={k: lowercase_row.get(k.lower(), "") for k in varied} | _tuned_settings(row),
         )
+        entry = with_record(entry, order.index(name), timed_for)
         # A run's folder name includes its seed only if the comparison had several.
         for text in (name, f"{name} seed {seed}") if seed else (name,):
             entries.setdefault(file_name(text), entry)
     return entries
-
-
-def listed_order(folder: Path) -> list[str]:
-    """Return the entries' names as the user listed them. comparison.csv has the failures last."""
-    rows = _read_rows(folder / "grid.csv") + _read_rows(folder / "comparison.csv")
-    return list(dict.fromkeys(map(_entry_name, rows)))
 
 
 def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:

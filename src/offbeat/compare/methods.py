@@ -34,6 +34,7 @@ from ..util.progress import Counter, count_runs
 from .directory import open_comparison_directory, publish, saved_manifest, with_data_version_of
 from .grids import Grids, choose_grids
 from .race import as_race
+from .recording import with_record
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import RateSearch, best_trial, score_rate
 from .seeds import choose_seeds, how_to_repeat
@@ -190,7 +191,10 @@ def compare_methods(
             interrupted = True
         # A target that only names a metric gets its value from the runs.
         goal = goal.resolve([run for name in contenders for run in runner.final_runs(name)])
-        entries = [runner.entry(name, goal, interrupted, grids) for name in contenders]
+        entries = [
+            with_record(runner.entry(name, goal, interrupted, grids), k, goal if timed else None)
+            for k, name in enumerate(contenders)
+        ]
         comparison = Comparison(
             entries=entries,
             experiment=experiment,
@@ -201,7 +205,7 @@ def compare_methods(
             mode=goal.mode,
             seconds=seconds if seconds is not None else common_seconds(entries),
             interrupted=interrupted,
-            notes=_missed_target_notes(entries, goal) if timed else [],
+            notes=[note for entry in entries for note in entry._record.notes],
             _is_default_target=goal.is_default,
         )
         publish(comparison, plan)
@@ -318,17 +322,6 @@ class _ComparisonRunner:
             self.counter.total = max(self.counter.total, finished + len(tasks) + finals)
         trials = iter(_collect_results(tasks, executor.run_trials(tasks), self._trials))
         return [score_rate([next(trials) for _ in seeds]) for seeds in seeds_of]
-
-
-def _missed_target_notes(entries: Sequence[Entry], goal: Target) -> list[str]:
-    """Return a note for each entry whose selected learning rate missed the target in tuning."""
-    return [
-        f"{entry._shown_key}: no stable learning rate reached "
-        f"{goal.describe('validation')}; tuned for final {goal.metric} instead"
-        for entry in entries
-        if entry.rate is not None
-        and all(t.seconds_to_target is None for t in entry.trials if t.rate == entry.rate)
-    ]
 
 
 def _collect_results(

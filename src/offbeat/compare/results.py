@@ -22,6 +22,7 @@ from .entries import Entry as Entry
 from .entries import Trial as Trial
 from .entries import entry_names, evaluation_at
 from .failures import failure_notes
+from .record import Record
 from .table import ResultsTable
 from .target import DEFAULT_TARGET, Mode, Target, usable_target
 from .target import incomplete as incomplete
@@ -69,6 +70,8 @@ class Comparison:
     metric: str = "accuracy"
     mode: Mode = "max"
     _is_default_target: bool = False
+    _without_runs: Sequence[Record] = ()
+    """The rows of a sweep that have no entry, since none of their cells left a run."""
 
     def __str__(self) -> str:
         return f"{self.table()}\n{self.answer}\n{self._effect_hint()}".rstrip()

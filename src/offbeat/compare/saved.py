@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from os import PathLike
+from os.path import isfile
 from pathlib import Path
 from typing import Any
 
-from ..experiments.config_diff import differing_settings, format_setting, is_within
+from ..experiments.config_diff import differing_settings, is_within
+from ..experiments.description import format_or_default
 from ..experiments.edits import comparable_settings, edit_notes
 from ..experiments.naming import COMPUTATION_SETTINGS, group_runs
 from ..experiments.runs import Run, load_run
 from ..experiments.saved import held_experiment
+from ..grid.manifest import affected_setting
 from .given import Given
-from .kept import saved_entries_of, target_from_tables
+from .kept import target_from_tables
 from .methods import check_goals
 from .one_machine import is_one_machine, needs_several_workers
+from .record import Record
 from .results import Comparison, Entry, common_seconds, incomplete
 from .target import Target
 
@@ -36,6 +41,8 @@ class _SavedRun:
     where: Path | str
     run: Run
     flat: dict[str, Any]
+    stored: Entry | None
+    record: Record
 
 
 def compare_runs(
@@ -57,15 +64,31 @@ def compare_runs(
         seconds: the time at which all runs are also compared. Defaults to the end of the
             shortest run.
         varying: settings that may differ, such as "cluster" or "cluster.workers". Those of a
-            comparison, or of the result of `run_sweep`, need not be listed.
+            comparison or sweep need not be listed.
 
     Raises:
         ValueError: if the runs cannot be read or are not comparable.
     """
-    goal = check_goals(target, seconds)
     varying = [varying] if isinstance(varying, str) else varying
+    try:
+        return _compare(directories, target, seconds, varying)
+    except ValueError:
+        keys = list(directories) if isinstance(directories, Mapping) else []
+        if not (keys and all(map(_is_run_directory, keys))):
+            raise
+    return _compare(keys, target, seconds, varying)
+
+
+def _is_run_directory(key: object) -> bool:
+    return isinstance(key, str | PathLike) and isfile(Path(key, "run.json"))
+
+
+def _compare(
+    directories: Any, target: float | str | None, seconds: float | None, varying: Sequence[str]
+) -> Comparison:
+    goal = check_goals(target, seconds)
     given = Given(directories, uses_keys=not varying)
-    loaded = _load(given.runs)
+    loaded = _load(given)
     folders = [saved.where for saved in loaded if isinstance(saved.where, Path)]
     if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
@@ -79,18 +102,20 @@ def compare_runs(
     for field in varying:
         if not any(is_within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
-    by_folder, without_runs = saved_entries_of(folders)
-    stored = {run: entry for entry in given.entries for run in entry.runs}
-    stored |= {s.run: by_folder[Path(s.where)] for s in loaded if s.where in by_folder}
     # Settings that a comparison or sweep varied or tuned may differ too.
-    saved_varying = [name for entry in stored.values() for name in entry.varying]
+    saved_varying = [name for entry in given.stored.values() for name in entry.varying]
     unlisted = unexpected_differences([saved.run for saved in loaded], [*varying, *saved_varying])
+    recorded = {name for saved in loaded for name in saved.record.varied}
+    swept = [n for n in (*unlisted, "evaluate_every") if any(is_within(n, r) for r in recorded)]
+    expected = list(map(affected_setting, recorded)) if given.source_count == 1 else swept
+    unlisted = {n: unlisted[n] for n in unlisted if not any(is_within(n, e) for e in expected)}
     if varying or not (isinstance(directories, Mapping) and given.labels):
         _require_alike(loaded, unlisted)
-    varying = [name for name in varying if not any(name in e.varying for e in given.entries)]
-    groups, versions = _group_by_experiment(loaded, given.labels)
+    varying = [n for n in (*varying, *swept) if not any(n in e.varying for e in given.entries)]
+    groups, versions = _group_by_experiment(loaded, given, recorded)
     edits = edit_notes([saved.run for saved in loaded], any(versions))
-    has_failures = any(entry.error for entry in given.entries)
+    has_failures = any(entry.error for entry in (*given.stored.values(), *given.failed))
+    has_failures = has_failures or any(saved.record.errors for saved in loaded)
     if not (edits or has_failures or any(is_within("seed", field) for field in varying)):
         _require_same_seeds(groups)
     varied_names = [
@@ -98,19 +123,17 @@ def compare_runs(
         for name in dict.fromkeys(n for s in loaded for n in differing_settings(first.flat, s.flat))
         if name != "seed" and any(is_within(name, field) for field in varying)
     ]
-    entries = [
-        _build_entry(group, varied_names, goal, stored.get(group[0].run)) for group in groups
-    ]
-    entries = [replace(e, label=given.labels.get(e.runs[0], e.label)) for e in entries]
-    entries = [
-        replace(entry, label=f"{entry.label}, {version}") if version else entry
-        for entry, version in zip(entries, versions, strict=True)
-    ]
-    entries += without_runs + [entry for entry in given.entries if not entry.runs]
+    entries: list[Entry] = []
+    for group, version in zip(groups, versions, strict=True):
+        entry = _build_entry(group, varied_names, goal)
+        name = given.labels.get(entry.runs[0], entry.label)
+        entries.append(_renamed(entry, f"{name}, {version}" if version else name))
+    entries += given.failed
     minor_differences = [
         name
         for name in MINOR_SETTINGS
-        if len({str(saved.flat.get(name)) for saved in loaded}) > 1 and name not in varied_names
+        if len({str(saved.flat.get(name)) for saved in loaded}) > 1
+        and name not in (*varied_names, *recorded)
     ]
     differences = [*minor_differences, *unlisted]
     return Comparison(
@@ -125,17 +148,27 @@ def compare_runs(
         judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
         notes=[f"{name} differs between runs" for name in differences] + edits + given.notes,
+        _without_runs=given.without_runs if given.source_count == 1 else (),
     )
 
 
-def _load(sources: Sequence[Run | Path]) -> list[_SavedRun]:
-    runs = [load_run(source) if isinstance(source, Path) else source for source in sources]
-    places = [each if isinstance(each, Path) else f"runs[{k}]" for k, each in enumerate(sources)]
+def _renamed(entry: Entry, name: str) -> Entry:
+    """Return an entry with this name, which then also stands for a swept method."""
+    if name == entry.label:
+        return entry
+    varied = {key: text for key, text in entry._record.varied.items() if key != "method"}
+    return replace(entry, label=name, _record=replace(entry._record, varied=varied))
+
+
+def _load(given: Given) -> list[_SavedRun]:
+    runs = [load_run(source) if isinstance(source, Path) else source for source in given.runs]
     loaded: list[_SavedRun] = []
-    for where, run, flat in zip(places, runs, comparable_settings(runs), strict=True):
+    for source, run, flat in zip(given.runs, runs, comparable_settings(runs), strict=True):
+        where = source if isinstance(source, Path) else f"runs[{len(loaded)}]"
         if not run.metrics:
             raise ValueError(f"the run in {where} has no evaluations")
-        loaded.append(_SavedRun(where=where, run=run, flat=flat))
+        stored, record = given.stored.get(source), given.records[source]
+        loaded.append(_SavedRun(where=where, run=run, flat=flat, stored=stored, record=record))
     return loaded
 
 
@@ -159,7 +192,9 @@ def _require_alike(loaded: Sequence[_SavedRun], found: Mapping[str, list[int]]) 
     """Raise ValueError if the runs have `unexpected_differences`."""
     differences: dict[str, str] = {}
     for name, indices in found.items():
-        places = (f"{format_setting(loaded[k].flat, name)} in {loaded[k].where}" for k in indices)
+        places = (
+            f"{format_or_default(loaded[k].flat, name)} in {loaded[k].where}" for k in indices
+        )
         differences[name] = f"{name} is {' and '.join(places)}"
     if differences:
         listed = "; ".join(list(differences.values())[:MAX_LISTED_DIFFERENCES])
@@ -172,14 +207,17 @@ def _require_alike(loaded: Sequence[_SavedRun], found: Mapping[str, list[int]]) 
 
 
 def _group_by_experiment(
-    loaded: Sequence[_SavedRun], labels: Mapping[Run, str]
+    loaded: Sequence[_SavedRun], given: Given, varied: set[str]
 ) -> tuple[list[list[_SavedRun]], list[str]]:
-    """Group the runs that differ only in their seed and in the `MINOR_SETTINGS` settings.
+    """Group the runs that differ only in their seed and in `MINOR_SETTINGS` that are not `varied`.
 
     Also return each group's `Group.version`.
     """
-    names = [labels.get(saved.run, saved.run.description.label) for saved in loaded]
-    found = group_runs([saved.run for saved in loaded], names, ignored=MINOR_SETTINGS)
+    names = [given.labels.get(saved.run, saved.run.description.label) for saved in loaded]
+    if given.source_count == 1 and all(saved.stored for saved in loaded):
+        # Two rows can have equal settings, as the one-machine rows of two clusters do.
+        names = [f"{name} {s.record.position}" for name, s in zip(names, loaded, strict=True)]
+    found = group_runs([saved.run for saved in loaded], names, ignored={*MINOR_SETTINGS} - varied)
     groups = [[loaded[k] for k in group.members] for group in found]
     for group in groups:
         by_seed: dict[int, Path | str] = {}
@@ -203,18 +241,17 @@ def _require_same_seeds(groups: Sequence[Sequence[_SavedRun]]) -> None:
             )
 
 
-def _build_entry(
-    group: Sequence[_SavedRun], varied_names: Sequence[str], goal: Target, stored: Entry | None
-) -> Entry:
-    """Return the entry for a group of runs. `stored` is its entry in a saved comparison, if any."""
+def _build_entry(group: Sequence[_SavedRun], varied_names: Sequence[str], goal: Target) -> Entry:
+    """Return the entry for a group of runs."""
     runs = [saved.run for saved in group]
-    description, flat = runs[0].description, group[0].flat
+    description, flat, stored = runs[0].description, group[0].flat, group[0].stored
     return Entry(
         label=stored.label if stored else description.label,
         family=description.family,
         rate=description.learning_rate,
         at_edge=stored is not None and stored.at_edge,
         _is_untuned=stored is not None and stored._is_untuned,
+        _record=group[0].record,
         trials=stored.trials if stored else [],
         runs=runs,
         target=goal.value,
@@ -223,7 +260,7 @@ def _build_entry(
         error=next(filter(None, map(incomplete, runs)), stored and stored.error),
         varying={
             **(stored.varying if stored else {}),
-            **{n: format_setting(flat, n) for n in varied_names},
+            **{n: format_or_default(flat, n) for n in varied_names},
         },
         key=stored.key if stored else "",
         varied=stored.varied if stored else (),

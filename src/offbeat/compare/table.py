@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 from ..charts.model import EMPTY_CELL, Table
 from ..charts.summary import Summary, format_alike
@@ -25,14 +26,17 @@ from ..experiments.naming import setting_label, value_words
 from ..experiments.outcome import barely_trained, shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text, training_text
+from ..experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
 from ..util.errors import Failure, failure_of
 from .baselines import choose_baseline, matching_rows
 from .effects import MIN_SEEDS
 from .entries import Entry, entry_names, evaluation_at, final_metrics
+from .inference import fixed_value
 from .one_machine import ONE_MACHINE
 from .target import Target, budget_thresholds
 
 GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
+VALUE_EDGE_NOTE = "* at the edge of the grid: a better value may lie outside it"
 FORMATS = {"loss_gap": "z.4f"}
 """Fixed formats of metrics. A script's gap to another method is often only rounding error."""
 
@@ -66,7 +70,6 @@ class ResultsTable:
             entry refers to the baseline's rows with its own settings.
 
     Attributes:
-        columns: every column, by the name that selects it.
         own: the names of the metrics that the problem or method added, other than `measure`.
         varying: the names of the settings that were tuned or allowed to differ.
         stopped_at: ["train_loss"] if a budget has a training loss, and otherwise [].
@@ -106,15 +109,19 @@ class ResultsTable:
         self.has_two_clocks = len({run.mode in UNMEASURED_MODES for run in self.runs}) > 1
         last_rows = [final_metrics(run) for run in self.runs if run.metrics]
         self.own = [name for name in extra_metric_names(last_rows, split) if name != measure]
-        metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded_columns(last_rows)])
-        self.columns = {
-            name: self._metric_column(name) for name in metrics if name not in PROGRESS_COLUMNS
-        }
-        self.columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
+        self._metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded_columns(last_rows)])
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
+
+    @cached_property
+    def columns(self) -> dict[str, Column]:
+        """Every column, by the name that selects it."""
+        metrics = (name for name in self._metrics if name not in PROGRESS_COLUMNS)
+        columns = {name: self._metric_column(name) for name in metrics}
+        columns |= self._cost_columns() | self._target_columns() | self._common_time_column()
         for name in self.varying:
-            texts = [value_words(name, e._shown_values.get(name, EMPTY_CELL)) for e in entries]
-            self.columns[name] = Column(setting_label(name), [(text, math.nan) for text in texts])
+            cells = [_setting_cell(entry, name) for entry in self.entries]
+            columns[name] = Column(setting_label(name), cells)
+        return columns
 
     def baselines_of(self, entry: Entry) -> list[Entry]:
         """Return the rows that an entry with runs is measured against. The best of them counts."""
@@ -178,11 +185,21 @@ class ResultsTable:
             sentences.append(EPOCHS_NOTE.partition(" To ")[0])
         if "speedup" in names:
             sentences.append(self.speedup_note)
+        if {"seconds", "seconds_to_target", "speedup", "at"} & {*names} and self.equal_time_note:
+            sentences.append(f"{self.equal_time_note}.")
         if "*" in cell_text:
-            sentences.append(f"{GRID_EDGE_NOTE}.")
+            has_others = any(name in e._record.edges for e in self.entries for name in names)
+            sentences.append(f"{VALUE_EDGE_NOTE if has_others else GRID_EDGE_NOTE}.")
         if "†" in cell_text:
             sentences.append(f"{self.ended_note}.")
         return " ".join(filter(None, sentences))
+
+    @cached_property
+    def equal_time_note(self) -> str:
+        """The note that simulated times ignore how the rows' problems differ, or ""."""
+        firsts = (run for entry in self.entries for run in entry.runs[:1])
+        works = (work_of(run.description) for run in firsts if run.mode == "simulated")
+        return EQUAL_TIME_NOTE if untimed_differences(works) else ""
 
     @property
     def speedup_note(self) -> str:
@@ -214,7 +231,8 @@ class ResultsTable:
     @property
     def training(self) -> str:
         """The optimizer, batch size and schedule in sentences, without what has a column."""
-        return training_text([run.description for run in self.runs], self.varying)
+        varied = {name for entry in self.entries for name in entry._record.varied}
+        return training_text([run.description for run in self.runs], {*self.varying, *varied})
 
     @property
     def seeds_note(self) -> str:
@@ -297,7 +315,7 @@ class ResultsTable:
         text, value = self.columns[name].cells[self.entries.index(entry)]
         if name in self.varying and text != EMPTY_CELL:
             try:
-                return float(text)
+                return float(text.removesuffix("*"))
             except ValueError:
                 raise ValueError(f"{name} has the value {text}; choose a numeric column") from None
         return entry.row(run).get(name, value)
@@ -443,6 +461,14 @@ def _metric_cells(metric: str, column: Sequence[Summary], runs: Sequence[Run]) -
 def _number_cells(column: Sequence[Summary], digits: int) -> list[Cell]:
     texts = zip(format_alike(column, digits), column, strict=True)
     return [_BLANK if math.isnan(each.mean) else (text, each.mean) for text, each in texts]
+
+
+def _setting_cell(entry: Entry, name: str) -> Cell:
+    text = entry._shown_values.get(name)
+    if text is None:
+        text = fixed_value(entry, name) or EMPTY_CELL
+    star = "*" if name in entry._record.edges else ""
+    return value_words(name, text) + star, math.nan
 
 
 def _rate_cell(entry: Entry) -> Cell:

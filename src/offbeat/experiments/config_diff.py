@@ -10,6 +10,7 @@ from typing import Any
 from ..util.userfile import is_moved_reference, is_reference, map_strings, without_folder
 
 ABSENT = object()
+NOT_SET = "not set"
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _CLASS_PATH = re.compile(r"([\w<>]+\.)+_?[A-Z]\w*")
 
@@ -99,7 +100,7 @@ def is_within(name: str, field: str) -> bool:
 def format_setting(flat: Mapping[str, Any], name: str) -> str:
     """Format a setting's value. Classes are shown without their module."""
     if name not in flat:
-        return "not set"
+        return NOT_SET
     value = flat[name]
     if isinstance(value, float):
         return f"{value:g}"

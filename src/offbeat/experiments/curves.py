@@ -14,8 +14,7 @@ from ..charts.look import Look
 from ..charts.model import Chart, Mark, Panel, Series
 from ..charts.summary import Summary
 from ..util.errors import Failure, failure_of
-from .config_diff import settings
-from .description import SCRIPT_SPLIT, default_of
+from .description import SCRIPT_SPLIT
 from .metrics import Metrics, advice_on_missing, ceiling_of, higher_is_better
 from .outcome import (
     History,
@@ -25,6 +24,7 @@ from .outcome import (
     optimum_note,
     summarize_labels,
 )
+from .work import untimed_differences, work_of
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -115,15 +115,12 @@ def metric_label(metric: str, split: str = "") -> str:
 
 def progress_axis(runs: Iterable[History]) -> str:
     """Return "seconds", or "epoch" if a simulated gradient takes as long at several batch sizes."""
-    sizes_by_time: dict[str, set[object]] = {}
-    for run in runs:
-        if run.mode == "simulated" and "epoch" in recorded_columns(run.metrics[-1:]):
-            flat = settings(run.description.config)
-            size = flat.get("problem.batch_size") or default_of(flat, "problem.batch_size")
-            size = "full" if flat.get("full_batch") else size
-            times = [value for name, value in flat.items() if name.startswith("cluster.compute")]
-            sizes_by_time.setdefault(repr(times), set()).add(size)
-    return "epoch" if any(len(sizes) > 1 for sizes in sizes_by_time.values()) else "seconds"
+    works = (
+        work_of(run.description)
+        for run in runs
+        if run.mode == "simulated" and "epoch" in recorded_columns(run.metrics[-1:])
+    )
+    return "epoch" if "batch_size" in untimed_differences(works) else "seconds"
 
 
 def caveats(run: History) -> list[Shortfall]:

@@ -17,12 +17,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from ..cluster.description import MAX_WORKERS
+from ..cluster.description import MAX_WORKERS, Cluster
 from ..methods import METHODS as METHODS  # Imports the classes for `_builtin`.
 from ..util.fields import Default
 from ..util.labels import label, optimizer_class
 from ..util.moved import current_path
-from .experiment import Experiment
+from .config_diff import format_setting
+from .experiment import Budget, Experiment
 from .parsing.config_file import Config
 from .serialization import to_config
 
@@ -216,10 +217,25 @@ def _non_default_arguments(config: Config) -> Config:
 
 def default_of(flat: Mapping[str, Any], name: str) -> Any:
     """Return the numeric default of a built-in setting, such as "optimizer.momentum", or None."""
+    default = _declared_default(flat, name)
+    return default if isinstance(default, int | float) else None
+
+
+def format_or_default(flat: Mapping[str, Any], name: str) -> str:
+    """Like `format_setting`, but give the default of a built-in setting that was not saved."""
+    default = _declared_default(flat, name)
+    if name not in flat and isinstance(default, int | float | str | tuple | None):
+        return format_setting({name: to_config(default)}, name)
+    return format_setting(flat, name)
+
+
+def _declared_default(flat: Mapping[str, Any], name: str) -> Any:
+    """Return the default of a built-in setting, or `inspect.Parameter.empty`."""
     owner, _, key = name.rpartition(".")
-    cls = _builtin({"class_path": flat.get(owner)}) if owner else Experiment
+    implied = {"": Experiment, "budget": Budget, "cluster": Cluster}
+    cls = implied.get(owner) or _builtin({"class_path": flat.get(owner)})
     parameter = inspect.signature(cls).parameters.get(key) if cls else None
-    return parameter.default if parameter and isinstance(parameter.default, int | float) else None
+    return parameter.default if parameter else inspect.Parameter.empty
 
 
 def config_name(config: Any) -> str:

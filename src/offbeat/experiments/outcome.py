@@ -36,10 +36,12 @@ EXTERNAL_STOP_LABELS = {
     UNFINISHED: UNFINISHED,
 }
 """The `stop` values of runs that were stopped externally, and their labels."""
+ACCURACY_REACHED = "target accuracy reached"
+"""What sweep.csv stores for a run that met the accuracy of its budget."""
 _STOP_TEXTS = EXTERNAL_STOP_LABELS | {
     "samples": "sample budget reached",
     "seconds": "time budget reached",
-    "accuracy": "target accuracy reached",
+    "accuracy": ACCURACY_REACHED,
     "train_loss": "target training loss reached",
     "finished": "all workers finished",
     "journal": "end of the recorded run",

@@ -50,7 +50,7 @@ def setup_text(
     swept: Collection[str] = (),
     labels: Collection[str] = (),
 ) -> str:
-    """Name the problem, cluster, partition and budget of runs, each given with its mode.
+    """Name the problem, cluster, partition, budget and delay of runs, each given with its mode.
 
     Args:
         swept: the names of the settings that a sweep varies, such as "cluster.workers". Their
@@ -70,6 +70,7 @@ def setup_text(
         "cluster": [_cluster_text(run, mode == "simulated", swept) for run, mode in runs],
         "partition": [_partition_text(run) for run, _ in runs],
         "budget": [_budget_text(run, swept) for run, _ in runs],
+        "delay": [_delay_text([run for run, _ in runs], swept)],
     }
     # Leave out what is swept, unless it is only one setting of a part that has others.
     for name in swept:
@@ -147,6 +148,19 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
     if faults := len(cluster.get("faults") or ()):
         parts.append("1 fault" if faults == 1 else f"{faults} faults")
     return ", ".join(parts)
+
+
+def _delay_text(runs: Sequence[Description], swept: Collection[str]) -> str:
+    """Describe a delay that all runs share. Otherwise, the names of the rows have it."""
+    delays = {run.config.get("delay", 0) for run in runs}
+    deviations = {run.config.get("delay_std", 0) for run in runs}
+    if len(delays) != 1:
+        return ""
+    (delay,) = delays
+    text = "1 step" if delay == 1 else f"{delay} steps"
+    if len(deviations) == 1 and any(deviations) and "delay_std" not in swept:
+        return f"{text}, standard deviation {min(deviations):g}"
+    return text if delay else ""
 
 
 def _partition_text(description: Description) -> str:

@@ -48,11 +48,11 @@ def saved_values(directory: Path) -> dict[str, list[str]]:
     return over
 
 
-def current_cells(directory: Path) -> list[str]:
-    """Return the names of the cells that a sweep's manifest lists, in the sweep's order."""
+def current_cells(directory: Path) -> dict[str, dict[str, str]]:
+    """Return the values of the cells that a sweep's manifest lists, by name and in order."""
     over = saved_values(directory)
-    combinations = itertools.product(*over.values())
-    return distinct_names(cell_name(dict(zip(over, row, strict=True))) for row in combinations)
+    cells = [dict(zip(over, row, strict=True)) for row in itertools.product(*over.values())]
+    return dict(zip(distinct_names(map(cell_name, cells)), cells, strict=True))
 
 
 def final_folder(directory: Path, row: str, seed: int) -> Path:

@@ -23,7 +23,7 @@ from ..experiments.config_diff import (
     is_within,
     settings,
 )
-from ..experiments.description import _canonical
+from ..experiments.description import _canonical, format_or_default
 from ..experiments.experiment import Experiment
 from ..experiments.input_record import InputRecord, check_inputs, is_record, record_inputs
 from ..experiments.inputs import Inputs, changed_inputs, inputs_of, say_unverified
@@ -230,5 +230,5 @@ def _flatten_as_saved(config: Settings) -> Settings:
 def _describe_difference(saved: Settings, requested: Settings, names: Sequence[str]) -> str:
     name = names[0]
     more = f" (and {len(names) - 1} more settings differ)" if len(names) > 1 else ""
-    before = f"{name.removeprefix('experiment.')} was {format_setting(saved, name)}"
-    return f"{before} and is now {format_setting(requested, name)}{more}"
+    before = f"{name.removeprefix('experiment.')} was {format_or_default(saved, name)}"
+    return f"{before} and is now {format_or_default(requested, name)}{more}"

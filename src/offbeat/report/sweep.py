@@ -14,7 +14,7 @@ from ..experiments.naming import without_replaced
 from ..experiments.parsing.config_file import read_settings
 from ..grid.cell_names import MANIFEST, saved_values
 from ..grid.manifest import read_flat
-from ..grid.storage import CELLS_FOLDER
+from ..grid.storage import CELLS_FOLDER, read_result
 from ..sweep import Row, Rows
 from ..sweep.results import OTHER_METRICS, ROW_METRICS, fill_missing_fields, swept_values
 from ..sweep.runs import SweepRuns
@@ -87,7 +87,7 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
                 stop=row.get("stop") or "",
                 shortfall=row.get("shortfall") or "",
                 error=row["error"] or None,
-                notes=(),
+                notes=_notes_of(path.parent / CELLS_FOLDER / row["cell"]),
             )
             for row in read_rows(path, ["cell", "accuracy", "loss", "error", *swept])
         ]
@@ -97,6 +97,11 @@ def _read_rows(path: Path, swept: dict[str, list[str]]) -> list[Row]:
     if combinations != sorted(itertools.product(*swept.values())):
         raise ValueError(f"{path} was changed, or the sweep is unfinished; repeat its command")
     return rows
+
+
+def _notes_of(folder: Path) -> tuple[str, ...]:
+    stored = read_result(folder)
+    return tuple(stored.get("notes") or ()) if isinstance(stored, dict) else ()
 
 
 def _custom_metrics(row: dict[str, str]) -> dict[str, float]:

@@ -14,7 +14,7 @@ from ..compare.directory import write_csv as write_csv
 from ..compare.entries import entry_names
 from ..compare.failures import failure_notes
 from ..compare.results import common_seconds
-from ..compare.table import GRID_EDGE_NOTE, ResultsTable
+from ..compare.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
 from ..compare.target import METRIC_MODES
 from ..experiments.curves import EPOCHS_NOTE
 from .columns import Column, fit_tables
@@ -72,6 +72,8 @@ def footnotes(comparison: Comparison) -> list[str]:
     notes += [*rate_notes(entries), *table.shortfall_notes]
     if table.axis != "seconds":
         notes.append(EPOCHS_NOTE)
+    elif table.equal_time_note:
+        notes.append(table.equal_time_note)
     if _at_column(comparison, table) and any("†" in text for text, _ in table.columns["at"].cells):
         notes.append(table.ended_note)
     if table.has_target:
@@ -98,4 +100,6 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
         notes.append(f"{GRID_EDGE_NOTE}; raise --extend, or widen --rates in another directory")
+    if any(name in entry._record.edges for entry in entries for name in entry.tuned):
+        notes.append(f"{VALUE_EDGE_NOTE}; widen --over in another directory")
     return notes + failure_notes(entries)

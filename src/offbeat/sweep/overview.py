@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from ..charts.model import EMPTY_CELL, Table
+from ..compare.table import VALUE_EDGE_NOTE
 from ..experiments.naming import setting_label, value_label, value_words, without_replaced
 from .pivot import format_cells, measuring
 from .results import Group, Row, grouped, swept_values
@@ -42,7 +43,7 @@ def long_table(
             text = value_words(name, without_replaced(name, values.get(name, EMPTY_CELL), names))
             lines[-1].append(f"{text}*" if name in edges else text)
     if any(text.endswith("*") for line in lines for text in line):
-        caption += " * at the edge of the grid: a better value may lie outside it."
+        caption += f" {VALUE_EDGE_NOTE}."
     rows = [row for group in groups.values() for row in group.rows]
     for metric in titles:
         texts = format_cells(grouped(measuring(rows, metric), varied), metric)

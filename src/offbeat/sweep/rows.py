@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import copy
+import functools
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Chart, Exhibits, Kind, Panel, Table
 from ..charts.summary import Summary, format_alike
+from ..compare.answer import staleness_notes
+from ..compare.design import NONE_REMAINS
 from ..compare.entries import Entry
+from ..compare.failures import cell_failure_notes
+from ..compare.record import Record
 from ..experiments.config_diff import is_within
 from ..experiments.curves import PERCENT_METRICS, metric_label, not_recorded, recorded_names
 from ..experiments.description import Description
@@ -19,6 +24,7 @@ from ..experiments.naming import LR_SETTING, setting_label, value_words
 from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text, training_text
+from ..experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences, work_of
 from ..util.errors import Failure, failure_of
 from .overview import long_table, wide_table
 from .panels import column_label, fixed_text, panels_of, positions_of
@@ -36,7 +42,7 @@ from .results import (
     swept_values,
 )
 from .runs import SweepRuns
-from .selection import NONE_REMAINS, Selection, best_rows
+from .selection import Selection, best_rows, known_mode
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -64,23 +70,42 @@ class Rows(list[Row]):
     _training = ""
     stops_at_loss = False
     _selection = Selection()
+    _time_to_stop: str | None = None
+    """If the budget stops at an accuracy, the metric that ranks: "seconds" or "epoch"."""
+    _works: Mapping[str, Work] = {}
+    """What the gradients of each cell compute."""
+    _staleness_notes: Sequence[str] = ()
 
     def describe(self, read: Callable[[Row], Description]) -> None:
         """Set the attributes. `read` returns the settings of a row's cell."""
         swept = list(self[0].values)
-        # Read one cell per choice of optimizer, since each may have its own learning rate.
-        by_optimizer = {
-            tuple(value for name, value in row.values.items() if is_within(name, "optimizer")): row
-            for row in self
-            if failure_of(row.error) is not Failure.STOPPED  # It has no saved settings.
-        }
-        descriptions = list(map(read, by_optimizer.values()))
+        # A cell that was stopped early has no saved settings.
+        saved = {row.cell: row for row in self if failure_of(row.error) is not Failure.STOPPED}
+        read_once = functools.cache(lambda cell: read(saved[cell]))
+
+        def choices(*parts: str) -> list[tuple[Description, Sequence[Row]]]:
+            """Read one cell for each choice of these parts, and return it with all such rows."""
+            names = [name for name in swept if any(is_within(name, part) for part in parts)]
+            groups = grouped(list(saved.values()), names).values()
+            return [(read_once(group.rows[-1].cell), group.rows) for group in groups]
+
+        descriptions = [each for each, _ in choices("optimizer")]
         self.split = descriptions[0].evaluate_on
         self.stops_at_loss = any(each.stops_at_loss for each in descriptions)
         rates = "" if LR_SETTING in swept else rates_text(descriptions)
         self.rates = rates and f"Learning rate: {rates}."
         self.setup = f"{setup_text([(descriptions[0], 'simulated')], swept)} {self.rates}".strip()
-        self._training = training_text(descriptions, swept)
+        problems, self._works = choices("problem", "full_batch"), {}
+        self._training = training_text([each for each, _ in problems] + descriptions, swept)
+        for each, rows in problems:
+            self._works |= dict.fromkeys((row.cell for row in rows), work_of(each))
+        if all(each.config["budget"].get("accuracy") for each, _ in choices("budget")):
+            differences = untimed_differences(self._works.values())
+            is_untimed = "batch_size" in differences or (differences and "problem" in swept)
+            self._time_to_stop = "epoch" if is_untimed else "seconds"
+        methods = choices("method", "cluster.workers")
+        runs = [(each, row.notes) for each, rows in methods for row in rows]
+        self._staleness_notes = staleness_notes(runs, swept, is_compared=True)
 
     @property
     def shortfall(self) -> str:
@@ -91,17 +116,7 @@ class Rows(list[Row]):
     @property
     def failures(self) -> list[str]:
         """Sentences on the cells that were stopped early or failed."""
-        notes: list[str] = []
-        if stopped := sum(failure_of(row.error) is Failure.STOPPED for row in self):
-            advice = "rerun without early stopping to complete them"
-            notes.append(f"{stopped} of {len(self)} cells were stopped early; {advice}")
-        failed = [row for row in self if row.error and failure_of(row.error) is not Failure.STOPPED]
-        # Divergence must not hide a bug.
-        failed.sort(key=lambda row: not failure_of(row.error).is_exception)
-        if failed:
-            first = f"{failed[0].cell}: {failed[0].error}"
-            notes.append(f"{len(failed)} of {len(self)} cells failed. First error: {first}")
-        return notes
+        return cell_failure_notes([(row.cell, row.error) for row in self])
 
     @property
     def notes(self) -> list[str]:
@@ -133,34 +148,45 @@ class Rows(list[Row]):
         columns = [columns] if isinstance(columns, str) else columns
         metrics = self._require_metrics(columns or self._main_metrics)
         titles = {name: self._quantity(name) for name in metrics}
-        caption = self._caption(self._groups.values())
+        caption = self._with_training(self._caption(self._groups.values(), metrics))
         return long_table(self._groups, self._varied, self._selection, titles, caption)
 
-    def best(self, *settings: str) -> Rows:
+    def best(self, *settings: str, by: str | None = None) -> Rows:
         """Keep the best values of these settings, for each combination of the other settings.
 
         Without names, keep the best combination. The mean accuracy over seeds decides, or else the
-        loss. Values with a run that failed or missed its target never win.
+        loss. If the budget stops at an accuracy, the time to stop decides, in epochs if batch sizes
+        or problems differ. Values with a run that failed or missed its target never win.
+
+        Args:
+            by: another metric to decide, such as "loss" or "seconds". Give your own metric with
+                its direction, as in "min mae" or "max f1".
 
         Returns:
             A sweep in which the selected settings count as tuned. Its results are optimistic,
             since the same runs selected them.
 
         Raises:
-            ValueError: if a setting was not swept, or no values remain.
+            ValueError: if a setting was not swept, the metric is unknown, or no values remain.
         """
         for name in settings:
             _require_setting("best: a setting", name, self._varied)
+        metric, mode = self._time_to_stop, "min"
+        if by is not None:
+            mode, _, name = str(by).partition(" ")
+            has_mode = mode in ("min", "max")
+            (metric,) = self._require_metrics([name if has_mode else str(by)])
+            mode = mode if has_mode else known_mode(metric)
         names = settings or self._varied
         groups = grouped(self, [name for name in self._varied if name not in names])
         best = copy.copy(self)
         best.clear()
         for group in groups.values():
-            best += best_rows(grouped(group.rows, names).values())
+            best += best_rows(grouped(group.rows, names).values(), metric, mode)
         if not best:
             raise ValueError(f"best: {NONE_REMAINS}; sweep other values, or raise the budget")
         tuned = {name: values for name, values in swept_values(self).items() if name in names}
-        best._selection = Selection({**self._selection.tuned, **tuned}, list(groups))
+        best._selection = Selection({**self._selection.tuned, **tuned}, list(groups), metric)
         best.runs = self._runs_of(best)
         return best
 
@@ -215,6 +241,7 @@ class Rows(list[Row]):
             names += ["loss", "train_loss"]
         if shows_times(self):
             names.append("seconds")
+        names += filter(None, [self._time_to_stop, self._selection.metric])
         return list(dict.fromkeys(names))
 
     def _require_metrics(self, names: Sequence[str]) -> list[str]:
@@ -224,25 +251,51 @@ class Rows(list[Row]):
             raise not_recorded(unknown[0], known)
         return names
 
-    def _as_entries(self) -> list[Entry]:
-        """Return an entry for each combination of the settings that has runs."""
+    def _recorded_groups(self) -> list[tuple[Record, Group]]:
+        """Return `_groups`, each with what was varied and tuned in it."""
+        selection, varied = self._selection, self._varied
+        notes = list(filter(None, [*self.failures, selection.note]))
+        found: list[tuple[Record, Group]] = []
+        for position, (key, group) in enumerate(self._groups.items()):
+            record = Record(
+                varied=dict(zip(varied, key, strict=True)),
+                tuned=selection.values_of(group.rows[0]) if group.rows else {},
+                edges=selection.edges_of(group.rows[0]) if group.rows else (),
+                position=(position,),
+                is_swept=True,
+                notes=notes,
+            )
+            found.append((record, group))
+        return found
+
+    def _as_entries(self) -> tuple[list[Entry], list[Record]]:
+        """Return an entry for each combination that has runs, and the records of the others."""
         names = [name for name in self[0].values if name not in (SEED, "method", LR_SETTING)]
-        return [
-            Entry(
-                label=group.rows[0].values.get("method", runs[0].description.label),
+        folders = self.runs.folders if isinstance(self.runs, SweepRuns) else []
+        index = {folder.name: k for k, folder in enumerate(folders)}
+        entries, without_runs = list[Entry](), list[Record]()
+        for record, group in self._recorded_groups():
+            errors = [row.error for row in group.rows if row.error and row.cell not in index]
+            record = replace(record, errors=errors)
+            if not (runs := [self.runs[index[r.cell]] for r in group.rows if r.cell in index]):
+                without_runs.append(record)
+                continue
+            values = as_shown(group.rows)[0].values
+            entry = Entry(
+                label=values.get("method", runs[0].description.label),
                 family=runs[0].description.family,
                 rate=runs[0].description.learning_rate,
-                at_edge=LR_SETTING in self._selection.edges_of(group.rows[0]),
+                at_edge=LR_SETTING in record.edges,
                 trials=[],
                 runs=runs,
                 target=math.nan,
                 error=next((row.error for row in group.rows if row.error), None),
-                varying={name: group.rows[0].values[name] for name in names},
-                varied=[name for name in names if name in self._varied],
+                varying={name: values[name] for name in names},
+                varied=[name for name in names if name in record.varied],
+                _record=record,
             )
-            for group in grouped(as_shown(self), self._varied).values()
-            if (runs := list(self._runs_of(group.rows)))
-        ]
+            entries.append(entry)
+        return entries, without_runs
 
     def exhibits(
         self,
@@ -334,11 +387,17 @@ class Rows(list[Row]):
             else self.tables(name, name)[name]
             for name in self._main_metrics
         )
-        last = replace(last, note=last.note or self._caption(self._groups.values()))
+        caption = last.note or self._caption(self._groups.values(), self._main_metrics)
+        last = replace(last, note=self._with_training(caption))
         return [*(replace(table, note="") for table in others), last]
 
+    def _with_training(self, caption: str) -> str:
+        """Add the optimizer, batch size and schedule, which a document states only once."""
+        return f"{self.setup} {self._training}".strip() + caption.removeprefix(self.setup)
+
     def _title(self, metric: str) -> str:
-        return _SECONDS_TITLE if metric == "seconds" else f"Final {self._quantity(metric)}"
+        titles = {"seconds": _SECONDS_TITLE, "epoch": "Epochs"}
+        return titles.get(metric, f"Final {self._quantity(metric)}")
 
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
@@ -352,7 +411,7 @@ class Rows(list[Row]):
                 for row in grid.row_values
             ]
             title = ", ".join(filter(None, [self._title(metric), fixed_text(grid)]))
-            caption = self._caption(grid.groups.values())
+            caption = self._caption(grid.groups.values(), [metric])
             table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
@@ -374,7 +433,7 @@ class Rows(list[Row]):
             discrete=True,
             title=f"Final {' and '.join(map(self._quantity, metrics))}",
             caption=self._caption(
-                table.groups.values(), spread if kind == "paired" else _DEVIATION
+                table.groups.values(), metrics, spread if kind == "paired" else _DEVIATION
             ),
         )
 
@@ -403,7 +462,7 @@ class Rows(list[Row]):
             )
             for panel in self._panels(metric, pivots)
         ]
-        caption = self._caption(pivots[0].groups.values(), "Mean over {} seeds.")
+        caption = self._caption(pivots[0].groups.values(), [metric], "Mean over {} seeds.")
         if any(row.error for row in self):
             caption += " In the gray cells, runs diverged or did not finish."
         return Chart(
@@ -424,7 +483,9 @@ class Rows(list[Row]):
     def _quantity(self, metric: str) -> str:
         return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
 
-    def _caption(self, groups: Collection[Group], spread: str = _DEVIATION) -> str:
+    def _caption(
+        self, groups: Collection[Group], metrics: Collection[str], spread: str = _DEVIATION
+    ) -> str:
         """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
         counts = {
             sum(not failure_of(row.error).is_exception for row in group.rows) for group in groups
@@ -432,6 +493,8 @@ class Rows(list[Row]):
         fewest, most = min(counts - {0}, default=0), max(counts)
         seeds = f"{fewest} to {most}" if fewest < most else most
         sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
+        if "seconds" in metrics and untimed_differences(set(self._works.values())):
+            sentences.append(f"{EQUAL_TIME_NOTE}.")
         if raised := sum(failure_of(row.error).is_exception for row in self):
             sentences.append(f"Unfinished: {raised} of {len(self)} runs raised an exception.")
         losses = sorted(row.get("train_loss") for row in self if not row.error)

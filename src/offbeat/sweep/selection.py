@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from statistics import fmean
 
+from ..compare.target import METRIC_MODES
+from ..experiments.curves import OFF_TARGET, metric_label
+from ..experiments.metrics import higher_is_better
 from ..experiments.naming import setting_label
 from ..experiments.outcome import MISSED_TARGET
-from .results import Group, Row, parse_numbers
-
-NONE_REMAINS = "every choice has a run that failed or missed its target"
+from .results import OTHER_METRICS, ROW_METRICS, Group, Row, parse_numbers
 
 
 @dataclass(frozen=True)
@@ -21,16 +23,19 @@ class Selection:
     Args:
         tuned: all swept values of each selected setting.
         combinations: the values of the other settings, also where no choice remained.
+        metric: what selected them, unless it was the accuracy or else the loss.
     """
 
     tuned: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     combinations: Sequence[tuple[str, ...]] = ()
+    metric: str | None = None
 
     @property
     def note(self) -> str:
         """The sentence for captions, or "" if nothing was selected."""
         names = " and ".join(map(setting_label, self.tuned))
-        return names and f"These same runs selected the {names}, so the results are optimistic."
+        by = f" by {metric_label(self.metric)}" if self.metric else ""
+        return names and f"These same runs selected the {names}{by}, so the results are optimistic."
 
     def values_of(self, row: Row) -> dict[str, str]:
         return {name: row.values[name] for name in self.tuned}
@@ -40,17 +45,43 @@ class Selection:
 
         Zero is no edge, since a setting such as the momentum has no lower value.
         """
+        return [name for name, ends in self._ends.items() if float(row.values[name]) in ends]
+
+    @cached_property
+    def _ends(self) -> dict[str, set[float]]:
         grids = {name: parse_numbers(texts) for name, texts in self.tuned.items()}
-        return [
-            name
-            for name, grid in grids.items()
-            if grid and float(row.values[name]) in {min(grid), max(grid)} - {0}
-        ]
+        return {name: {min(grid), max(grid)} - {0} for name, grid in grids.items() if grid}
 
 
-def best_rows(choices: Iterable[Group]) -> Sequence[Row]:
-    """Return the rows of the group with the best mean accuracy and then loss, if any can win."""
-    return min(filter(_can_win, choices), key=_cost, default=Group(rows=[])).rows
+def best_rows(choices: Iterable[Group], metric: str | None, mode: str) -> Sequence[Row]:
+    """Return the rows of the group with the best mean `metric`, accuracy and loss, in this order.
+
+    `mode` is "min" or "max". The result is empty if no group can win.
+    """
+
+    def cost(group: Group) -> tuple[float, ...]:
+        if metric is None:
+            return _cost(group)
+        mean = fmean(row.get(metric) for row in group.rows)
+        # As in a comparison, a run that ended short or never averaged does not win by its time.
+        can_mislead = any(row.shortfall not in ("", OFF_TARGET) for row in group.rows)
+        return not math.isfinite(mean), can_mislead, -mean if mode == "max" else mean, *_cost(group)
+
+    return min(filter(_can_win, choices), key=cost, default=Group(rows=[])).rows
+
+
+def known_mode(metric: str) -> str:
+    """Return whether "min" or "max" is best, or raise ValueError if that is not known."""
+    if mode := METRIC_MODES.get(metric):
+        return mode
+    if higher_is_better(metric):
+        return "max"
+    if metric in (*ROW_METRICS, *OTHER_METRICS):
+        return "min"
+    raise ValueError(
+        f"best: cannot tell whether higher or lower {metric} is better; "
+        f'pass by="max {metric}" or by="min {metric}"'
+    )
 
 
 def _can_win(group: Group) -> bool:

@@ -45,8 +45,6 @@ from ...experiments.setting_text import gradient_text
 from ...experiments.simulator.gradient_time import dismiss_gradient_time
 from ...methods import ADPSGD, METHODS
 from ...methods.capabilities import untuned_note
-from ...report.runs.sources import find_runs
-from ...report.runs.unfinished import unfinished_notes
 from ...report.tables import comparison_tables, footnotes, write_csv
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
@@ -423,8 +421,6 @@ def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:
     with usage_errors():
         result = compare_runs(directories, target=parsed.target, seconds=parsed.at, varying=varying)
     _print(result)
-    for note in unfinished_notes(find_runs(directories)):
-        print(note)
     if parsed.out is not None:
         with locked_output_directory(parsed.out, "compare") as directory:
             write_csv(result, directory)

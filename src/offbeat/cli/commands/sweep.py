@@ -27,6 +27,7 @@ from ...sweep.directory import is_done
 from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, shows_times, tabulated_metric
 from ...sweep.results import SEED, as_shown, swept_values
+from ...sweep.rows import Rows
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
 from ...util.errors import failure_of
 from ...util.files import write_text
@@ -72,7 +73,7 @@ def sweep(options: Sequence[str]) -> int:
         dismiss_gradient_time()
     setup_notes = _check_experiments(cells, parsed.backend)
     with usage_errors():  # Report invalid table options before anything runs.
-        _tables(cells, parsed, [Row(cell=cell.name, values=cell.values) for cell in cells])
+        _tables(cells, parsed, Rows(Row(cell=cell.name, values=cell.values) for cell in cells))
     try:
         with (
             grid_directory(
@@ -90,7 +91,8 @@ def sweep(options: Sequence[str]) -> int:
         return INTERRUPTED
     for note in merged_notes({row.cell: row.notes for row in rows}, setup_notes):
         say(note)
-    notes = [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
+    notes = [rows._with_training(rows.setup)]
+    notes += [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
     notes += _test_data_warning(cells) + _other_cells_note(cells, directory)
     _print_and_save(
         _tables(cells, parsed, rows), notes + rows.failures + _retry_note(rows), directory
@@ -158,18 +160,20 @@ def _check_experiments(cells: Sequence[Cell], backend: str) -> list[str]:
     return [text for c in distinct.values() for text in check_experiment(c.experiment, backend)]
 
 
-def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
+def _tables(cells: Sequence[Cell], parsed: Namespace, sweep: Rows) -> list[Table]:
     """Return the tables of the main metric, the losses if one ends runs, times and --stable."""
-    experiment, metric = cells[0].experiment, tabulated_metric(rows)
+    experiment, metric = cells[0].experiment, tabulated_metric(sweep)
     title = f"{experiment.evaluate_on} {metric}{', %' if metric == 'accuracy' else ''}"
-    rows = as_shown(rows)
+    rows = as_shown(sweep)
     tables = _pivot_tables(parsed, rows, metric, title)
     if any(cell.experiment.budget.train_loss for cell in cells):
         tables += _pivot_tables(parsed, measuring(rows, "train_loss"), "loss", "training loss")
         if metric != "loss":
             title = f"{experiment.evaluate_on} loss"
             tables += _pivot_tables(parsed, measuring(rows, "loss"), "loss", title)
-    if shows_times(rows):
+    if sweep._time_to_stop == "epoch":
+        tables += _pivot_tables(parsed, measuring(rows, "epoch"), "epochs", "epochs")
+    if shows_times(rows) or sweep._time_to_stop == "seconds":
         tables += _pivot_tables(parsed, measuring(rows, "seconds"), "seconds", "simulated seconds")
     if parsed.stable is not None:
         tables += _stable_tables(cells, parsed, rows)

@@ -7,14 +7,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from ...analysis.runs import TITLES
 from ...compare import Comparison
-from ...compare.baselines import choose_baseline
-from ...experiments.naming import LR_SETTING
+from ...compare.design import Design, Outcome, Variant
+from ...compare.inference import baseline_method, complete_records
+from ...compare.record import Record
+from ...experiments.curves import metric_label
+from ...experiments.setting_text import training_text
 from ...sweep import Rows
 from ...sweep.runs import SweepRuns
 from ..runs.ranking import find_tuning
 from ..runs.sources import NamedRun
-from ..runs.varied import settings_of_entries
 from ..sweep import is_sweep, load_sweep
 from .results import Results
 
@@ -23,34 +26,63 @@ def record_design(results: Results, source: Any, named: Sequence[NamedRun]) -> N
     """Complete `results.members` if `source` is one sweep or comparison, or its directory."""
     if type(source) in (list, tuple) and len(source) == 1:
         source = source[0]
+    records: dict[str, Record] = {}  # By the name of the run.
     if is_sweep(source):
         with suppress(ValueError):  # The sweep is unfinished.
-            _record_sweep(results, load_sweep(source), named)
-        return
+            records = _sweep_records(results, load_sweep(source), named)
+    else:
+        records = _comparison_records(results, source, named)
+    for name, record in sorted(records.items(), key=lambda pair: pair[1].position):
+        results.members[name] = results.members.pop(name)._replace(
+            varied=record.varied, tuned=record.tuned, edges=list(record.edges)
+        )
+    free = {name for record in records.values() for name in (*record.varied, *record.tuned)}
+    training = training_text([each.run.description for each in named], free)
+    results.setup = f"{results.setup} {training}".strip()
+
+
+def _comparison_records(
+    results: Results, source: Any, named: Sequence[NamedRun]
+) -> dict[str, Record]:
     directories = [each.directory for each in named if each.directory]
     comparison = source if isinstance(source, Comparison) else None
     _, entry_of = find_tuning(named, directories, comparison)
     if len(entry_of) < len(named) or len({path.parent for path in directories}) > 1:
-        return
+        return {}
     entries = {each.group.name: replace(entry_of[each.run], runs=[each.run]) for each in named}
-    settings = dict(zip(entries, settings_of_entries([*entries.values()]), strict=True))
-    baseline = choose_baseline([*entries.values()], None)
-    for name, member in results.members.items():
-        varied, tuned = settings[member.group]
-        edges = [LR_SETTING] if entries[member.group].at_edge else []
-        results.members[name] = member._replace(varied=varied, tuned=tuned, edges=edges)
-        if entries[member.group] is baseline:
-            results._baseline = varied["method"]
+    records = complete_records([*entries.values()])
+    results._baseline = baseline_method([*entries.values()], records)
+    by_group = dict(zip(entries, records, strict=True))
+    return {each.name: by_group[each.group.name] for each in named}
 
 
-def _record_sweep(results: Results, sweep: Rows, named: Sequence[NamedRun]) -> None:
-    rows = {row.cell: row for row in sweep}
+def _sweep_records(results: Results, sweep: Rows, named: Sequence[NamedRun]) -> dict[str, Record]:
+    by_cell = {row.cell: record for record, group in sweep._recorded_groups() for row in group.rows}
     folders = sweep.runs.folders if isinstance(sweep.runs, SweepRuns) else []
-    for each, folder in list(zip(named, folders, strict=True)):
-        if row := rows.get(folder.name):
-            results.members[each.name] = results.members[each.name]._replace(
-                varied={name: row.values[name] for name in sweep._varied},
-                tuned=sweep._selection.values_of(row),
-                edges=sweep._selection.edges_of(row),
-            )
+    cells = {each.name: folder.name for each, folder in zip(named, folders, strict=True)}
     results.setup = f"{results.setup} {sweep._selection.note}".strip()
+    return {name: by_cell[cell] for name, cell in cells.items() if cell in by_cell}
+
+
+def design_of_analysis(results: Results) -> Design:
+    again = "run analyze again, on one sweep or comparison"
+    if any(results.member(name).seed is None for name in results.analyses):
+        raise ValueError(f"effect: this analysis does not record the seeds of its runs; {again}")
+    variants, titles = dict[str, Variant](), dict[str, str]()
+    for name, member in results.members.items():
+        summary = results.analyses[name].summary() if name in results.analyses else {}
+        titles |= {key: TITLES[key] for key, v in summary.items() if not isinstance(v, str)}
+        varied = member.varied or member.values
+        record = Record(varied=varied, tuned=member.tuned or {}, edges=member.edges or ())
+        outcome = Outcome(member.seed, summary, member.error, [member.shortfall])
+        variants.setdefault(member.group, Variant(record, [])).outcomes.append(outcome)
+    split = results.settings.split
+    titles["loss"] = metric_label("loss", "training" if split == "train" else split)
+    is_named = all(member.varied for member in results.members.values())
+    return Design(
+        variants=list(variants.values()),
+        titles=titles,
+        caption=f"{results.setup} Measured on a sample of the {split} split.",
+        baseline=results._baseline,
+        doubt="" if is_named else f"; this analysis does not record what was tuned, so {again}",
+    )

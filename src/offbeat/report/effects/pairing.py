@@ -11,13 +11,14 @@ import numpy as np
 
 from ...charts.summary import Summary
 from ...compare.by_value import TIE_TOLERANCE
+from ...compare.design import Design, Variant
 from ...compare.effects import MIN_SEEDS, estimate
+from ...compare.record import Values
 from ...experiments.naming import value_words, without_replaced
+from ...experiments.work import untimed_differences
 from ...util.labels import label
-from ..runs.varied import Values
-from .design import Design, Variant
 
-_WORK_SETTINGS = ("problem.batch_size", "full_batch", "problem")
+_WORK_SETTINGS = ("problem", "full_batch", "problem.batch_size")
 """The settings that change the work of a gradient, but not its simulated time."""
 
 
@@ -50,16 +51,26 @@ class Pairing:
         self.design, self.of = design, of
         listed: dict[str, dict[str, None]] = {}  # The values of each setting, in order.
         for variant in design.variants:
-            for name, text in variant.values.items():
+            for name, text in variant.record.varied.items():
                 listed.setdefault(name, {})[text] = None
         self._varied = {name: list(texts) for name, texts in listed.items() if len(texts) > 1}
-        tuned = {name for variant in design.variants for name in variant.tuned}
-        self._replaced = {*listed, *tuned}
+        tuned = {name for variant in design.variants for name in variant.record.tuned}
+        replaced = {*listed, *tuned}
+        self._shown = {
+            name: _shortened(name, texts, replaced) for name, texts in self._varied.items()
+        }
         if of not in list(self._varied):
             raise self._error(
                 f"{of!r} {'was tuned' if of in list(tuned) else 'names no varied setting'}"
             )
         self.reference = self._find_reference(reference)
+        # The indices of the variants, by the names and then the values of their conditions.
+        self._index: dict[tuple[str, ...], dict[tuple[str | None, ...], list[int]]] = {}
+        for k, variant in enumerate(design.variants):
+            if of in variant.record.varied:
+                condition = self._condition_of(variant)
+                by_values = self._index.setdefault(tuple(condition), {})
+                by_values.setdefault(tuple(condition.values()), []).append(k)
         self._blocks = [(each, self._block(each)) for each in self._conditions()]
         are_paired = [self.reference in block and len(block) > 1 for _, block in self._blocks]
         if not (all if design.doubt else any)(are_paired):
@@ -67,8 +78,7 @@ class Pairing:
 
     def shown(self, name: str, text: str) -> str:
         """Return a value without the arguments that were varied or tuned, if that is distinct."""
-        short = {each: without_replaced(name, each, self._replaced) for each in self._varied[name]}
-        return short[text] if len({*short.values()}) == len(short) else text
+        return self._shown[name].get(text, text)
 
     def lines(self, metric: str) -> list[Line]:
         """Return the lines of all conditions, each with its reference first."""
@@ -92,6 +102,9 @@ class Pairing:
             with suppress(ValueError):  # The shell stores a number as it was typed.
                 if float(text) == float(label(given)):
                     return text
+        of_class = [text for text in values if text.startswith(f"{label(given)}(")]
+        if len(of_class) == 1:
+            return of_class[0]
         raise ValueError(f"effect: reference is {label(given)}; choose from {'; '.join(values)}")
 
     def _conditions(self) -> list[Values]:
@@ -99,25 +112,28 @@ class Pairing:
         if self.of == "method":
             combinations = itertools.product(*others.values())
             return [dict(zip(others, texts, strict=True)) for texts in combinations]
-        found = (self._condition_of(v) for v in self.design.variants if self.of in v.values)
+        found = (self._condition_of(v) for v in self.design.variants if self.of in v.record.varied)
         return list({repr(condition): condition for condition in found}.values())
 
     def _condition_of(self, variant: Variant) -> Values:
-        return {n: variant.values[n] for n in self._varied if n != self.of and n in variant.values}
+        values = variant.record.varied
+        return {name: values[name] for name in self._varied if name != self.of and name in values}
 
     def _block(self, condition: Values) -> dict[str, Variant]:
         """Return the variants of a condition. One that lacks a setting matches all its values."""
+        matches: list[int] = []
+        for names, by_values in self._index.items():
+            matches += by_values.get(tuple(map(condition.get, names)), ())
         block: dict[str, Variant] = {}
-        for variant in self.design.variants:
-            value = variant.values.get(self.of)
-            if value is not None and self._condition_of(variant).items() <= condition.items():
-                if value in block:
-                    raise self._error(f"several rows have {self.of} {value} and equal conditions")
-                block[value] = variant
+        for variant in (self.design.variants[k] for k in sorted(matches)):
+            value = variant.record.varied[self.of]
+            if value in block:
+                raise self._error(f"several rows have {self.of} {value} and equal conditions")
+            block[value] = variant
         return block
 
     def _line(self, condition: Values, variant: Variant, base: Variant | None, metric: str) -> Line:
-        value = variant.values[self.of]
+        value = variant.record.varied[self.of]
         if failure := variant.failure(metric):
             return Line(condition, value, Summary([]), failure)
         ours = variant.by_seed(metric)
@@ -136,6 +152,11 @@ class Pairing:
         return _with_estimate(line, metric, pairs[:, 0], pairs[:, 1], max(gaps))
 
 
+def _shortened(name: str, texts: list[str], replaced: set[str]) -> dict[str, str]:
+    short = {text: without_replaced(name, text, replaced) for text in texts}
+    return short if len({*short.values()}) == len(short) else {}
+
+
 def joined(*phrases: str) -> str:
     return ", ".join(filter(None, phrases))
 
@@ -145,9 +166,11 @@ def _noting(line: Line, phrase: str) -> Line:
 
 
 def _require_equal_work(variant: Variant, base: Variant, metric: str) -> None:
-    ours, theirs = variant.values | variant.tuned, base.values | base.tuned
+    ours, theirs = (each.record.varied | each.record.tuned for each in (variant, base))
+    untimed = untimed_differences([variant.work, base.work])
     for name in _WORK_SETTINGS:
-        if ours.get(name) != theirs.get(name):
+        is_named = name in ours and name in theirs and ours[name] != theirs[name]
+        if is_named or name.removeprefix("problem.") in untimed:
             other = "epoch" if metric == "seconds" else "epochs_to_target"
             raise ValueError(
                 f"effect: cannot compare {metric} across {name}, since a simulated gradient takes "
@@ -171,6 +194,8 @@ def _with_estimate(
         return replace(line, estimate=center, verdict="unclear")
     line = replace(line, estimate=center, lower=lower, upper=upper, verdict="unclear")
     if found.lower <= 0 <= found.upper:
+        return line
+    if is_ratio(metric) and (center > 1) != (lower > 1):  # The interval is for a geometric mean.
         return line
     if math.isclose(ours.mean(), theirs.mean(), rel_tol=TIE_TOLERANCE):
         return _noting(line, "within rounding")

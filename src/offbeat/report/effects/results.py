@@ -10,11 +10,13 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
+from ...charts.look import AbbreviatedTable
 from ...charts.model import EMPTY_CELL, Chart, Exhibits, Interval, Panel, Series, Table
 from ...charts.summary import format_alike
 from ...compare import Comparison
 from ...compare.effects import MIN_SEEDS
 from ...experiments.naming import setting_label, value_label, value_words
+from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
 from ...sweep import Rows
 from .design import design_of
 from .pairing import Line, Pairing, is_ratio, joined
@@ -34,8 +36,8 @@ def effect(
 ) -> Effects:
     """Estimate what one setting does, with a 90% interval from runs that are paired by seed.
 
-    It trains nothing. Every other varied setting is a condition with its own lines, and a tuned
-    setting is none. Seconds and the metrics `*_to_target` get ratios, and all others differences.
+    It trains nothing. Every other varied setting is a condition with its own rows. Tuned settings
+    are not. Seconds and the metrics `*_to_target` get ratios, and all others differences.
 
     Args:
         results: a sweep, comparison or analysis, or its directory.
@@ -48,7 +50,7 @@ def effect(
     Raises:
         ValueError: if `of` does not vary, the rows cannot be paired, or a metric is unknown.
     """
-    design = design_of(results)
+    design = design_of(results, of)
     pairing = Pairing(design, of, reference)
     lines: dict[str, list[Line]] = {}
     for metric in [on] if isinstance(on, str) else on or [design.main]:
@@ -116,12 +118,15 @@ class Effects:
         """Describe the setup and the pairing. `statistics` takes the number of seeds."""
         seeds = max(len(variant.outcomes) for variant in self._design.variants)
         is_timed = any(metric.endswith("_to_target") for metric in self._lines)
+        has_seconds = not {"seconds", "seconds_to_target"}.isdisjoint(self._lines)
+        works = (variant.work for variant in self._design.variants)
         sentences = [
             self._design.caption,
+            f"{EQUAL_TIME_NOTE}." if has_seconds and untimed_differences(works) else "",
             *(f"{note}." for note in self._design.time_notes if is_timed),
             statistics.format(seeds) if seeds > 1 else "",
             f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
-            "Without any effect, one line in ten would still look clear.",
+            "If a setting has no effect, about one row in ten is still marked higher or lower.",
             "An interval needs three shared seeds." if seeds < MIN_SEEDS else "",
         ]
         return " ".join(filter(None, sentences))
@@ -133,16 +138,18 @@ class Effects:
         means = [s.text(".1%") for s in summaries] if is_percent else format_alike(summaries, 3)
         estimates = _estimate_cells(lines, metric, 100 if is_percent else 1)
         rows: list[list[str]] = []
+        full_names: dict[str, str] = {}
         for line, mean, cells in zip(lines, means, estimates, strict=True):
             values = {**line.condition, self._of: line.value}
             words = {n: value_words(n, self._pairing.shown(n, text)) for n, text in values.items()}
+            full_names[words[self._of]] = self._label(self._of, line.value)
             row = [words.get(name, EMPTY_CELL) for name in names]
             row.append(mean if line.summary.values else EMPTY_CELL)
             rows.append([*row, *cells, joined(line.verdict, line.note)])
         head = [*map(setting_label, names), self._design.titles[metric]]
         head += ["ratio" if is_ratio(metric) else "difference", "90% interval", "effect"]
         caption = self._caption("Mean ± standard deviation over {} seeds.")
-        return Table(self._title([metric]), head, rows, caption, len(names))
+        return AbbreviatedTable(self._title([metric]), head, rows, caption, len(names), full_names)
 
     def _chart(self, metrics: Sequence[str]) -> Chart:
         if unknown := [name for name in metrics if name not in self._lines]:

@@ -139,9 +139,9 @@ def _with_caption(sweep: Rows, ranking: Ranking) -> Rows:
     descriptions = [(run.description, run.mode) for run in ranking.table.runs]
     sweep.split, sweep.stops_at_loss = ranking.table.split, bool(ranking.table.stopped_at)
     sweep.setup = setup_text(descriptions, sweep[0].values)
-    if any(entry.trials for entry in ranking.tuned):
+    if all(entry._record.is_searched for entry in ranking.table.entries):
         sweep.setup += " Learning rates are tuned for each point."
-    if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
+    if edges := [entry.label for entry in ranking.table.entries if entry._record.edges]:
         sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
     notes = [*ranking.table.unfinished, *ranking.table.comparison_notes]
     sweep.setup += "".join(f" {note}." for note in notes)

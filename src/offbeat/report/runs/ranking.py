@@ -15,16 +15,17 @@ from typing import Any
 from ...charts.look import Labels, resolve_labels
 from ...compare.answer import Standings
 from ...compare.kept import saved_entries_of, target_from_tables
+from ...compare.record import Record
 from ...compare.results import Comparison, Entry, common_seconds
 from ...compare.saved import unexpected_differences
 from ...compare.table import ResultsTable
 from ...compare.target import Target, incomplete, usable_target
+from ...compare.unfinished import unfinished_notes
 from ...experiments.edits import edit_notes
 from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
 from ...experiments.setting_text import training_text
 from .sources import NamedRun, Sources, named_runs
-from .unfinished import unfinished_notes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,6 +132,11 @@ def _rank_problem(
     asked, notes = usable_target(preferred, runs), list[str]()
     target = asked.resolve(runs)
     tuned, tuning_of = find_tuning(named, directories, comparison)
+    # Without a comparison, the order of the runs decides the baseline.
+    records = {
+        run: entry._record if comparison else replace(entry._record, position=())
+        for run, entry in tuning_of.items()
+    }
     entries = [
         Entry(
             label=name,
@@ -140,6 +146,7 @@ def _rank_problem(
             varying=tuning_of[first.run].tuned if first.run in tuning_of else {},
             trials=tuning_of[first.run].trials if first.run in tuning_of else [],
             _is_untuned=first.run in tuning_of and tuning_of[first.run]._is_untuned,
+            _record=records.get(first.run, Record()),
             runs=[entry.run for entry in (first, *rest)],
             error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
             target=target.value,

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ...compare.kept import entries_from_tables
-from ...grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
-from ...grid.manifest import read_flat
-from ...grid.storage import CELLS_FOLDER
-from ...textio.csv_output import read_rows
-from ...util.errors import Failure, failure_of
+from ..grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
+from ..grid.manifest import read_flat
+from ..grid.storage import CELLS_FOLDER
+from ..textio.csv_output import read_rows
+from ..util.errors import Failure, failure_of
+from .kept import entries_from_tables
 
 
 def unfinished_notes(runs: Iterable[Path]) -> list[str]:

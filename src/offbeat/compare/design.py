@@ -1,0 +1,183 @@
+"""A result as `effect` reads it: as variants, which are sets of runs that differ only in seed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+
+from ..experiments.curves import PERCENT_METRICS, caveats, is_percent, metric_label
+from ..experiments.metrics import Metrics
+from ..experiments.naming import setting_label
+from ..experiments.outcome import MISSED_TARGET, barely_trained, summarize_labels
+from ..experiments.saved import held_experiment
+from ..experiments.work import Work, work_of
+from ..util.errors import failure_of
+from .contest import listed
+from .entries import Entry, final_metrics
+from .inference import baseline_method, complete_records
+from .record import Record
+from .results import Comparison
+
+NONE_REMAINS = "every choice has a run that failed or missed its target"
+_TO_TARGET = {
+    "seconds": "seconds_to_target",
+    "samples": "samples_to_target",
+    "epoch": "epochs_to_target",
+}
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of one run.
+
+    Args:
+        labels: its warnings, such as "ended off the target".
+        resolution: for the metrics that end at an evaluation, the gap between two evaluations.
+    """
+
+    seed: object
+    metrics: Mapping[str, float]
+    error: str | None
+    labels: Sequence[str]
+    resolution: Mapping[str, float] = field(default_factory=dict[str, float])
+
+    def failure(self, metric: str) -> str:
+        """Return why the run cannot be part of an estimate, or ""."""
+        if self.error:
+            kind = failure_of(self.error)
+            return kind.value if self.error.startswith(kind) else "failed"
+        has_value = math.isfinite(self.metrics.get(metric, math.nan))
+        if MISSED_TARGET in self.labels or (metric in _TO_TARGET.values() and not has_value):
+            return MISSED_TARGET
+        return "" if has_value else "without a value"
+
+
+@dataclass(frozen=True)
+class Variant:
+    """The runs of one combination of the varied settings.
+
+    Args:
+        work: what its gradients compute, if they were simulated.
+    """
+
+    record: Record
+    outcomes: list[Outcome]
+    work: Work | None = None
+
+    def by_seed(self, metric: str) -> dict[object, float]:
+        """Return a metric for each seed. Real runs may repeat a seed, and then are averaged."""
+        values: dict[object, list[float]] = {}
+        for each in self.outcomes:
+            values.setdefault(each.seed, []).append(each.metrics[metric])
+        return {seed: fmean(repeated) for seed, repeated in values.items()}
+
+    def failure(self, metric: str) -> str:
+        labels = sorted(each.failure(metric) for each in self.outcomes)
+        return summarize_labels(labels) if labels else NONE_REMAINS
+
+    @property
+    def warnings(self) -> list[str]:
+        labels = summarize_labels(sorted(" and ".join(each.labels) for each in self.outcomes))
+        edges = (f"{setting_label(name)} at the edge of the grid" for name in self.record.edges)
+        return [labels, *edges]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Design:
+    """The variants of a result, in the order in which the user listed them.
+
+    Args:
+        titles: each available metric in words.
+        main: the default metric, if there is one.
+        percent: the metrics that are fractions.
+        baseline: the default reference among the methods.
+        doubt: advice for an error, if tuned settings cannot be told from varied ones.
+        time_notes: caveats that apply only to the metrics `*_to_target`.
+    """
+
+    variants: list[Variant]
+    titles: dict[str, str]
+    caption: str
+    main: str | None = None
+    percent: Collection[str] = PERCENT_METRICS
+    baseline: str | None = None
+    is_simulated: bool = True
+    doubt: str = ""
+    time_notes: Sequence[str] = ()
+
+
+def evaluation_spacing(rows: Sequence[Metrics]) -> dict[str, float]:
+    """Return the mean progress between two evaluations."""
+    return {name: rows[-1].get(name) / (len(rows) - 1) for name in _TO_TARGET if rows[1:]}
+
+
+def design_of_comparison(comparison: Comparison, of: str) -> Design:
+    """Read a comparison, for the effect of the setting `of`."""
+    entries = [
+        replace(entry, runs=sorted(entry.runs, key=lambda run: run.description.seed))
+        for entry in sorted(comparison.entries, key=lambda entry: entry._record.position)
+    ]
+    comparison = replace(comparison, entries=entries, experiment=held_experiment(comparison))
+    table, records = comparison.ranked, complete_records(entries, of)
+    variants = list(map(_variant, table.entries, records))
+    variants += [Variant(record, _failures(record.errors)) for record in comparison._without_runs]
+    variants.sort(key=lambda variant: variant.record.position)
+    titles = {
+        name: metric_label(name, table.split)
+        for variant in variants
+        for outcome in variant.outcomes
+        for name, value in outcome.metrics.items()
+        if not math.isnan(value) and name not in _TO_TARGET.values()
+    }
+    notes = [*table.unfinished, *table.comparison_notes, *comparison.notes]
+    standings = comparison._standings()
+    notes += standings._staleness_notes()
+    if searched := [entry for entry in standings.table.entries if entry._record.is_searched]:
+        is_each = len(searched) == len(entries)
+        notes.insert(0, "Each row is tuned separately" if is_each else f"Tuned: {listed(searched)}")
+    if table.goal and table.has_target:
+        goal = table.goal.describe(table.split)
+        titles |= {name: metric_label(name).replace("target", goal) for name in _TO_TARGET.values()}
+    methods = [record.varied["method"] for record in records]
+    is_named = len(set(methods)) > 1 or table.setup.startswith("Method")
+    method = "" if is_named else f"Method: {methods[0]}"
+    sentences = filter(None, [method, table.setup, table.training, *notes])
+    main = table.measure
+    if comparison.goal.is_default and all(record.is_swept for record in records):
+        main = comparison.measure  # A sweep's main metric is the accuracy or the loss.
+    return Design(
+        variants=variants,
+        titles=titles,
+        caption=" ".join(f"{text.rstrip('.')}." for text in sentences),
+        main=main,
+        percent=[name for name in titles if is_percent(name, table.runs)],
+        baseline=baseline_method(entries, records),
+        is_simulated=any(run.mode == "simulated" for run in table.runs),
+        time_notes=standings._tuning_notes(),
+    )
+
+
+def _variant(entry: Entry, record: Record) -> Variant:
+    outcomes: list[Outcome] = []
+    for run in entry.runs:
+        spacing = evaluation_spacing(run.metrics)
+        resolution = {_TO_TARGET[name]: gap for name, gap in spacing.items()}
+        resolution |= spacing if run.stop == "accuracy" else {}
+        metrics = final_metrics(run).as_dict() | entry.row(run)
+        labels = [caveat.label for caveat in caveats(run)]
+        if record.is_swept:  # A sweep keeps only the first.
+            labels = labels[:1]
+        if entry.trials and (untrained := barely_trained(run)):
+            labels.append(untrained.label)
+        outcomes.append(Outcome(run.description.seed, metrics, run.error, labels, resolution))
+    outcomes += _failures(record.errors)
+    if entry.error and not any(each.error for each in outcomes):  # The failure left no run.
+        outcomes = _failures([entry.error])
+    works = (work_of(run.description) for run in entry.runs if run.mode == "simulated")
+    return Variant(record, outcomes, next(works, None))
+
+
+def _failures(errors: Sequence[str]) -> list[Outcome]:
+    return [Outcome(None, {}, error, []) for error in errors]

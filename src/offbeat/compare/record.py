@@ -1,0 +1,34 @@
+"""What a sweep or comparison records about each of its rows, for all readers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+Values = dict[str, str]
+"""The values of settings as text, by their dotted names."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Record:
+    """The facts that a row's runs do not show. It is empty for loose runs.
+
+    Args:
+        varied: the settings that define the row, as the user named them.
+        tuned: the values that were selected for it.
+        edges: the tuned settings whose values are at the edge of their grids.
+        position: a key that sorts the rows in the order in which the user listed them.
+        is_swept: whether the row is from a sweep, which has no baseline method.
+        is_searched: whether trials selected its values from several.
+        errors: those of a sweep's cells that left no run.
+        notes: warnings on the row or its sweep.
+    """
+
+    varied: Values = field(default_factory=Values)
+    tuned: Values = field(default_factory=Values)
+    edges: Sequence[str] = ()
+    position: tuple[int, ...] = ()
+    is_swept: bool = False
+    is_searched: bool = False
+    errors: Sequence[str] = ()
+    notes: Sequence[str] = ()

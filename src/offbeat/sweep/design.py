@@ -1,0 +1,43 @@
+"""Read a sweep for `effect`."""
+
+from __future__ import annotations
+
+from ..compare.design import Design, Outcome, Variant, evaluation_spacing
+from ..experiments.curves import metric_label
+from ..experiments.outcome import ACCURACY_REACHED
+from ..experiments.runs import read_metrics
+from ..grid.storage import CELLS_FOLDER
+from .results import SEED
+from .rows import Rows
+from .runs import SweepRuns
+
+
+def design_of_sweep(sweep: Rows) -> Design:
+    if not sweep._is_one_sweep:
+        raise ValueError("effect: these rows are not from one sweep; pass each sweep separately")
+    names, variants = sweep._metrics, list[Variant]()
+    for record, group in sweep._recorded_groups():
+        outcomes = [
+            Outcome(
+                row.values.get(SEED),
+                {name: row.get(name) for name in names},
+                row.error,
+                [row.shortfall],
+                _cell_spacing(sweep, row.cell) if row.stop == ACCURACY_REACHED else {},
+            )
+            for row in group.rows
+        ]
+        work = sweep._works.get(group.rows[0].cell) if group.rows else None
+        variants.append(Variant(record, outcomes, work))
+    titles = {name: metric_label(name, sweep.split) for name in names}
+    notes = (f"{note}." for note in sweep._staleness_notes)
+    caption = " ".join(filter(None, [sweep.setup, sweep._training, sweep._selection.note, *notes]))
+    return Design(variants=variants, titles=titles, caption=caption, main=names[0])
+
+
+def _cell_spacing(sweep: Rows, cell: str) -> dict[str, float]:
+    """Like `evaluation_spacing`, if the cell was saved."""
+    if not isinstance(sweep.runs, SweepRuns):
+        return {}
+    path = sweep.runs.directory / CELLS_FOLDER / cell / "metrics.csv"
+    return evaluation_spacing(read_metrics(path)) if path.is_file() else {}

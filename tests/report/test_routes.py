@@ -1,0 +1,218 @@
+"""The same runs give the same answer in memory, from a directory and through `compare_runs`."""
+
+import random
+from dataclasses import dataclass, replace
+from functools import partial
+
+import pytest
+import torch
+from pandas.testing import assert_frame_equal
+
+import offbeat
+from offbeat import Budget, Cluster, compare_runs, effect
+from offbeat.methods import (
+    SGD,
+    AllReduceSGD,
+    AsyncSGD,
+    CompressedAllReduceSGD,
+    DelayCompensatedSGD,
+    LocalSGD,
+)
+from offbeat.methods.capabilities import UNSEEN_DELAY
+from offbeat.problems import Digits, LeastSquares
+from offbeat.schedule import Cosine, TorchSchedule
+from tests.support.sweeps import made_up_sweep
+
+PROBLEM = LeastSquares(dimension=2, batch_size=4)
+SETTINGS = {
+    "cluster": Cluster(workers=2),
+    "budget": Budget(samples=32),
+    "evaluate_every": 32,
+    "plain": True,
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Broken(AsyncSGD):
+    async def serve(self, node):
+        raise RuntimeError("a bug")
+
+
+METHODS = [LocalSGD(local_steps=9), DelayCompensatedSGD(), AllReduceSGD(), AsyncSGD(), Broken()]
+VALUES = {
+    "delay": [2, 0, 1],
+    "clip_norm": [None, 0.1],
+    "cluster.workers": [4, 1, 2],
+    "evaluate_every": [32, 16],
+    "optimizer": [partial(torch.optim.SGD, lr=rate) for rate in (0.1, 1e30)] + [torch.optim.Adam],
+    "problem.batch_size": [4, 2],
+    "schedule": [Cosine(warmup_epochs=0.01), Cosine()],
+}
+
+
+def sweep(method, over, problem=PROBLEM, **options):
+    return offbeat.run_sweep(method, problem, over, **SETTINGS | options)
+
+
+def compare(methods, **options):
+    return offbeat.compare_methods(methods, PROBLEM, tuning_seeds=[7], **SETTINGS | options)
+
+
+def text(result):
+    return " ".join(str(result).split())
+
+
+def routes(result, directory):
+    return [result, directory, compare_runs(result), compare_runs(directory, target="loss")]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_every_route_gives_the_same_effect(seed, tmp_path):
+    rng = random.Random(seed)
+    name, methods = rng.choice(list(VALUES)), rng.sample(METHODS, 2)
+    values, seeds = {name: rng.sample(VALUES[name], 2)}, rng.sample(range(4), rng.choice([1, 3]))
+    if is_sweep := seed % 2:
+        result = sweep(AsyncSGD(), values | {"method": methods, "seed": seeds}, directory=tmp_path)
+    else:
+        tuning = {"tune": rng.choice(["none", "grid"]), "rates": [0.01, 0.1], "extend": 0}
+        result = compare(methods, varying=values, seeds=seeds, directory=tmp_path, **tuning)
+    sources = routes(result, tmp_path)
+    for of in (name, "method"):
+        first, *others = (effect(source, of) for source in sources)
+        for other in others:
+            assert_frame_equal(other.to_dataframe(), first.to_dataframe(), rtol=1e-12, atol=1e-15)
+        # A compared sweep has the caption of a comparison.
+        assert text(others[0]) == text(first)
+        assert text(others[1]) == text(others[2])
+        assert is_sweep or text(others[1]) == text(first)
+
+
+def test_a_reference_that_left_no_run_stays_the_reference(tmp_path):
+    def broken(parameters):
+        raise RuntimeError("a bug")
+
+    over = {"optimizer": [partial(broken), torch.optim.Adam, torch.optim.SGD]}
+    for source in routes(sweep(AsyncSGD(), over, directory=tmp_path), tmp_path):
+        notes = effect(source, "optimizer").to_dataframe()["note"]
+        assert list(notes) == ["failed", "no reference", "no reference"]
+
+
+def test_rows_with_equal_settings_stay_apart(tmp_path):
+    varying = {"cluster": [Cluster(workers=4), Cluster(workers=2)]}
+    result = compare(
+        [AsyncSGD()], varying=varying, one_machine=True, tune="none", directory=tmp_path
+    )
+    assert len({text(effect(source, "method")) for source in routes(result, tmp_path)}) == 1
+
+
+def test_every_route_keeps_the_warnings_and_names_the_fixed_settings(tmp_path):
+    method, values = DelayCompensatedSGD(), {"clip_norm": [2, 1]}
+    fixed = {"delay": 2, "optimizer": partial(torch.optim.SGD, lr=0.1, momentum=0.5)}
+    rows = sweep(method, values, directory=tmp_path / "sweep", **fixed)
+    setup = ["Delay: 2 steps.", "SGD(momentum=0.5)", "per worker: 4.", "Schedule: Constant."]
+    assert all(part in text(rows) for part in setup)
+    for source in routes(rows, tmp_path / "sweep"):
+        caption = text(effect(source, "clip_norm"))
+        assert all(part in caption for part in (*setup, "default strength", UNSEEN_DELAY))
+    timed = {"target": "loss=0", "tune_for": "time", "rates": [0.1]}
+    result = compare([method], varying=values, directory=tmp_path / "timed", **timed)
+    for source in routes(result, tmp_path / "timed"):
+        assert text(effect(source, "clip_norm")).count("no stable learning rate") == 2
+
+
+def test_a_nested_setting_pairs_with_its_default_also_in_loose_runs():
+    name = "method.compressor.fraction"
+    rows = sweep(CompressedAllReduceSGD(), {name: [0.01, 1.0]})
+    for source in (rows, compare_runs(rows), compare_runs(list(rows.runs), varying=[name])):
+        assert effect(source, name).to_dataframe()["estimate"][1] == rows[1].loss - rows[0].loss
+
+
+def test_a_setting_passed_to_compare_runs_can_be_part_of_a_swept_one(tmp_path):
+    rows = sweep(AsyncSGD(), {"cluster": [Cluster(workers=n) for n in (2, 1)]}, directory=tmp_path)
+    compared = compare_runs(tmp_path, varying=["cluster"])
+    for of in ("cluster", "cluster.workers"):
+        assert effect(compared, of).to_dataframe()["estimate"][1] == rows[1].loss - rows[0].loss
+
+
+def test_a_tuned_baseline_joins_an_untuned_sweep_with_the_values_that_it_used():
+    baseline = compare([AsyncSGD()], rates=[0.01], over={"optimizer.momentum": [0.1, 0.2, 0.3]})
+    rows = offbeat.run_sweep(baseline.tuned_experiment(), over={"delay": [2]})
+    both = compare_runs([baseline, rows])
+    assert [row[1:3] for row in both.table().rows] == [["0.3*", "0"], ["0.3", "2"]]
+    assert not baseline.entries[0].at_edge
+    result = effect(both, "delay")
+    assert list(result.to_dataframe()["delay"]) == ["0", "2"]
+    assert "momentum at the edge" in text(result)
+    assert "Each row is tuned" not in text(result)
+    loose = compare_runs([*baseline.entries[0].runs, *rows.runs], varying=["delay"])
+    assert [entry.varying for entry in loose.entries] == [{"delay": "0"}, {"delay": "2"}]
+
+
+def test_tuning_max_lr_is_tuning_the_learning_rate(tmp_path):
+    factory = partial(
+        torch.optim.lr_scheduler.OneCycleLR, max_lr=1, total_steps=4, cycle_momentum=False
+    )
+    over = {"schedule.factory.max_lr": [0.001, 0.002, 0.004]}
+    options = {"schedule": TorchSchedule(factory, "step"), "directory": tmp_path}
+    answer = compare([AllReduceSGD()], over=over, **options).answer
+    assert answer == compare_runs(tmp_path).answer
+    assert "not tuned" not in answer
+    assert "max lr is at the edge" in answer
+
+
+def test_seconds_are_refused_across_batch_sizes_and_explained_across_problem_settings():
+    small, large = sweep(AsyncSGD(), {"problem.batch_size": [2, 4]}).runs
+    with pytest.raises(ValueError, match=r"across problem\.batch_size"):
+        effect(compare_runs({"small": small, "large": large}), "method", "seconds")
+    rows = sweep(AsyncSGD(), {"problem.dimension": [2, 3]})
+    for shown in (rows.table("seconds"), compare_runs(rows)):
+        assert "take equally long" in text(shown)
+    assert "take equally long" in text(effect(rows, "problem.dimension", "seconds"))
+    assert "take equally long" not in text(effect(rows, "problem.dimension"))
+
+
+@pytest.mark.parametrize(
+    ("over", "metric"),
+    [({"optimizer.lr": [0.2, 0.6]}, "seconds"), ({"problem.batch_size": [128, 32]}, "epoch")],
+)
+def test_the_time_to_stop_ranks_a_sweep_that_stops_at_an_accuracy(over, metric):
+    options = {"cluster": Cluster(workers=1), "budget": Budget(epochs=9, accuracy=0.3)}
+    rows = sweep(SGD(), over, Digits(), **options)
+    rows[0] = replace(rows[0], accuracy=0.9)  # The slower run overshoots.
+    assert rows[1].get(metric) < rows[0].get(metric)
+    assert (rows.best(), rows.best(by="accuracy")) == ([rows[1]], [rows[0]])
+    assert metric in rows.table().head[-1]
+
+
+def test_best_needs_the_direction_of_an_unknown_metric():
+    rows = made_up_sweep({"delay": [0, 1]}, lambda k: {"loss": 1, "extra": {"margin": k}})
+    assert (rows.best(by="min margin"), rows.best(by="max margin")) == ([rows[0]], [rows[1]])
+    with pytest.raises(ValueError, match='pass by="max margin"'):
+        rows.best(by="margin")
+
+
+def test_an_answer_takes_its_difference_and_its_interval_from_the_shared_seeds():
+    runs = list(sweep(AsyncSGD(), {"seed": range(4)}).runs)
+
+    def ending_at(run, loss):
+        return replace(
+            run, metrics=[replace(run.metrics[0], loss=9), replace(run.metrics[-1], loss=loss)]
+        )
+
+    for losses, expected in [
+        ([5, 6, 7], "b ends 2.0 higher on the 3 shared seeds (90% interval: 0.3 to 3.7)"),
+        ([3.5] * 3, "b ends 0.50 lower on the 3 shared seeds (90% interval: 0.50 to 0.50)"),
+    ]:
+        rows = {"a": [*map(ending_at, runs, [4, 4, 4, 0])], "b": [*map(ending_at, runs, losses)]}
+        comparison = compare_runs(rows["a"])
+        entries = [replace(comparison.entries[0], label=name, runs=rows[name]) for name in rows]
+        assert expected in replace(comparison, entries=entries).answer
+
+
+def test_keys_are_folders_only_if_they_cannot_name_the_rows(tmp_path):
+    runs = sweep(AsyncSGD(), {"seed": [0, 1]}, directory=tmp_path).runs
+    by_folder = dict(zip(runs.folders, runs, strict=True))
+    assert [len(entry.runs) for entry in compare_runs(by_folder).entries] == [2]
+    assert list(compare_runs({runs.folders[0]: runs[0]}).runs) == [str(runs.folders[0])]
+    with pytest.raises(ValueError, match="not comparable"):
+        compare_runs({runs.folders[0]: runs[0], "other": runs[1]})
