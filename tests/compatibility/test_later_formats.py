@@ -29,7 +29,7 @@ def written_by(*releases):
     return pytest.mark.parametrize("stored", releases, indirect=True)
 
 
-# In the formats that these tests share, 0.5.0 to 0.9.0 wrote the same as their neighbors.
+# In the formats that these tests share, 0.5.0 to 0.10.0 wrote the same as their neighbors.
 @pytest.fixture(autouse=True, params=[*RELEASES[1:4], RELEASES[-1]])
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
@@ -37,8 +37,18 @@ def stored(request, tmp_path, monkeypatch):
     sys.modules.pop("my_code", None)
 
 
-def repeat(name, out):
-    command(f"{json.loads(Path('commands.json').read_text())[name]} --out {out}")
+def repeat(name, out, more=""):
+    command(f"{json.loads(Path('commands.json').read_text())[name]} {more} --out {out}")
+
+
+def use_these_libraries(name):
+    """A grid resumes only with the same libraries, so pretend that these wrote it."""
+    (manifest,) = Path(name).glob("*.yaml")
+    text = manifest.read_text()
+    for library, version in yaml.safe_load(text)["versions"].items():
+        if library != "offbeat":
+            text = text.replace(f"{library}: {version}\n", f"{library}: {versions()[library]}\n")
+    manifest.write_text(text)
 
 
 def assert_same_table(path, old, rtol=0.01):
@@ -52,13 +62,7 @@ def assert_same_table(path, old, rtol=0.01):
     [("comparison", "LocalSGD*", "comparison.csv"), ("sweep", "cells/*", "sweep.csv")],
 )
 def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table):
-    # A grid resumes only with the same libraries, so pretend that these wrote it.
-    (manifest,) = Path(name).glob("*.yaml")
-    text = manifest.read_text()
-    for library, version in yaml.safe_load(text)["versions"].items():
-        if library != "offbeat":
-            text = text.replace(f"{library}: {version}\n", f"{library}: {versions()[library]}\n")
-    manifest.write_text(text)
+    use_these_libraries(name)
     old = pd.read_csv(Path(name, table))
     shutil.rmtree(max(Path(name).glob(lost)))
     kept = {file: file.stat().st_mtime_ns for file in Path(name).rglob("run.json")}
@@ -66,6 +70,19 @@ def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table)
     assert kept
     assert kept == {file: file.stat().st_mtime_ns for file in kept}
     assert_same_table(Path(name, table), old)
+
+
+@written_by("0.2.0", "0.11.0")
+def test_a_comparison_saved_by_a_release_grows(monkeypatch):
+    def finished():
+        return {(f.stat().st_ino, f.stat().st_mtime_ns) for f in Path("comparison").rglob("*.json")}
+
+    monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
+    use_these_libraries("comparison")
+    before = finished()
+    repeat("comparison", "comparison", "--num_seeds 2 --one_machine")
+    assert before < finished()
+    assert len(finished() - before) == 2 + (2 * 3 + 2)
 
 
 @written_by("0.8.0", "0.9.0")
