@@ -155,6 +155,8 @@ def test_tuning_max_lr_is_tuning_the_learning_rate(tmp_path):
     over = {"schedule.factory.max_lr": [0.001, 0.002, 0.004]}
     options = {"schedule": TorchSchedule(factory, "step"), "directory": tmp_path}
     answer = compare([AllReduceSGD()], over=over, **options).answer
+    for table in tmp_path.glob("*.csv"):  # As a spreadsheet with decimal commas saves it.
+        table.write_text(table.read_text().replace(",", ";").replace(";0.", ";0,"))
     assert answer == compare_runs(tmp_path).answer
     assert "not tuned" not in answer
     assert "max lr is at the edge" in answer

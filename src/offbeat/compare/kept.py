@@ -9,6 +9,7 @@ columns "entry" and "varied" hold `Entry.key` and `Entry.varied`.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -167,4 +168,6 @@ def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
         elif name.startswith("validation_") or name == "seconds_to_target":
             # Table.numbers would reject the infinite loss of a diverged trial.
             columns[name] = [cell.replace(",", ".") for cell in cells]
+        elif "." in name:  # A setting, whose value need not be a number.
+            columns[name] = [re.sub(r"^(-?\d+),(?=\d)", r"\1.", cell) for cell in cells]
     return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
