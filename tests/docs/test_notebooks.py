@@ -23,6 +23,11 @@ SHORTER = {
     'tune_for="time", seeds=seeds': 'tune_for="time", rates=[lr], seeds=[0]',
     "seeds=seeds, over=over": "rates=[lr / 2, lr], seeds=[0], over={n: over[n][-1:] for n in over}",
     "seeds=seeds": "tune='none', seeds=seeds",
+    "seeds=range(10)": "tune='none', seeds=range(2)",
+    "Constant(), Cosine(), ": "Constant(), ",
+    '"constant", "cosine", ': '"constant", ',
+    "(0.5, 1, 2)": "(1, 2)",
+    "[1, 4, 16]": "[1, 4]",
     "samples=1000": "samples=40",
     "samples=200 *": "samples=8 *",
     "warmup_epochs=2": "warmup_epochs=0.1",
@@ -33,7 +38,7 @@ SHORTER = {
 
 
 def shortened(source):
-    """Use one seed, one learning rate, small grids and short runs. The results are not checked."""
+    """Use few seeds and learning rates, small grids and short runs. The results are not checked."""
     for full, short in SHORTER.items():
         source = source.replace(full, short)
     return re.sub(r"\bepochs=\d+", "epochs=0.5", source)
@@ -53,6 +58,8 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
     assert sum("image/png" in output.get("data", {}) for output in outputs) == 13
     assert not any("Warning" in output.get("text", "") for output in outputs)
     assert (tmp_path / "paper" / "loss.pdf").read_bytes().startswith(b"%PDF")
+    assert any("over 2 seeds" in output.get("data", {}).get("text/html", "") for output in outputs)
+    assert not list(tmp_path.rglob("comparison.yaml"))
 
 
 def test_each_answer_of_the_course_project_has_at_most_ten_lines_and_a_saved_figure():
