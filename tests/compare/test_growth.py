@@ -178,6 +178,32 @@ def test_another_optimizer_brings_its_own_default_grid(trained):
     compare(**options, varying={"optimizer": optimizers[1:]})
     assert compare(**options, varying={"optimizer": optimizers}).rates[0] == 0.0001
     assert len(trained) == 2 * 7
+    with pytest.raises(ValueError, match="rates was"):
+        compare(**options | {"rates": [0.01, 0.03]}, varying={"optimizer": optimizers[1:]})
+
+
+def test_an_interrupted_extension_that_replaced_runs_is_not_shown_as_finished():
+    options = {"rates": [1e-4, 1e-3], "seeds": [0, 1], "tuning_seeds": [7]}
+    compare(**options)
+    compare(**options, extend=1, progress=interrupt_after(3))
+    assert "interrupted" in Path("out/comparison.csv").read_text()
+
+
+def test_a_split_is_recorded_once_and_an_earlier_directory_warns_of_batch_norm(capsys):
+    data = offbeat.problems.Split(torch.eye(20), torch.ones(20, 1))
+    problem = offbeat.problems.Supervised(
+        model_factory=partial(torch.nn.Linear, 20, 1),
+        train=data,
+        test=data,
+        loss_function=torch.nn.functional.mse_loss,
+        batch_size=4,
+    )
+    compare(problem=problem, tune="none")
+    path = Path("out/comparison.yaml")
+    path.write_text(path.read_text().replace(f"offbeat: {offbeat.__version__}", "offbeat: 0.11.0"))
+    compare(problem=problem, tune="none", one_machine=True)
+    assert "if your model has batch norm" in capsys.readouterr().err
+    assert path.read_text().count("model_factory") == 1
 
 
 def test_a_new_method_that_only_raised_can_be_corrected_but_not_one_with_results():
@@ -203,7 +229,10 @@ def test_rows_of_an_earlier_release_are_checked_against_their_final_runs(trained
     compare(methods=methods)
     as_in_earlier_releases()
     shutil.copytree("out", "partial", ignore=shutil.ignore_patterns("a"))
+    header, *lines = Path("out/grid.csv").read_text().splitlines()
+    Path(shutil.copytree("out", "sorted"), "grid.csv").write_text("\n".join([header, *lines[::-1]]))
     trained.clear()
+    compare(methods=methods, directory="sorted")
     compare(methods={"b": AsyncSGD()}, seeds=[0, 1])
     assert len(trained) == 1
     for directory in ("out", "partial"):

@@ -134,6 +134,21 @@ def test_a_setting_passed_to_compare_runs_can_be_part_of_a_swept_one(tmp_path):
         assert effect(compared, of).to_dataframe()["estimate"][1] == rows[1].loss - rows[0].loss
 
 
+def test_the_labels_of_a_saved_sweep_name_methods(tmp_path):
+    sweep(LocalSGD(), {"method.local_steps": [2, 1]}, directory=tmp_path)
+    frame = effect(compare_runs(tmp_path), "method").to_dataframe()
+    assert list(frame["method"]) == ["LocalSGD(local_steps=2)", "LocalSGD(local_steps=1)"]
+
+
+def test_entries_that_the_user_reorders_and_renames_stay_so():
+    compared = compare_runs(sweep(AsyncSGD(), {"method": [AsyncSGD(), LocalSGD()]}))
+    first, second = compared.entries
+    changed = replace(compared, entries=[replace(second, label="mine"), first])
+    for source in (changed, compare_runs(changed)):
+        assert list(effect(source, "method").to_dataframe()["method"]) == ["mine", "AsyncSGD"]
+        assert source.summary.baseline.label == "mine"
+
+
 def test_a_tuned_baseline_joins_an_untuned_sweep_with_the_values_that_it_used():
     baseline = compare([AsyncSGD()], rates=[0.01], over={"optimizer.momentum": [0.1, 0.2, 0.3]})
     rows = offbeat.run_sweep(baseline.tuned_experiment(), over={"delay": [2]})
@@ -144,6 +159,8 @@ def test_a_tuned_baseline_joins_an_untuned_sweep_with_the_values_that_it_used():
     assert list(result.to_dataframe()["delay"]) == ["0", "2"]
     assert "momentum at the edge" in text(result)
     assert "Each row is tuned" not in text(result)
+    del vars(baseline.entries[0])["_record"]  # As in a pickle of an earlier release.
+    assert "momentum at the edge" in text(effect(compare_runs([baseline, rows]), "delay"))
     loose = compare_runs([*baseline.entries[0].runs, *rows.runs], varying=["delay"])
     assert [entry.varying for entry in loose.entries] == [{"delay": "0"}, {"delay": "2"}]
 

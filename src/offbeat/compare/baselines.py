@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ..experiments.config_diff import differing_settings, settings
 from ..experiments.naming import LR_SETTING, NOT_IN_NAMES
-from .entries import Entry
+from .entries import Entry, in_listed_order
 from .one_machine import is_one_machine, needs_several_workers
 
 BASELINES = ("AllReduceSGD", "SGD")
@@ -15,7 +15,7 @@ BASELINES = ("AllReduceSGD", "SGD")
 
 def choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
     """Return the entry with this label, else one in `BASELINES`, else preferably one with runs."""
-    entries = sorted(entries, key=lambda entry: entry._record.position)
+    entries = in_listed_order(entries)
     with_runs = [entry for entry in entries if entry.runs]
     preferred = [e for name in BASELINES for e in with_runs if e.runs[0].description.method == name]
     requested = [entry for entry in entries if entry.label == label]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,7 +16,7 @@ from ..experiments.saved import held_experiment
 from ..experiments.work import Work, work_of
 from ..util.errors import failure_of
 from .contest import listed
-from .entries import Entry, final_metrics
+from .entries import Entry, final_metrics, in_listed_order
 from .inference import baseline_method, complete_records
 from .record import Record
 from .results import Comparison
@@ -117,13 +118,15 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
     """Read a comparison, for the effect of the setting `of`."""
     entries = [
         replace(entry, runs=sorted(entry.runs, key=lambda run: run.description.seed))
-        for entry in sorted(comparison.entries, key=lambda entry: entry._record.position)
+        for entry in in_listed_order(comparison.entries)
     ]
     comparison = replace(comparison, entries=entries, experiment=held_experiment(comparison))
     table, records = comparison.ranked, complete_records(entries, of)
     variants = list(map(_variant, table.entries, records))
-    variants += [Variant(record, _failures(record.errors)) for record in comparison._without_runs]
-    variants.sort(key=lambda variant: variant.record.position)
+    for record in comparison._without_runs:
+        bisect.insort(
+            variants, Variant(record, _failures(record.errors)), key=lambda v: v.record.position
+        )
     titles = {
         name: metric_label(name, table.split)
         for variant in variants

@@ -80,7 +80,12 @@ def saved_manifest(directory: Path | str | None) -> Settings:
         return {}
     saved = read_document(path)
     match saved:
-        case {"methods": list(), "rates": [_, *_], "seeds": [int(), *_]} if _has_valid_rows(saved):
+        case {
+            "methods": list(),
+            "rates": [_, *_],
+            "seeds": [int(), *_],
+            "experiment": {"problem": _},
+        } if _has_valid_rows(saved):
             return saved
         case _:
             raise ValueError(f"cannot read {path}: it is incomplete; choose another directory")
@@ -152,11 +157,12 @@ def open_comparison_directory(
     lacks_manifest = has_files and not manifest_path.exists()
     old_trials = _read_old_trials(plan, directory, tune, rates) if lacks_manifest else []
     manifest = _build_manifest(plan, tune, rates, trials, over)
-    manifest["rows"], growth = record_rows(plan, searches), None
+    manifest["rows"] = record_rows(plan, searches, (plan.saved or manifest)["experiment"])
+    growth = None
     if plan.saved:
+        growth = check_growth(directory, plan, manifest | {_DEFAULT_KEY: grid_version})
         # The same rates resume a directory, whether or not they were given explicitly.
         grid_version = plan.saved.get(_DEFAULT_KEY, 0)
-        growth = check_growth(directory, plan, manifest)
         if GROWN_KEY in growth.changes:
             _require_distinct_folders([row["name"] for row in growth.changes["rows"]], grows=True)
     if grid_version:
@@ -286,13 +292,15 @@ def _matches_search(
 def publish(comparison: Comparison, plan: Plan) -> None:
     """Make a call the one that the tables and readers of its open directory show.
 
-    An interrupted call does not replace one that finished.
+    An interrupted call does not replace one that finished, unless it has replaced its runs.
     """
     directory, manifest = plan.directory, plan.manifest
     if directory is None or manifest is None:
         return
-    if comparison.interrupted and (not comparison.runs or has_finished_call(directory)):
-        return
+    if comparison.interrupted:
+        is_intact = has_finished_call(directory) and not _has_reselected(comparison, directory)
+        if is_intact or not comparison.runs:
+            return
     if plan.has_grown:
         for name in plan.entries:
             rename_finals(directory, name, plan.seeds)
@@ -300,6 +308,13 @@ def publish(comparison: Comparison, plan: Plan) -> None:
         _forget_failed_rows(comparison, plan, manifest)
     write_csv(comparison, directory)
     manifest.update(methods=list(plan.entries), seeds=to_config(list(plan.seeds)))
+
+
+def _has_reselected(comparison: Comparison, directory: Path) -> bool:
+    """Return whether final runs have other tuned values than the tables, as after `extend`."""
+    now = {e.key or e.label: e._record.tuned for e in comparison.entries if e.runs}
+    saved = (entry for entry in entries_from_tables(directory).values() if entry.rate is not None)
+    return any(now.get(e.key or e.label) not in (None, e._record.tuned) for e in saved)
 
 
 def _forget_failed_rows(comparison: Comparison, plan: Plan, manifest: dict[str, Any]) -> None:

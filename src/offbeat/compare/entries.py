@@ -182,6 +182,18 @@ class Entry:
         return sum(self.goal.first(run) is not None for run in self.runs)
 
 
+def in_listed_order(entries: Sequence[Entry]) -> list[Entry]:
+    """Sort entries as their sweep or comparison listed them, unless the user has reordered them."""
+    if are_reordered(entries):
+        return list(entries)
+    return sorted(entries, key=lambda entry: entry._record.position)
+
+
+def are_reordered(entries: Sequence[Entry]) -> bool:
+    indices = [entry._record.index for entry in entries]
+    return indices != sorted(indices)
+
+
 def tuned_settings(entries: Iterable[Entry]) -> list[str]:
     """Return the settings that names omit: those that were tuned, if others were varied."""
     return [name for entry in entries if entry.key for name in (LR_SETTING, *entry.tuned)]

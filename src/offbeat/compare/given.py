@@ -11,6 +11,7 @@ from typing import Any
 from ..experiments.runs import Run
 from ..grid.cell_names import current_runs
 from ..grid.storage import CELLS_FOLDER
+from .entries import are_reordered
 from .kept import saved_entries_of
 from .record import Record
 from .recording import saved_sweep_records
@@ -91,6 +92,8 @@ class Given:
         runs = self._add_runs([run for entry in entries for run in entry.runs])
         self.entries += entries
         self.without_runs += [_within(self.source_count, record) for record in without_runs]
+        if are_reordered(entries):  # Rows of equal position keep their order.
+            entries = [replace(e, _record=replace(e._record, position=())) for e in entries]
         for entry in entries:
             self.labels |= dict.fromkeys(entry.runs, entry.label)
             self._store(entry, [*entry.runs], self.source_count)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypedDict
 
-from ..experiments.config_diff import is_within
+from ..experiments.config_diff import is_within, without_addresses
 from ..experiments.description import learning_rate
 from ..experiments.naming import LR_SETTING
 from ..experiments.serialization import to_config
@@ -39,16 +39,19 @@ class SavedRow(TypedDict):
     rates: list[float]
     """The starting grid, or Optuna's bounds. From an earlier release, all of a grid's rates."""
     experiment: Settings
+    """It omits the problem, which can be long, if that is the one in the manifest's experiment."""
 
 
-def record_rows(plan: Plan, searches: Mapping[str, RateSearch]) -> list[SavedRow]:
+def record_rows(plan: Plan, searches: Mapping[str, RateSearch], shared: Settings) -> list[SavedRow]:
     """Return the settings of each row. Its search must not have started."""
     rows: list[SavedRow] = []
     for name, candidate in plan.entries.items():
         space = searches[name].space.get("rate", [])
         rates = space if isinstance(space, list) else [space.low, space.high]
-        experiment = plan.final(name, learning_rate(candidate.experiment), 0).experiment
-        rows.append(SavedRow(name=name, rates=to_config(rates), experiment=to_config(experiment)))
+        config = to_config(plan.final(name, learning_rate(candidate.experiment), 0).experiment)
+        if without_addresses(config["problem"]) == without_addresses(shared["problem"]):
+            del config["problem"]
+        rows.append(SavedRow(name=name, rates=to_config(rates), experiment=config))
     return rows
 
 
@@ -69,7 +72,7 @@ def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
     _require_same_search(directory, saved, manifest)
     for row in manifest["rows"]:
         if row["name"] in rows:
-            _require_same_row(directory, rows[row["name"]], row, manifest)
+            _require_same_row(directory, rows[row["name"]], row, saved)
     before, now = set(saved["methods"]), set(plan.entries)
     free = ["methods", "seeds", "rates", "rows", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
     if "rows" in plan.saved or before <= rows.keys():
@@ -101,7 +104,8 @@ def _require_same_search(directory: Path, saved: Settings, manifest: Settings) -
     if change := change_of(_SEARCH_KEYS):
         raise mismatch_error(directory, change)
     # The default grid depends on the optimizer, so that other rows can have another union.
-    has_own_grids = "default_rates" in saved and "optimizer" in saved["varying"]
+    are_default = saved.get("default_rates") and manifest["default_rates"]
+    has_own_grids = are_default and "optimizer" in saved["varying"]
     if has_own_grids and all(row["rates"] for row in saved["rows"]):
         return
     if change := change_of(["rates"]):
@@ -114,7 +118,11 @@ def _require_same_row(directory: Path, saved: SavedRow, row: SavedRow, manifest:
     name, rates = row["name"], row["rates"]
     tuned = [setting for setting, _ in manifest.get("over", ())]
     tuned += [LR_SETTING] if rates else []
-    if change := changed_config(saved["experiment"], row["experiment"], ["seed", *tuned]):
+    before, now = saved["experiment"], row["experiment"]
+    if ("problem" in before) != ("problem" in now):
+        shared = {"problem": manifest["experiment"]["problem"]}
+        before, now = {**shared, **before}, {**shared, **now}
+    if change := changed_config(before, now, ["seed", *tuned]):
         raise mismatch_error(directory, f"{change} in the row {name}")
     if saved["rates"] and saved["rates"][: len(rates)] != rates:
         change = f"the rates of {name} were {saved['rates']} and are now {rates}"
@@ -130,10 +138,12 @@ def _migrated(directory: Path, saved: Settings, manifest: Settings) -> dict[str,
     A row without a final run gets no record. Only the manifest's "experiment" can verify it.
     """
     entries = {each.key or each.label: each for each in entries_from_tables(directory).values()}
+    grids = {row["name"]: row["rates"] for row in manifest["rows"]}
+    has_same_grids = sorted(grids) == saved["methods"] and manifest["rates"] == saved["rates"]
     rows: dict[str, SavedRow] = {}
     for name in saved["methods"]:
         trials = entries[name].trials if name in entries and saved.get("tune") == "grid" else []
-        rates = list(dict.fromkeys(trial.rate for trial in trials))
+        rates = grids[name] if has_same_grids else list(dict.fromkeys(t.rate for t in trials))
         for seed in saved["seeds"]:
             with suppress(ValueError):  # The run is missing or damaged.
                 config = read_document(final_folder(directory, name, seed) / "experiment.yaml")

@@ -13,19 +13,19 @@ from .baselines import choose_baseline
 from .entries import Entry
 from .one_machine import is_one_machine, needs_several_workers
 from .record import Record, Values
+from .recording import with_record
 from .settings import BATCH_SIZE
 
 
 def complete_records(entries: Sequence[Entry], asked: str = "") -> list[Record]:
     """Return the entries' records, with the method and the settings passed to `compare_runs`.
 
-    If the setting `asked` is one of those, it replaces a recorded setting that contains it.
+    `asked` is the setting whose effect is wanted.
     """
+    entries = [_as_asked(entry, asked) for entry in entries]
     found: list[Values] = []
     for entry, method in zip(entries, _method_names(entries), strict=True):
         varied = entry._record.varied
-        if asked in entry.varying and asked not in (*varied, *entry._record.tuned):
-            varied = {name: text for name, text in varied.items() if not is_within(asked, name)}
         known = [*varied, *entry._record.tuned]
         others = {n: v for n, v in entry.varying.items() if not any(is_within(n, k) for k in known)}
         found.append(({} if "method" in varied else {"method": method}) | varied | others)
@@ -53,6 +53,22 @@ def fixed_value(entry: Entry, name: str) -> str | None:
     flat = settings(entry.runs[0].description.config)
     text = format_or_default(flat, name)
     return None if text == NOT_SET or (name == BATCH_SIZE and flat.get("full_batch")) else text
+
+
+def _as_asked(entry: Entry, asked: str) -> Entry:
+    """Return the entry without the recorded settings that its label or `asked` stands for."""
+    if entry.trials and not entry._record.tuned:
+        entry = with_record(entry, 0)  # The user built it, or an earlier release pickled it.
+    record, varied = entry._record, dict(entry._record.varied)
+    if entry.label != record.label:
+        varied.pop("method", None)
+    if asked == "method" and asked not in varied:
+        # Read from a sweep's directory, a method's settings are only in its label.
+        varied = {n: v for n, v in varied.items() if n in entry.varying or not is_within(n, asked)}
+    elif asked in entry.varying and asked not in (*varied, *record.tuned):
+        # It was passed to `compare_runs`, and may be a part of a recorded setting.
+        varied = {name: text for name, text in varied.items() if not is_within(asked, name)}
+    return replace(entry, _record=replace(record, varied=varied))
 
 
 def _method_names(entries: Sequence[Entry]) -> list[str]:

@@ -18,6 +18,8 @@ class Record:
         tuned: the values that were selected for it.
         edges: the tuned settings whose values are at the edge of their grids.
         position: a key that sorts the rows in the order in which the user listed them.
+        index: the row's place in `Comparison.entries` when that was built.
+        label: its label then. With `index`, it shows if the user has renamed or reordered rows.
         is_swept: whether the row is from a sweep, which has no baseline method.
         is_searched: whether trials selected its values from several.
         errors: those of a sweep's cells that left no run.
@@ -28,6 +30,8 @@ class Record:
     tuned: Values = field(default_factory=Values)
     edges: Sequence[str] = ()
     position: tuple[int, ...] = ()
+    index: int = 0
+    label: str = ""
     is_swept: bool = False
     is_searched: bool = False
     errors: Sequence[str] = ()

@@ -42,6 +42,7 @@ def with_record(entry: Entry, position: int, timed_for: Target | None = None) ->
         tuned=entry.tuned | ({LR_SETTING: label(entry.rate)} if tried else {}),
         edges=edges,
         position=(position,),
+        index=position,
         is_searched=any(values != tried[0] for values in tried),
         notes=notes,
     )

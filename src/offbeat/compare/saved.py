@@ -127,8 +127,9 @@ def _compare(
     for group, version in zip(groups, versions, strict=True):
         entry = _build_entry(group, varied_names, goal)
         name = given.labels.get(entry.runs[0], entry.label)
-        entries.append(_renamed(entry, f"{name}, {version}" if version else name))
+        entries.append(replace(entry, label=f"{name}, {version}" if version else name))
     entries += given.failed
+    entries = [replace(e, _record=replace(e._record, index=k)) for k, e in enumerate(entries)]
     minor_differences = [
         name
         for name in MINOR_SETTINGS
@@ -150,14 +151,6 @@ def _compare(
         notes=[f"{name} differs between runs" for name in differences] + edits + given.notes,
         _without_runs=given.without_runs if given.source_count == 1 else (),
     )
-
-
-def _renamed(entry: Entry, name: str) -> Entry:
-    """Return an entry with this name, which then also stands for a swept method."""
-    if name == entry.label:
-        return entry
-    varied = {key: text for key, text in entry._record.varied.items() if key != "method"}
-    return replace(entry, label=name, _record=replace(entry._record, varied=varied))
 
 
 def _load(given: Given) -> list[_SavedRun]:
@@ -245,13 +238,14 @@ def _build_entry(group: Sequence[_SavedRun], varied_names: Sequence[str], goal: 
     """Return the entry for a group of runs."""
     runs = [saved.run for saved in group]
     description, flat, stored = runs[0].description, group[0].flat, group[0].stored
+    label, record = stored.label if stored else description.label, group[0].record
     return Entry(
-        label=stored.label if stored else description.label,
+        label=label,
         family=description.family,
         rate=description.learning_rate,
         at_edge=stored is not None and stored.at_edge,
         _is_untuned=stored is not None and stored._is_untuned,
-        _record=group[0].record,
+        _record=replace(record, label=record.label or label),
         trials=stored.trials if stored else [],
         runs=runs,
         target=goal.value,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import re
 import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -28,6 +29,7 @@ from ..experiments.experiment import Experiment
 from ..experiments.input_record import InputRecord, check_inputs, is_record, record_inputs
 from ..experiments.inputs import Inputs, changed_inputs, inputs_of, say_unverified
 from ..experiments.runs import versions
+from ..problems import Split
 from ..problems.tasks.user_data import DataVersion
 from ..textio import yaml12
 from ..textio.text import read_text
@@ -44,6 +46,8 @@ GROWN_KEY = "grown"
 """It is set once a grid has been repeated with other values, rows or seeds."""
 _VERSION_KEY = "versions.offbeat"
 _NOT_SETTINGS = ("files", "inputs", _VERSION_KEY, EVALUATION_KEY, GROWN_KEY)
+_STRIDED_STATISTICS = re.compile(r"0\.(\d|1[01])\.")
+"""The releases that estimated batch norm statistics from evenly spaced samples of a `Split`."""
 _parse = functools.lru_cache(maxsize=4)(yaml12.load)
 """Several readers consult a manifest, which is long if it has many rows."""
 
@@ -201,6 +205,12 @@ def _require_same(
             f"finished cells are kept, and any others run with {requested[_VERSION_KEY]}, whose "
             "rounding may differ"
         )
+        has_split = any(isinstance(vars(each.problem).get("train"), Split) for each in experiments)
+        if has_split and _STRIDED_STATISTICS.match(str(saved.get(_VERSION_KEY))):
+            say(
+                "if your model has batch norm, choose another directory: its statistics now come "
+                "from other samples of a Split, so new runs are not comparable with the saved ones"
+            )
     return inputs
 
 

@@ -10,6 +10,7 @@ from typing import Any
 from ...analysis.runs import TITLES
 from ...compare import Comparison
 from ...compare.design import Design, Outcome, Variant
+from ...compare.entries import in_listed_order
 from ...compare.inference import baseline_method, complete_records
 from ...compare.record import Record
 from ...experiments.curves import metric_label
@@ -26,13 +27,13 @@ def record_design(results: Results, source: Any, named: Sequence[NamedRun]) -> N
     """Complete `results.members` if `source` is one sweep or comparison, or its directory."""
     if type(source) in (list, tuple) and len(source) == 1:
         source = source[0]
-    records: dict[str, Record] = {}  # By the name of the run.
+    records: dict[str, Record] = {}  # By the name of the run, in the listed order.
     if is_sweep(source):
         with suppress(ValueError):  # The sweep is unfinished.
             records = _sweep_records(results, load_sweep(source), named)
     else:
         records = _comparison_records(results, source, named)
-    for name, record in sorted(records.items(), key=lambda pair: pair[1].position):
+    for name, record in records.items():
         results.members[name] = results.members.pop(name)._replace(
             varied=record.varied, tuned=record.tuned, edges=list(record.edges)
         )
@@ -49,11 +50,16 @@ def _comparison_records(
     _, entry_of = find_tuning(named, directories, comparison)
     if len(entry_of) < len(named) or len({path.parent for path in directories}) > 1:
         return {}
-    entries = {each.group.name: replace(entry_of[each.run], runs=[each.run]) for each in named}
-    records = complete_records([*entries.values()])
-    results._baseline = baseline_method([*entries.values()], records)
-    by_group = dict(zip(entries, records, strict=True))
-    return {each.name: by_group[each.group.name] for each in named}
+    by_group = {each.group.name: replace(entry_of[each.run], runs=[each.run]) for each in named}
+    entries = in_listed_order([*by_group.values()])
+    records = complete_records(entries)
+    results._baseline = baseline_method(entries, records)
+    return {
+        each.name: record
+        for entry, record in zip(entries, records, strict=True)
+        for each in named
+        if by_group[each.group.name] is entry
+    }
 
 
 def _sweep_records(results: Results, sweep: Rows, named: Sequence[NamedRun]) -> dict[str, Record]:
