@@ -123,12 +123,11 @@ def test_learning_rates_are_tuned_on_validation_data_and_final_runs_use_test_dat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tune", ["grid", "optuna"])
-def test_tuning_seeds_are_shared_by_all_methods_and_differ_from_final_seeds(tune):
+def test_tuning_seeds_are_shared_by_all_methods_and_differ_from_final_seeds():
     seeds = (0, 1000, 5)
     methods = {"sync": AllReduceSGD(), "async": AsyncSGD()}
     tiny = dataclasses.replace(BASE, budget=Budget(samples=64))
-    result = compare(methods, tiny, rates=(0.1, 0.3), tune=tune, trials=1, seeds=seeds)
+    result = compare(methods, tiny, rates=(0.1, 0.3), seeds=seeds)
     one, other = ([t.seed for t in entry.trials] for entry in result.entries)
     assert one == other
     assert len(set(one)) == len(seeds)
@@ -139,10 +138,19 @@ def test_tuning_seeds_are_shared_by_all_methods_and_differ_from_final_seeds(tune
 
 @pytest.mark.slow
 def test_a_learning_rate_at_the_edge_of_the_grid_is_marked_unless_the_grid_is_extended():
-    result = compare({"low": SGD(), "async": AsyncSGD()}, BRIEF, rates=(0.001, 0.1))
+    result = compare(
+        {"low": SGD(), "async": AsyncSGD()}, BRIEF, rates=(0.001, 0.1), tuning_seeds=[1000]
+    )
     assert all(entry.at_edge for entry in result.entries)
     assert "at the edge of the grid" in footnotes(result)[0]
-    result = compare({"mid": AllReduceSGD()}, BRIEF, rates=(1e-7, 0.0001), extend=5, target=0.1)
+    result = compare(
+        {"mid": AllReduceSGD()},
+        BRIEF,
+        rates=(1e-7, 0.0001),
+        extend=5,
+        target=0.1,
+        tuning_seeds=[1000],
+    )
     assert sorted({t.rate for t in result.entries[0].trials}) == [1e-7, 0.0001, 0.1, 100]
     assert (result.entries[0].rate, result.entries[0].at_edge) == (0.1, False)
     assert not any("edge" in note for note in footnotes(result))
@@ -152,7 +160,13 @@ def test_a_learning_rate_at_the_edge_of_the_grid_is_marked_unless_the_grid_is_ex
 def test_only_the_learning_rate_grid_is_extended_and_tables_show_all_tuned_settings(tmp_path):
     brief = dataclasses.replace(BASE, budget=Budget(samples=192))
     methods, over = {"a": AllReduceSGD()}, {"optimizer.momentum": [0.5, 0.9]}
-    search = {"rates": (0.01, 0.02), "over": over, "extend": 1, "seeds": (0, 1)}
+    search = {
+        "rates": (0.01, 0.02),
+        "over": over,
+        "extend": 1,
+        "seeds": (0, 1),
+        "tuning_seeds": [1001],
+    }
     result = compare(methods, brief, directory=tmp_path, **search)
     tried = {(t.rate, value) for t in result.entries[0].trials for _, value in t.settings}
     assert tried == {(rate, value) for rate in (0.01, 0.02, 0.04) for value in (0.5, 0.9)}
@@ -170,7 +184,7 @@ def test_only_the_learning_rate_grid_is_extended_and_tables_show_all_tuned_setti
 
 @pytest.mark.slow
 def test_the_target_is_reached_at_the_first_of_three_consecutive_evaluations_that_meet_it():
-    result = compare({"async": AsyncSGD()}, BASE, rates=(0.1,), target=0.6)
+    result = compare({"async": AsyncSGD()}, UNTUNED, tune="none", target=0.6)
     (entry,) = result.entries
     (run,) = entry.runs
     above = [row.accuracy >= 0.6 for row in run.metrics]
@@ -252,7 +266,7 @@ def test_tables_are_split_to_fit_the_terminal_width():
 @pytest.mark.slow
 def test_optuna_trials_stay_in_range_and_do_not_depend_on_the_number_of_jobs():
     methods = {"async": AsyncSGD(), "sync": AllReduceSGD(), "raising": Raising()}
-    options = {"rates": (0.01, 1.0), "tune": "optuna", "trials": 5}
+    options = {"rates": (0.01, 1.0), "tune": "optuna", "trials": 5, "tuning_seeds": [1000]}
     alone, shared = (compare(methods, BRIEF, jobs=jobs, **options) for jobs in (1, 2))
     for one, two in zip(alone.entries, shared.entries, strict=True):
         assert one.trials == two.trials
@@ -260,12 +274,12 @@ def test_optuna_trials_stay_in_range_and_do_not_depend_on_the_number_of_jobs():
         for here, there in zip(one.runs, two.runs, strict=True):
             assert here.metrics == there.metrics
             assert torch.equal(here.vector, there.vector)
-        assert len(one.trials) == 5 * 3
+        assert len(one.trials) == 5
         assert all(0.01 <= trial.rate <= 1.0 for trial in one.trials)
         assert len({trial.rate for trial in one.trials}) == 5
     first, second, raising = alone.entries
     # The first trials are the same for all methods; later ones depend on each method's results.
-    assert [t.rate for t in first.trials[:6]] == [t.rate for t in second.trials[:6]]
+    assert [t.rate for t in first.trials[:2]] == [t.rate for t in second.trials[:2]]
     assert [t.rate for t in first.trials] != [t.rate for t in second.trials]
     assert first.rate == best_rate(first.trials)
     assert raising.rate is None

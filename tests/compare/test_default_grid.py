@@ -77,10 +77,10 @@ def test_the_grid_starts_two_half_decades_below_the_optimizers_rate(optimizer, l
     ("optimizer", "scale"), [(partial(Adam, lr=1e-4), 1), (partial(SGD, lr=0.1), 100)]
 )
 def test_the_default_selects_the_same_rate_as_a_wide_grid(optimizer, scale):
-    result = tuned(regression(scale), optimizer=optimizer)
+    result = tuned(regression(scale), optimizer=optimizer, tuning_seeds=[1000])
     (entry,), (wide,) = (
         result.entries,
-        tuned(regression(scale), optimizer=optimizer, rates=WIDE).entries,
+        tuned(regression(scale), optimizer=optimizer, rates=WIDE, tuning_seeds=[1000]).entries,
     )
     assert entry.rate == wide.rate
     assert entry.rate not in result.rates
@@ -198,6 +198,7 @@ def test_each_row_has_its_own_grid_and_finer_grids_grow_by_half_decades():
         varying={"optimizer": [partial(Adam, lr=1e-5), SGD]},
         over={"method.local_steps": [1, 2]},
         extend=2,
+        tuning_seeds=[1000],
     )
     assert list(result.rates) == [*WIDE[2:8], *HALF_DECADES]
     finer, _, coarse, _ = map(tried, result.entries)
