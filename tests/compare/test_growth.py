@@ -74,6 +74,7 @@ def interrupt_after(count):
     return progress
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "tune"), list(enumerate(["race", "none"])))
 def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, tune, trained):
     rng = random.Random(seed)
@@ -128,7 +129,7 @@ def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_writ
         ({"tune": "optuna"}, "tune was grid"),
         ({"target": "loss"}, "target was"),
         ({"varying": {"delay": [0]}}, "varying was"),
-        ({"tuning_seeds": [8]}, r"tuning_seeds was \[7\]"),
+        ({"tuning_seeds": [8]}, r"tuning_seeds was \[7\].*omit"),
         ({"tuning_seeds": None, "seeds": [7]}, "seed 7 is in both"),
         *(({"tuning_seeds": bad}, "list distinct") for bad in (3, [], [7, 7], [-1], [0.5], "7")),
         ({"directory": "."}, "not empty"),

@@ -138,6 +138,8 @@ def test_the_labels_of_a_saved_sweep_name_methods(tmp_path):
     sweep(LocalSGD(), {"method.local_steps": [2, 1]}, directory=tmp_path)
     frame = effect(compare_runs(tmp_path), "method").to_dataframe()
     assert list(frame["method"]) == ["LocalSGD(local_steps=2)", "LocalSGD(local_steps=1)"]
+    both = compare_runs([tmp_path, sweep(AllReduceSGD(), {"seed": [0]})])
+    assert effect(both, "method").to_dataframe()["method"][0] == "AllReduceSGD"
 
 
 def test_entries_that_the_user_reorders_and_renames_stay_so():
@@ -201,6 +203,8 @@ def test_the_time_to_stop_ranks_a_sweep_that_stops_at_an_accuracy(over, metric):
     assert rows[1].get(metric) < rows[0].get(metric)
     assert (rows.best(), rows.best(by="accuracy")) == ([rows[1]], [rows[0]])
     assert metric in rows.table().head[-1]
+    for source in (rows, compare_runs(rows)):
+        assert "so they end near it" in text(effect(source, *over))
 
 
 def test_best_needs_the_direction_of_an_unknown_metric():

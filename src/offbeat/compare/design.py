@@ -36,6 +36,7 @@ class Outcome:
     Args:
         labels: its warnings, such as "ended off the target".
         resolution: for the metrics that end at an evaluation, the gap between two evaluations.
+        met_accuracy: whether it stopped at the accuracy of its budget.
     """
 
     seed: object
@@ -43,6 +44,7 @@ class Outcome:
     error: str | None
     labels: Sequence[str]
     resolution: Mapping[str, float] = field(default_factory=dict[str, float])
+    met_accuracy: bool = False
 
     def failure(self, metric: str) -> str:
         """Return why the run cannot be part of an estimate, or ""."""
@@ -167,14 +169,15 @@ def _variant(entry: Entry, record: Record) -> Variant:
     for run in entry.runs:
         spacing = evaluation_spacing(run.metrics)
         resolution = {_TO_TARGET[name]: gap for name, gap in spacing.items()}
-        resolution |= spacing if run.stop == "accuracy" else {}
+        seed, met_accuracy = run.description.seed, run.stop == "accuracy"
+        resolution |= spacing if met_accuracy else {}
         metrics = final_metrics(run).as_dict() | entry.row(run)
         labels = [caveat.label for caveat in caveats(run)]
         if record.is_swept:  # A sweep keeps only the first.
             labels = labels[:1]
         if entry.trials and (untrained := barely_trained(run)):
             labels.append(untrained.label)
-        outcomes.append(Outcome(run.description.seed, metrics, run.error, labels, resolution))
+        outcomes.append(Outcome(seed, metrics, run.error, labels, resolution, met_accuracy))
     outcomes += _failures(record.errors)
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.
         outcomes = _failures([entry.error])

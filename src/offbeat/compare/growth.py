@@ -31,7 +31,7 @@ from .tasks import Plan
 
 _ADDED_KEYS = ("varying", "tuning_seeds", "sampler_seed")
 """Manifests up to offbeat 0.11 lack these keys, and "rows"."""
-_SEARCH_KEYS = ("tune", "trials", "over", "varying", "tuning_seeds")
+_SEARCH_KEYS = ("tune", "trials", "over", "varying")
 
 
 class SavedRow(TypedDict):
@@ -103,6 +103,8 @@ def _require_same_search(directory: Path, saved: Settings, manifest: Settings) -
 
     if change := change_of(_SEARCH_KEYS):
         raise mismatch_error(directory, change)
+    if change := change_of(["tuning_seeds"]):
+        raise mismatch_error(directory, change, "omit tuning_seeds to keep the saved ones")
     # The default grid depends on the optimizer, so that other rows can have another union.
     are_default = saved.get("default_rates") and manifest["default_rates"]
     has_own_grids = are_default and "optimizer" in saved["varying"]

@@ -41,7 +41,8 @@ def complete_records(entries: Sequence[Entry], asked: str = "") -> list[Record]:
 
 def baseline_method(entries: Sequence[Entry], records: Sequence[Record]) -> str | None:
     """Return the method that is the default reference. In a sweep, the first one listed is."""
-    if all(record.is_swept for record in records):
+    sources = {record.position[:1] for record in records}
+    if len(sources) == 1 and records[0].is_swept:
         return None
     return records[entries.index(choose_baseline(entries, None))].varied["method"]
 

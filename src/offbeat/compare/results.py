@@ -223,7 +223,7 @@ class Comparison:
         if edges := "; ".join(name for name, entry in named if entry.at_edge):
             remarks.append(f"the learning rate is at the edge of the grid for {edges}")
             if self.rates:
-                remarks[-1] += "; raise extend to continue a grid past its edge"
+                remarks[-1] += " (raise extend to continue a grid past its edge)"
         by_run = {
             f"{name} seed {run.description.seed}": notes_beyond_caveats(run)
             for name, entry in named

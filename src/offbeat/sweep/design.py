@@ -24,6 +24,7 @@ def design_of_sweep(sweep: Rows) -> Design:
                 row.error,
                 [row.shortfall],
                 _cell_spacing(sweep, row.cell) if row.stop == ACCURACY_REACHED else {},
+                met_accuracy=row.stop == ACCURACY_REACHED,
             )
             for row in group.rows
         ]

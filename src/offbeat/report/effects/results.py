@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from ..analysis import Results
 
+_OVERSHOOT_NOTE = 'Runs stopped at an accuracy, so they end near it; try on="seconds" or "epoch".'
+
 
 def effect(
     results: Rows | Comparison | Results | Path | str,
@@ -120,9 +122,12 @@ class Effects:
         is_timed = any(metric.endswith("_to_target") for metric in self._lines)
         has_seconds = not {"seconds", "seconds_to_target"}.isdisjoint(self._lines)
         works = (variant.work for variant in self._design.variants)
+        outcomes = (each for variant in self._design.variants for each in variant.outcomes)
+        is_overshoot = "accuracy" in self._lines and any(each.met_accuracy for each in outcomes)
         sentences = [
             self._design.caption,
             f"{EQUAL_TIME_NOTE}." if has_seconds and untimed_differences(works) else "",
+            _OVERSHOOT_NOTE if is_overshoot else "",
             *(f"{note}." for note in self._design.time_notes if is_timed),
             statistics.format(seeds) if seeds > 1 else "",
             f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
