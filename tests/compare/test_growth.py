@@ -127,7 +127,9 @@ def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_writ
         ({"rates": [0.01, 0.1, 1]}, "rates was .* raise extend"),
         ({"over": {"optimizer.momentum": [0, 0.5]}}, "over was"),
         ({"tune": "optuna"}, "tune was grid"),
-        ({"target": "loss"}, "target was"),
+        ({"target": "loss"}, "target was .* compare_runs"),
+        ({"target": "loss=1", "tune_for": "time"}, "tune_for was final"),
+        ({"seeds": 5}, "seeds is 5; list"),
         ({"varying": {"delay": [0]}}, "varying was"),
         ({"tuning_seeds": [8]}, r"tuning_seeds was \[7\].*omit"),
         ({"tuning_seeds": None, "seeds": [7]}, "seed 7 is in both"),
@@ -181,6 +183,15 @@ def test_another_optimizer_brings_its_own_default_grid(trained):
     assert len(trained) == 2 * 7
     with pytest.raises(ValueError, match="rates was"):
         compare(**options | {"rates": [0.01, 0.03]}, varying={"optimizer": optimizers[1:]})
+
+
+def test_an_interrupted_first_call_has_no_effect_yet_and_keeps_its_optimizer():
+    options = {"rates": None, "extend": 0, "progress": interrupt_after(0)}
+    unfinished = compare(**options, methods=[AsyncSGD(), LocalSGD()])
+    with pytest.raises(ValueError, match="no run has a result; finish"):
+        offbeat.effect(unfinished, "method")
+    with pytest.raises(ValueError, match="their default follows the optimizer"):
+        compare(**options, optimizer=torch.optim.Adam)
 
 
 def test_an_interrupted_extension_that_replaced_runs_is_not_shown_as_finished():

@@ -31,7 +31,7 @@ from .tasks import Plan
 
 _ADDED_KEYS = ("varying", "tuning_seeds", "sampler_seed")
 """Manifests up to offbeat 0.11 lack these keys, and "rows"."""
-_SEARCH_KEYS = ("tune", "trials", "over", "varying")
+_SEARCH_KEYS = ("tune", "tune_for", "trials", "over", "varying")
 
 
 class SavedRow(TypedDict):
@@ -105,12 +105,16 @@ def _require_same_search(directory: Path, saved: Settings, manifest: Settings) -
         raise mismatch_error(directory, change)
     if change := change_of(["tuning_seeds"]):
         raise mismatch_error(directory, change, "omit tuning_seeds to keep the saved ones")
+    if change := change_of(["target"]):
+        raise mismatch_error(directory, change, "pass the target to compare_runs to rank by it")
     # The default grid depends on the optimizer, so that other rows can have another union.
     are_default = saved.get("default_rates") and manifest["default_rates"]
     has_own_grids = are_default and "optimizer" in saved["varying"]
     if has_own_grids and all(row["rates"] for row in saved["rows"]):
         return
     if change := change_of(["rates"]):
+        if are_default:
+            change += ", since their default follows the optimizer and its learning rate"
         remedy = "keep the rates and raise extend to search beyond them"
         is_grid = manifest["tune"] not in ("optuna", "none")
         raise mismatch_error(directory, change, remedy if is_grid else "")

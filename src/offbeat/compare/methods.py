@@ -376,6 +376,8 @@ def _require_fixed_budgets(experiments: Sequence[Experiment]) -> None:
 
 
 def _check_arguments(seeds: Sequence[int], trials: int) -> None:
+    if isinstance(seeds, int):
+        raise ValueError(f"seeds is {seeds}; list the seeds, as in range(3) or [0, 1, 2]")
     if not seeds:
         raise ValueError("seeds is empty; provide at least one seed")
     if len(set(seeds)) < len(seeds):

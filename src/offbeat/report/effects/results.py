@@ -54,6 +54,8 @@ def effect(
     """
     design = design_of(results, of)
     pairing = Pairing(design, of, reference)
+    if not design.titles:
+        raise ValueError("effect: no run has a result; finish the runs, or correct their errors")
     lines: dict[str, list[Line]] = {}
     for metric in [on] if isinstance(on, str) else on or [design.main]:
         if metric is None or metric not in design.titles:
