@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat import Budget, Cluster
@@ -175,6 +176,15 @@ def test_a_directory_keeps_its_tuning_and_says_how_to_repeat_it(trained, capsys)
     assert models(again) == models(grown)
 
 
+@pytest.mark.parametrize("tune", ["grid", "race", "optuna"])
+def test_the_note_on_the_edge_names_extend_only_where_it_works(tune):
+    result = compare(tune=tune, trials=1, tuning_seeds=[7], directory=None)
+    at_edge = dataclasses.replace(result.entries[0], at_edge=True)
+    remarks = dataclasses.replace(result, entries=[at_edge]).remarks
+    (note,) = (text for text in remarks if "at the edge" in text)
+    assert ("raise extend" in note) == (tune != "optuna")
+
+
 def test_another_optimizer_brings_its_own_default_grid(trained):
     options = {"rates": None, "extend": 0, "tuning_seeds": [7]}
     optimizers = [partial(torch.optim.Adam, lr=0.001), partial(torch.optim.SGD, lr=0.1)]
@@ -201,9 +211,16 @@ def test_an_interrupted_extension_that_replaced_runs_is_not_shown_as_finished():
     assert "interrupted" in Path("out/comparison.csv").read_text()
 
 
-def test_a_split_is_recorded_once_and_an_earlier_directory_warns_of_batch_norm(capsys):
-    data = offbeat.problems.Split(torch.eye(20), torch.ones(20, 1))
-    problem = offbeat.problems.Supervised(
+class OwnData(offbeat.problems.Supervised):
+    def data(self):
+        return super().data()
+
+
+@pytest.mark.parametrize("kind", [offbeat.problems.Supervised, OwnData])
+def test_a_split_is_recorded_once_and_an_earlier_directory_warns_of_batch_norm(kind, capsys):
+    tensors = torch.eye(20), torch.ones(20, 1)
+    data = (TensorDataset if kind is OwnData else offbeat.problems.Split)(*tensors)
+    problem = kind(
         model_factory=partial(torch.nn.Linear, 20, 1),
         train=data,
         test=data,

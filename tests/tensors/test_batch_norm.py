@@ -211,7 +211,12 @@ def test_a_built_in_problem_estimates_from_evenly_spaced_samples(monkeypatch):
     monkeypatch.setattr(Digits, "model", lambda _: nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64)))
     module = Digits().model()
     update_bn(estimation_batches(Digits().data().train.inputs), module)
-    assert torch.equal(initial_buffers(Digits())["1.running_var"], module[1].running_var)
+
+    class Inherited(Digits):
+        pass
+
+    for problem in (Digits(), Inherited()):
+        assert torch.equal(initial_buffers(problem)["1.running_var"], module[1].running_var)
 
 
 def test_estimation_batches_are_spread_evenly_over_the_data():

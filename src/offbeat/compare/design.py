@@ -139,7 +139,8 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
     notes = [*table.unfinished, *table.comparison_notes, *comparison.notes]
     standings = comparison._standings()
     notes += standings._staleness_notes()
-    if searched := [entry for entry in standings.table.entries if entry._record.is_searched]:
+    named = zip(standings.table.entries, records, strict=True)
+    if searched := [entry for entry, record in named if record.is_searched]:
         is_each = len(searched) == len(entries)
         notes.insert(0, "Each row is tuned separately" if is_each else f"Tuned: {listed(searched)}")
     if table.goal and table.has_target:

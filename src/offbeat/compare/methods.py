@@ -207,6 +207,7 @@ def compare_methods(
             interrupted=interrupted,
             notes=[note for entry in entries for note in entry._record.notes],
             _is_default_target=goal.is_default,
+            _can_extend=grids.tune == "grid" and len(rate_grid) > 1,
         )
         publish(comparison, plan)
     if executor and comparison.runs and not interrupted:

@@ -70,6 +70,7 @@ class Comparison:
     metric: str = "accuracy"
     mode: Mode = "max"
     _is_default_target: bool = False
+    _can_extend: bool = False
     _without_runs: Sequence[Record] = ()
     """The rows of a sweep that have no entry, since none of their cells left a run."""
 
@@ -222,7 +223,7 @@ class Comparison:
         remarks = [*failure_notes(self.entries), *self.summary.shortfall_notes, *self.notes]
         if edges := "; ".join(name for name, entry in named if entry.at_edge):
             remarks.append(f"the learning rate is at the edge of the grid for {edges}")
-            if self.rates:
+            if self._can_extend:
                 remarks[-1] += " (raise extend to continue a grid past its edge)"
         by_run = {
             f"{name} seed {run.description.seed}": notes_beyond_caveats(run)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any
 
-from ..problems import Objective, Problem, Supervised
+from ..problems import Objective, Problem, Split, Supervised
 from ..problems.seeding import GlobalRandomState
 from ..util.devices import using_threads
 from ..util.file_cache import checksum
@@ -67,6 +67,14 @@ def is_own_problem(part: object) -> bool:
     """Return whether a part is a problem with the user's own model or data."""
     is_own_class = isinstance(part, Problem) and not type(part).__module__.startswith("offbeat.")
     return is_own_class or isinstance(part, Supervised | Objective)
+
+
+def may_have_own_split(problem: Problem) -> bool:
+    """Return whether a problem may train on a `Split` of the user's, without loading its data."""
+    owner = next(cls for cls in type(problem).__mro__ if "data" in vars(cls))
+    if isinstance(problem, Supervised) and owner is Supervised:
+        return isinstance(problem.train, Split)
+    return not owner.__module__.startswith("offbeat.")
 
 
 def paths_of(part: Any) -> Iterator[str]:

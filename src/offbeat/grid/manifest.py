@@ -27,9 +27,14 @@ from ..experiments.config_diff import (
 from ..experiments.description import _canonical, format_or_default
 from ..experiments.experiment import Experiment
 from ..experiments.input_record import InputRecord, check_inputs, is_record, record_inputs
-from ..experiments.inputs import Inputs, changed_inputs, inputs_of, say_unverified
+from ..experiments.inputs import (
+    Inputs,
+    changed_inputs,
+    inputs_of,
+    may_have_own_split,
+    say_unverified,
+)
 from ..experiments.runs import versions
-from ..problems import Split
 from ..problems.tasks.user_data import DataVersion
 from ..textio import yaml12
 from ..textio.text import read_text
@@ -205,11 +210,11 @@ def _require_same(
             f"finished cells are kept, and any others run with {requested[_VERSION_KEY]}, whose "
             "rounding may differ"
         )
-        has_split = any(isinstance(vars(each.problem).get("train"), Split) for each in experiments)
+        has_split = any(may_have_own_split(each.problem) for each in experiments)
         if has_split and _STRIDED_STATISTICS.match(str(saved.get(_VERSION_KEY))):
             say(
-                "if your model has batch norm, choose another directory: its statistics now come "
-                "from other samples of a Split, so new runs are not comparable with the saved ones"
+                "if your model has batch norm and trains on a Split, choose another directory: its "
+                "statistics now come from other samples, so new runs differ from the saved ones"
             )
     return inputs
 

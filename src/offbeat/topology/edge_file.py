@@ -10,6 +10,7 @@ from ..textio.text import DataError, read_text
 from ..util.notices import say_once
 
 Edges = tuple[tuple[int, int], ...]
+_VALUE = re.compile(r'[^\s,;|"]+')
 
 
 def read_edges(path: Path) -> tuple[Edges, list[str], str]:
@@ -36,11 +37,13 @@ def read_edges(path: Path) -> tuple[Edges, list[str], str]:
 
 def _advice_on_counts(text: str) -> str:
     """Return advice if the first row counts the nodes and edges below it. It may be an edge too."""
-    lines = [re.findall(r'[^\s,;|"]+', line) for line in text.splitlines()]
-    rows = [values for values in lines if values]
-    nodes = str(len({node for row in rows[1:] for node in row[:2]}))
-    edges = str(len(rows) - 1)
-    if rows and rows[0] in ([nodes, edges], [nodes, nodes, edges]):  # Matrix Market has three.
+    lines = text.splitlines()
+    rows = list(filter(_VALUE.search, lines))
+    first, edges = _VALUE.findall(rows[0]) if rows else [], str(len(rows) - 1)
+    if first[-1:] != [edges]:  # Most files end here, which saves splitting all of their rows.
+        return ""
+    nodes = str(len({node for row in rows[1:] for node in _VALUE.findall(row)[:2]}))
+    if first in ([nodes, edges], [nodes, nodes, edges]):  # Matrix Market has three.
         return f". If line {lines.index(rows[0]) + 1} counts the nodes and edges, delete it first"
     return ""
 

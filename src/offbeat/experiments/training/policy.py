@@ -7,7 +7,7 @@ keeps that release's. Other code reads a `Policy` instead of testing for these c
 from dataclasses import dataclass
 
 from ..experiment import Experiment
-from ..inputs import is_own_problem
+from ..inputs import is_own_problem, may_have_own_split
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +50,7 @@ def resolve_policy(experiment: Experiment, is_legacy: bool | None = None) -> Pol
     return Policy(
         adapts_schedule=adapts and is_default and experiment.budget.accuracy is None,
         adapts_evaluation=adapts,
-        shuffles_statistics=adapts,
+        shuffles_statistics=adapts and may_have_own_split(experiment.problem),
         activation_bytes=(2 if adapts else 8) << 20,
         max_vmap_parameters=64_000 if is_own else 200_000,
         runs_trial=is_own or not experiment.device.startswith("cpu"),
