@@ -97,7 +97,8 @@ def test_a_sampler_resamples_once_through_a_subset(page):
 @pytest.mark.skipif("OFFBEAT_DATA" not in os.environ, reason="OFFBEAT_DATA is not set")
 def test_a_model_trains_on_the_built_in_data(page):
     names = dict(page)
-    exec(*re.findall(r"```py\n(.*?)```", PAGE, re.DOTALL), names)
+    (block,) = (b for b in re.findall(r"```py\n(.*?)```", PAGE, re.DOTALL) if "fashion" in b)
+    exec(block, names)
     run = simulate(page, problem=names["fashion"], budget=offbeat.Budget(samples=6400))
     assert run.metrics[-1].accuracy > 0.6
 

@@ -125,7 +125,7 @@ def test_nan_in_the_data_is_not_blamed_on_the_learning_rate(split):
 def test_runs_and_analyses_in_memory_can_be_compared_and_plotted():
     runs = [simulate(seed=seed) for seed in (0, 1)]
     assert [entry.runs for entry in offbeat.compare_runs(runs).entries] == [runs]
-    with pytest.raises(ValueError, match=r"delay is not set in runs\[0\] and 1 in runs\[1\]"):
+    with pytest.raises(ValueError, match=r"delay is 0 in runs\[0\] and 1 in runs\[1\]"):
         offbeat.compare_runs([runs[0], simulate(delay=1)])
     figure = offbeat.plot(analyze(runs[0], Settings(measures=("ball",), p=1)))
     assert "1-norm" in figure.axes[0].get_xlabel()

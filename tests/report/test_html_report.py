@@ -578,8 +578,8 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
     printed = capsys.readouterr().out.splitlines()
     notes = printed[
         printed.index(
-            "* at the edge of the grid: a better learning rate may lie outside it; widen --rates "
-            "or raise --extend"
+            "* at the edge of the grid: a better learning rate may lie outside it; raise --extend, "
+            "or widen --rates in another directory"
         ) : -3
     ]
     assert main(["report", "out", "--out", "again.html"]) == 0
