@@ -48,8 +48,8 @@ class Budget:
         epochs: passes over the training set by all workers together; may be fractional.
         seconds: virtual time, or wall-clock time in a real run.
         accuracy: stop at the first evaluation that reaches this accuracy.
-        train_loss: stop at this training loss. A simulation ends at most 5% below it, or says where
-            it ended.
+        train_loss: stop at this training loss. A run ends at most 5% below it, or says where it
+            ended.
     """
 
     samples: int | None = None

@@ -141,6 +141,9 @@ class Resumption:
             self.checkpoint.require_same(experiment)
         except ValueError as error:
             raise UsageError(one_line(error)) from error
+        if target := _met_target(Path(directory), experiment):
+            advice = f"set a stricter --budget.{target} to continue"
+            return Ended(line=f"the run in {directory} already ended at its target; {advice}")
         limit = reached_limit(self.checkpoint, experiment)
         results = _saved_results(Path(directory), self.checkpoint)
         if limit is None or results is None:
@@ -168,6 +171,15 @@ def reached_limit(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
         return f"reaching an accuracy of {accuracy:.2%}"
     if checkpoint.metrics and budget.target_reached(checkpoint.metrics[-1]):
         return f"reaching a training loss of {checkpoint.metrics[-1].train_loss:.3g}"
+    return None
+
+
+def _met_target(directory: Path, experiment: Experiment) -> str | None:
+    """Return the target that the saved model meets. The checkpoint may be before or past it."""
+    with suppress(ValueError, IndexError):
+        run = load_run(directory)
+        if run.stop not in ("error", "interrupted"):
+            return experiment.budget.target_reached(run.metrics[-1])
     return None
 
 

@@ -37,6 +37,7 @@ from ...problems.objective import take_noise_as_input
 from ...problems.partition import StreamBatches, accepted_identifiers, even_parts
 from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
+from ...runtime.engine.status import Snapshot
 from ...schedule import TorchSchedule
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.clipping import clip_gradient
@@ -461,6 +462,13 @@ class ExperimentSetup:
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the other state_dict entries of the model with the parameters (d,)."""
         return self.evaluation.buffers(vector)
+
+    def initial_snapshots(self) -> list[Snapshot]:
+        """Return all nodes as they are before training, without building them."""
+        return [
+            Snapshot(rank, rank in self.servers, self.part(rank, self.initial), {})
+            for rank in [*self.workers, *self.servers]
+        ]
 
     def measure(
         self,

@@ -29,7 +29,13 @@ def test_sample_count_does_not_decrease_when_a_process_is_lost():
     evaluations.begin_if_due(gradients=1_000, seconds=1.0)
     for member in seats:
         # Reports are sent four times a second; this answer arrives between two of them.
-        message = control.Snapshots(request_id=1, nodes=(held[member.host],), status=status(9))
+        message = control.Snapshots(
+            request_id=1,
+            nodes=(held[member.host],),
+            status=status(9),
+            taken_ns=0,
+            journal_lengths={},
+        )
         member.update(message)
         evaluations.receive(member.host, message)
     evaluations.measure_if_complete(seats)

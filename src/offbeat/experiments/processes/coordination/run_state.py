@@ -93,11 +93,12 @@ class RunState:
 
     def limit_reached(self) -> str | None:
         """Return why the run must end now: "seconds", "accuracy", "train_loss" or "early"."""
-        budget, metrics = self.experiment.budget, self.evaluations.metrics
+        budget = self.experiment.budget
+        if self.evaluations.met_target is not None:
+            return self.evaluations.met_target.limit
         if budget.seconds is not None and self.seconds >= budget.seconds:
             return "seconds"
-        target = budget.target_reached(metrics[-1]) if metrics else None
-        return target or ("early" if self.evaluations.is_stop_requested else None)
+        return "early" if self.evaluations.is_stop_requested else None
 
     def start_message(self) -> control.Start:
         return control.Start(
