@@ -1,6 +1,8 @@
 """`Run.model` returns the trained model, or says that it may not."""
 
+import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -23,6 +25,15 @@ def simulate(factory):
         model_factory=factory, train=data, test=data, loss_function=nn.MSELoss(), batch_size=8
     )
     return offbeat.simulate(AsyncSGD(), problem, evaluate_every=64, **SMALL)
+
+
+def test_a_loaded_run_does_not_keep_its_file_mapped(tmp_path):
+    saved = simulate(lambda: nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)))
+    saved.save(tmp_path)
+    run = offbeat.load_run(tmp_path)
+    torch.testing.assert_close(run.state_dict, saved.state_dict)
+    if sys.platform == "linux":
+        assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 
 def test_a_changed_variable_of_the_factory_gets_a_warning_but_is_no_edit(capsys):

@@ -444,7 +444,8 @@ def _load_model(
         if is_script:  # Earlier versions stored the dtype as an empty tensor.
             return state.pop("none"), state
         vector = layout.flatten([state.pop(name) for name in layout.names])
-    return vector, state
+    # Copy the buffers, which would keep the file mapped. Windows could not rename its folder.
+    return vector, {name: tensor.clone() for name, tensor in state.items()}
 
 
 def require_finished(folder: Path) -> None:
