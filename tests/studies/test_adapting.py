@@ -253,3 +253,21 @@ def test_the_check_option_estimates_the_cost_without_running_the_study(
     monkeypatch.setattr("offbeat.studies.runners.training.measure_speed", lambda *_: Speed(step=1))
     study = load_study(path, parts="tuned", overrides={"budget.samples": 100})
     assert estimate_cost(study)["tuned"].seconds == 300
+
+
+def test_a_study_names_the_points_that_ended_off_the_target(tmp_path, capsys):
+    (path := tmp_path / "s.yaml").write_text("""
+question: Q
+seeds: 1
+settings: {problem: LeastSquares, method: SGD, workers: 1, full_batch: true,
+           budget.train_loss: 0.5, budget.epochs: 400}
+parts: {main: {arms: {Leaps: {optimizer.lr: 0.5}, Creeps: {optimizer.lr: 0.05}}}}
+claims: [{claim: C, measure: loss, of: {arm: Leaps}, is: lower, than: {arm: Creeps}}]
+""")
+    assert main(["study", str(path), "--jobs=1", f"--out={tmp_path}/o"]) == 0
+    reports = [(tmp_path / "o" / name).read_text() for name in ("report.md", "report.html")]
+    for text in (capsys.readouterr().out, *reports):
+        assert "1 ended off the target. Off the target: Leaps." in text
+    result = load_results(load_study(path), tmp_path / "o")
+    assert ["off the target" in row[1] for row in result.table().rows] == [True, False]
+    assert not result.findings[0].caveats

@@ -16,6 +16,7 @@ import numpy as np
 from scipy import stats
 
 from ..compare.effects import MIN_SEEDS, Effect, Values, estimate
+from ..experiments.curves import OFF_TARGET
 from ..experiments.outcome import MISSED_TARGET
 from .formatting import finite_mean, number, summarize
 from .grid import axis_of, describe_point, select, short_name, varying
@@ -152,9 +153,8 @@ def decide(data: Measurements, claim: Claim) -> Finding:
         checks.append(check)
         caveats += [text for point in group for text in data.caveats(*point, claim.measure)]
         shortfalls = {run.record.shortfall for point in group for run in data.runs(*point)}
-        caveats += [
-            f"some runs {text}" for text in sorted(shortfalls - {MISSED_TARGET}, key=str) if text
-        ]
+        shortfalls -= {MISSED_TARGET, OFF_TARGET}
+        caveats += [f"some runs {text}" for text in sorted(shortfalls, key=str) if text]
     criterion = _describe_criterion(claim, measure.unit)
     negligible = _format_difference(claim.negligible, measure.unit) if claim.negligible else ""
     return Finding(claim.claim, criterion, checks, tuple(dict.fromkeys(caveats)), negligible)

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..experiments.curves import OFF_TARGET
 from ..experiments.experiment import Experiment
 from ..experiments.inputs import inputs_of
 from ..experiments.metrics import higher_is_better
@@ -101,12 +102,12 @@ class Measurements:
 
     def shortfall(self, run: Observation) -> str | None:
         """Return how a run fell short of its budget, or of the target of one of its measures."""
-        if run.record.shortfall or run.record.status != "ok":
+        if run.record.shortfall not in (None, OFF_TARGET) or run.record.status != "ok":
             return run.record.shortfall
         # A measure that calls `at` or `time_to` has no finite value if the run missed its target.
         lacking = (name for name, value in run.values.items() if not math.isfinite(value))
         expressions = (self.study.measure(run.cell.part, name).value for name in lacking)
-        return MISSED_TARGET if any(map(_TARGET_CALL.search, expressions)) else None
+        return MISSED_TARGET if any(map(_TARGET_CALL.search, expressions)) else run.record.shortfall
 
     def value(self, run: Observation, measure: str) -> float:
         """Evaluate a named measure, a metric or an expression."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import pandas as pd
 
 from ..charts.model import Exhibits, Table
+from ..experiments.curves import OFF_TARGET
 from ..experiments.outcome import MISSED_TARGET
 from ..report.ready_made import select_figures
 from ..util.labels import label
@@ -100,11 +101,15 @@ class StudyResult:
         """A sentence for each part with runs that fell short of their budget or target."""
         sentences: list[str] = []
         for name in self.study.parts:
-            runs = (run for run in self.data.all_runs() if run.cell.part == name)
+            runs = [run for run in self.data.all_runs() if run.cell.part == name]
             missed = next((r for r in runs if self.data.shortfall(r) == MISSED_TARGET), None)
             if text := shortfalls(self.data, name):
                 advice = f"; {missed_target_advice(self.study, missed)}" if missed else ""
                 sentences.append(f"Part {name}: {text[0].lower()}{text[1:]}{advice}.")
+            off = (run.cell.point for run in runs if run.record.shortfall == OFF_TARGET)
+            if names := list(dict.fromkeys(describe_point(self.study, p) for p in off if p)):
+                more = f"; and {len(names) - 5} more, which its table marks" if names[5:] else ""
+                sentences[-1] += f" Off the target: {'; '.join(names[:5])}{more}."
         return sentences
 
     @property

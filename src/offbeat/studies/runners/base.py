@@ -30,7 +30,8 @@ class Record(BaseModel):
         history: The metrics of each evaluation.
         summary: Numbers that describe the whole run.
         error: Why the run failed. Starts with "diverged" if training diverged.
-        shortfall: The label of `Run.shortfall`, if the run did not do what its budget asked.
+        shortfall: The label of `Run.shortfall`, if the run did not do what its budget asked, or
+            "ended off the target".
         probes: Cached measurements of the final model.
         cpu_seconds: CPU time of the process that ran the cell, excluding its children.
         until_target: The number of evaluations that it took to meet `budget.accuracy` or

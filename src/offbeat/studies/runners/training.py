@@ -12,9 +12,11 @@ import numpy as np
 
 from ...api import run_experiment, simulate_experiment
 from ...experiments.config import EXPERIMENT_FIELDS, Arguments, build, experiment_parser, resolve
+from ...experiments.curves import OFF_TARGET
 from ...experiments.digest import Digester
 from ...experiments.experiment import Experiment
 from ...experiments.metrics import COLUMNS
+from ...experiments.outcome import off_target_note
 from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.runs import Run
@@ -77,6 +79,8 @@ def record_of(run: Run) -> Record:
     }
     history = [row.as_dict() for row in run.metrics]
     shortfall = run.shortfall.label if run.shortfall else None
+    if off_target_note(run):
+        shortfall = OFF_TARGET
     return Record(history=history, summary=summary, error=run.error, shortfall=shortfall)
 
 
