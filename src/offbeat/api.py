@@ -164,6 +164,9 @@ def run(
     faults. With `inject=True`, each gradient also takes at least the cluster's compute time. Unlike
     `simulate`, this never lowers the default learning rate of 0.1 for a `CSV` problem.
 
+    A real run cannot be repeated exactly, so replacing any run in `directory` prints a warning. To
+    keep runs of several settings or seeds, use `run_sweep` with `real=True`.
+
     Worker processes import the main script, so a script must call this function under
     `if __name__ == "__main__":`. A notebook needs no guard.
 
@@ -252,7 +255,7 @@ def run_experiment(
 
     path = None if directory is None else Path(directory)
     if path is not None:
-        warn_of_replacement(path, experiment)
+        warn_of_replacement(path, experiment, real=True)
     result = with_progress(functools.partial(run_processes, experiment, path), experiment, progress)
     if result.error is not None and not result.metrics:  # It failed before the first evaluation.
         raise RunError(result.error)

@@ -15,7 +15,7 @@ from jsonargparse import ArgumentParser
 from torch.utils.data import Subset, TensorDataset
 
 from ..experiments.building import default_parts
-from ..experiments.config import build, resolve
+from ..experiments.config import DEFAULTS, build, resolve
 from ..experiments.experiment import Experiment
 from ..experiments.overrides import full_name_hint
 from ..experiments.parsing.assignments import with_overrides
@@ -68,6 +68,7 @@ def build_cells(
     parser: ArgumentParser,
     arguments: Arguments,
     ignored: Sequence[str] = (),
+    defaults: dict[str, Any] = DEFAULTS,
     **given: Any,
 ) -> list[Cell]:
     """Return a cell for each combination of the values in `over`, which override `arguments`.
@@ -94,7 +95,7 @@ def build_cells(
         ]
         if missing := [key for key in keys if key not in built]:
             options = with_overrides(arguments.options, values)
-            parsed = resolve(parser, Arguments(arguments.files, options), ignored=ignored)
+            parsed = resolve(parser, Arguments(arguments.files, options), defaults, ignored=ignored)
             # Each call of the user's function loads the data, so build each problem only once.
             chosen = tuple(v for name, v in values.items() if name.startswith(PROBLEM_FIELDS))
             known = {"problem": problems[chosen]} if chosen in problems else {}

@@ -147,6 +147,7 @@ COMMANDS = {
         ),
         common={
             "--over seed=0,1,2": "A setting and its values. Repeatable.",
+            "--real": "Run real processes instead of simulating.",
             **_METHOD,
             **_CLUSTER,
             **_TRAINING,

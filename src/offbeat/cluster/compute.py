@@ -6,6 +6,7 @@ A field of type `Quantity` also accepts text with a unit, such as "50ms".
 from __future__ import annotations
 
 import math
+import reprlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -34,8 +35,17 @@ class ComputeTime(ABC):
             yield from map(float, self.sample(rng, 256))
 
 
+TIME_PER_WORKER = (
+    "to give each worker its own time, map ranks to distributions, as in "
+    "computes={0: Constant(seconds=0.01), 1: Constant(seconds=0.04)}, or to factors, as in "
+    "slow={1: 4.0}"
+)
+
+
 def require_distribution(compute: object) -> None:
-    """Raise ValueError for a plain time. Call it on use: real runs may ignore compute times."""
+    """Raise ValueError for plain times. Call it on use: real runs may ignore compute times."""
+    if isinstance(compute, list | tuple | dict | np.ndarray):
+        raise ValueError(f"cluster.compute is {reprlib.repr(compute)}; {TIME_PER_WORKER}")
     if isinstance(compute, int | float | str):
         raise ValueError(
             f"cluster.compute is {compute!r}; pass a distribution of times, such as "

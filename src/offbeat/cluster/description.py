@@ -16,7 +16,7 @@ import numpy as np
 
 from ..util.fields import OMIT_DEFAULT
 from .checks import require_bandwidth, require_positive, require_seconds
-from .compute import ComputeTime, Lognormal, require_distribution
+from .compute import TIME_PER_WORKER, ComputeTime, Lognormal, require_distribution
 from .faults import Fault, check_fault_order, membership_faults
 from .links import Access, Backbone, Outage, Site, check_sites_disjoint
 from .units import (
@@ -295,6 +295,10 @@ class Cluster:
         """Yield a worker's seconds for `share` of a batch, excluding slowdowns caused by faults."""
         rng = np.random.default_rng([seed, rank, _COMPUTE_TIME_STREAM])
         factor = self.slow.get(rank, 1.0) * share
+        if not hasattr(self.computes, "get"):
+            raise ValueError(
+                f"cluster.computes is a {type(self.computes).__name__}; {TIME_PER_WORKER}"
+            )
         require_distribution(compute := self.computes.get(rank, self.compute))
         times = compute.stream(rng)
         return (seconds * factor for seconds in times)

@@ -14,6 +14,12 @@ from .runs import Run
 CALLER_SUMMARIZES = ContextVar("caller_summarizes", default=False)
 """Set by a command that shows the failures and notes of a result in its own way."""
 
+NOT_INJECTED = (
+    "had no effect, so all workers ran at full speed; to slow them down, pass inject=True "
+    "(--inject)"
+)
+"""The end of a real run's note on a setting that needs `inject`."""
+
 _NUMBER = re.compile(r"-?\d([\d,.]*\d)?(e[-+]?\d+)?")
 _printed: dict[str, set[str]] = {}
 """The notes that this process has printed for each problem, without their numbers."""

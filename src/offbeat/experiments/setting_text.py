@@ -127,15 +127,18 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
         if not any(is_within(name, f"cluster.{key}") for name in swept)
     }
     noun = "worker" if cluster.get("workers") == 1 else "workers"
-    parts = [f"{cluster.get('workers', '')}{' simulated' if simulated else ''} {noun}".lstrip()]
+    kind = " simulated" if simulated else " real" if swept else ""
+    parts = [f"{cluster.get('workers', '')}{kind} {noun}".lstrip()]
     factors = sorted(float(f) for f in (cluster.get("slow") or {}).values() if f != 1)
     if factors and (simulated or run.config.get("inject")):
         span = " to ".join(dict.fromkeys(f"{f:g}" for f in (factors[0], factors[-1])))
         parts[0] += f" ({len(factors)} of them {span} times slower)"
+    shows_time = simulated or (swept and run.config.get("inject") and "inject" not in swept)
+    time_settings = {"cluster.compute", "cluster.compute.seconds", "cluster.computes"}
+    if shows_time and time_settings.isdisjoint(swept):
+        parts.append(gradient_text(run))
     if simulated:
         has_links = cluster.get("workers") != 1 or run.servers > 0
-        if {"cluster.compute", "cluster.compute.seconds", "cluster.computes"}.isdisjoint(swept):
-            parts.append(gradient_text(run))
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float) and has_links:
             parts.append(f"{bandwidth / 125e6:.3g} Gbit/s links")  # From bytes per second.
         extras = {

@@ -57,6 +57,7 @@ def load_sweep(sweep: Rows | Path | str) -> Rows:
         for row in _read_rows(directory / "sweep.csv", swept)
     )
     rows.split = manifest.get("experiment.evaluate_on", "test")
+    rows._is_real = bool(manifest.get("real"))
     # Ignore unreadable cell folders here, since only the captions need them.
     with suppress(KeyError, OSError, TypeError, ValueError):
         rows.describe(lambda row: _describe_cell(cells / row.cell))

@@ -33,7 +33,13 @@ def design_of_sweep(sweep: Rows) -> Design:
     titles = {name: metric_label(name, sweep.split) for name in names}
     notes = (f"{note}." for note in sweep._staleness_notes)
     caption = " ".join(filter(None, [sweep.setup, sweep._training, sweep._selection.note, *notes]))
-    return Design(variants=variants, titles=titles, caption=caption, main=names[0])
+    return Design(
+        variants=variants,
+        titles=titles,
+        caption=caption,
+        main=names[0],
+        is_simulated=not sweep._is_real,
+    )
 
 
 def _cell_spacing(sweep: Rows, cell: str) -> dict[str, float]:

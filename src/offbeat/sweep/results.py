@@ -33,7 +33,7 @@ class Row:
     Args:
         cell: the name of the cell's run directory.
         values: the value of each swept setting as text, keyed by setting name.
-        seconds: virtual duration of the run.
+        seconds: duration of the run, which is virtual unless the sweep is real.
         bytes: bytes sent by all nodes.
         error: the error message, if the run failed.
         extra: the problem's own metrics, such as r2 or perplexity.

@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 _DEVIATION = "Mean ± standard deviation over {} seeds."
-_SECONDS_TITLE = "Simulated seconds"
 
 
 class Rows(list[Row]):
@@ -69,11 +68,12 @@ class Rows(list[Row]):
     rates = ""
     _training = ""
     stops_at_loss = False
+    _is_real = False
     _selection = Selection()
     _time_to_stop: str | None = None
     """If the budget stops at an accuracy, the metric that ranks: "seconds" or "epoch"."""
     _works: Mapping[str, Work] = {}
-    """What the gradients of each cell compute."""
+    """What the gradients of each simulated cell compute. Real times include that work."""
     _staleness_notes: Sequence[str] = ()
 
     def describe(self, read: Callable[[Row], Description]) -> None:
@@ -94,10 +94,15 @@ class Rows(list[Row]):
         self.stops_at_loss = any(each.stops_at_loss for each in descriptions)
         rates = "" if LR_SETTING in swept else rates_text(descriptions)
         self.rates = rates and f"Learning rate: {rates}."
-        self.setup = f"{setup_text([(descriptions[0], 'simulated')], swept)} {self.rates}".strip()
+        setup = setup_text(
+            [(descriptions[0], "processes" if self._is_real else "simulated")], swept
+        )
+        if self._is_real and "cluster" in swept:
+            setup += " The workers are real processes."
+        self.setup = f"{setup} {self.rates}".strip()
         problems, self._works = choices("problem", "full_batch"), {}
         self._training = training_text([each for each, _ in problems] + descriptions, swept)
-        for each, rows in problems:
+        for each, rows in () if self._is_real else problems:
             self._works |= dict.fromkeys((row.cell for row in rows), work_of(each))
         if all(each.config["budget"].get("accuracy") for each, _ in choices("budget")):
             differences = untimed_differences(self._works.values())
@@ -239,7 +244,7 @@ class Rows(list[Row]):
         names = [tabulated_metric(self)]
         if self.stops_at_loss and "train_loss" in self._metrics:
             names += ["loss", "train_loss"]
-        if shows_times(self):
+        if self._is_real or shows_times(self):
             names.append("seconds")
         names += filter(None, [self._time_to_stop, self._selection.metric])
         return list(dict.fromkeys(names))
@@ -342,7 +347,9 @@ class Rows(list[Row]):
             if not metrics or name == "train_loss":
                 tables |= self.tables(name, stem([name]))
         if not (metrics or is_map) and plots_times(self):
-            charts[stem(["seconds"])] = replace(self.chart("seconds", x=x), title=_SECONDS_TITLE)
+            charts[stem(["seconds"])] = replace(
+                self.chart("seconds", x=x), title=self._title("seconds")
+            )
         if self._selection.tuned:
             tables["sweep-best"] = self.table()
         swept = [setting_label(name) for name in self[0].values if name != SEED]
@@ -396,7 +403,8 @@ class Rows(list[Row]):
         return f"{self.setup} {self._training}".strip() + caption.removeprefix(self.setup)
 
     def _title(self, metric: str) -> str:
-        titles = {"seconds": _SECONDS_TITLE, "epoch": "Epochs"}
+        seconds = "Wall-clock seconds" if self._is_real else "Simulated seconds"
+        titles = {"seconds": seconds, "epoch": "Epochs"}
         return titles.get(metric, f"Final {self._quantity(metric)}")
 
     def tables(self, metric: str, stem: str) -> dict[str, Table]:

@@ -84,7 +84,7 @@ def _termination_handler(handler: Any) -> Generator[None]:
         yield
 
 
-def set_sigterm_callback(call: Callable[[], object]) -> None:
+def set_sigterm_callback(call: Callable[[], object] | None) -> None:
     """Set the callback of the enclosing `interrupted_by_sigterm` block. No effect outside one."""
     global _on_sigterm
     _on_sigterm = call

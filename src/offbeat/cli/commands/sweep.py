@@ -9,7 +9,7 @@ from pathlib import Path
 
 from jsonargparse import ArgumentParser, Namespace
 
-from ...experiments.config import experiment_parser
+from ...experiments.config import DEFAULTS, experiment_parser
 from ...experiments.config_diff import is_within
 from ...experiments.description import describe
 from ...experiments.naming import LR_SETTING, value_words
@@ -23,13 +23,12 @@ from ...grid.cell_names import MANIFEST
 from ...grid.storage import CELLS_FOLDER
 from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, pivot, run_cells, stable_rates
-from ...sweep.directory import is_done
+from ...sweep.directory import is_done, needs_retry
 from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, shows_times, tabulated_metric
 from ...sweep.results import SEED, as_shown, swept_values
 from ...sweep.rows import Rows
 from ...sweep.stable import ACCURACY_MARGIN, chance_accuracy
-from ...util.errors import failure_of
 from ...util.files import write_text
 from ...util.notices import say
 from ...util.progress import counting_progress
@@ -62,12 +61,15 @@ def sweep(options: Sequence[str]) -> int:
         parsed, arguments = _split_arguments(read_arguments(parser, options))
         over = parse_setting_values("--over", parsed.over)
         cell_parser = experiment_parser("offbeat sweep")
+        defaults = DEFAULTS | ({"cluster": {"workers": 2}} if parsed.real else {})
         # A resumed sweep must split and encode its data as it did at first.
         cells = with_data_version_of(
-            build_cells("--over", over, cell_parser, arguments), Path(parsed.out)
+            build_cells("--over", over, cell_parser, arguments, defaults=defaults), Path(parsed.out)
         )
     execution = execution_arguments(parsed, cells[0].experiment.device)
-    if parsed.backend == "local":
+    if parsed.real:
+        execution |= {"jobs": parsed.jobs or 1, "real": True}
+    elif parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
     if arguments.sets_gradient_time:
         dismiss_gradient_time()
@@ -94,10 +96,12 @@ def sweep(options: Sequence[str]) -> int:
     notes = [rows._with_training(rows.setup)]
     notes += [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
     notes += _test_data_warning(cells) + _other_cells_note(cells, directory)
-    _print_and_save(
-        _tables(cells, parsed, rows), notes + rows.failures + _retry_note(rows), directory
-    )
-    return 1 if all(failure_of(row.error).is_exception for row in rows) else 0
+    notes += rows.failures
+    if failed := sum(needs_retry(directory / CELLS_FOLDER / row.cell) for row in rows):
+        cause = "failed unexpectedly" if parsed.real else "raised an exception"
+        notes.append(f"repeat the command to retry the {failed} that {cause}")
+    _print_and_save(_tables(cells, parsed, rows), notes, directory)
+    return 1 if failed == len(rows) else 0
 
 
 def _add_sweep_options(parser: ArgumentParser) -> None:
@@ -115,7 +119,13 @@ def _add_sweep_options(parser: ArgumentParser) -> None:
         help="Output directory (required). An existing sweep in it is resumed or extended.",
     )
     add_execution_options(parser)
-    parser.add_argument("--light", action="store_true", help="Do not save traces.")
+    parser.add_argument(
+        "--real",
+        action="store_true",
+        help="Run each cell as real processes, as `offbeat run` does, one at a time. The default "
+        "is then two workers. Add --inject to apply the cluster's compute times.",
+    )
+    parser.add_argument("--light", action="store_true", help="Do not save traces or journals.")
     parser.add_argument("--rows", type=str, help="Swept field to use for the table's rows.")
     parser.add_argument("--columns", type=str, help="Swept field to use for the table's columns.")
     parser.add_argument(
@@ -173,8 +183,9 @@ def _tables(cells: Sequence[Cell], parsed: Namespace, sweep: Rows) -> list[Table
             tables += _pivot_tables(parsed, measuring(rows, "loss"), "loss", title)
     if sweep._time_to_stop == "epoch":
         tables += _pivot_tables(parsed, measuring(rows, "epoch"), "epochs", "epochs")
-    if shows_times(rows) or sweep._time_to_stop == "seconds":
-        tables += _pivot_tables(parsed, measuring(rows, "seconds"), "seconds", "simulated seconds")
+    if parsed.real or shows_times(rows) or sweep._time_to_stop == "seconds":
+        title = sweep._title("seconds").lower()
+        tables += _pivot_tables(parsed, measuring(rows, "seconds"), "seconds", title)
     if parsed.stable is not None:
         tables += _stable_tables(cells, parsed, rows)
     return tables
@@ -261,11 +272,6 @@ def _other_cells_note(cells: Sequence[Cell], directory: Path) -> list[str]:
     count = len(saved - {cell.name for cell in cells})
     text = f"the tables omit {count} of the {len(saved)} saved cells; list their values to add them"
     return [text] if count else []
-
-
-def _retry_note(rows: Sequence[Row]) -> list[str]:
-    raised = sum(failure_of(row.error).is_exception for row in rows)
-    return [f"repeat the command to retry the {raised} that raised an exception"] if raised else []
 
 
 def _as_markdown(label_columns: Sequence[Column], columns: Sequence[Column]) -> str:

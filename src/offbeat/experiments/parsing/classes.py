@@ -207,6 +207,11 @@ def _unknown_class_message(name: str, base: type, setting: str) -> str:
         return f"for {name}, use --schedule 'TorchSchedule(factory={name}(...), every=epoch)'"
     if base is ComputeTime and name[:1].isdigit():
         return f"{setting} is a distribution; for a mean of {name}, use --{setting}.seconds {name}"
+    if base is ComputeTime and name.startswith("["):
+        return (
+            f"{setting} is {name}; to give each worker its own time, set --cluster.compute.seconds "
+            "and map ranks to factors, as in --cluster.slow '{1: 4.0}'"
+        )
     if base is Method and name.lower() == "muloco":
         return "for MuLoCo, use --method DiLoCo --optimizer offbeat.optim.muon_adamw"
     if base is Method and (hint := optimizer_as_method_error([name])):

@@ -125,8 +125,8 @@ def save_partial(run: Run, directory: Path) -> Path:
     return directory
 
 
-def warn_of_replacement(directory: Path, experiment: Experiment) -> None:
-    """Print a warning if the directory holds a run with other settings or code."""
+def warn_of_replacement(directory: Path, experiment: Experiment, *, real: bool = False) -> None:
+    """Print a warning if the directory holds a run that the new one will not reproduce."""
     try:
         old = load_run(directory)
     except ValueError:
@@ -138,6 +138,11 @@ def warn_of_replacement(directory: Path, experiment: Experiment) -> None:
         say(f"this run will replace the one in {directory}, which differs in {', '.join(names)}")
     elif change := code_change(old.inputs, record_code(experiment)):
         say(f"this run will replace the one in {directory}, which is from before {change}")
+    elif (real or old.mode == "processes") and old.stop not in ("interrupted", "error"):
+        say(
+            f"this run will replace the one in {directory}; the settings are equal, but the "
+            "results of a real run depend on timing"
+        )
 
 
 def clean_up(run: Run, checkpointing: Checkpointing | None) -> None:

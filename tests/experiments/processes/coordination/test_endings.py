@@ -176,8 +176,7 @@ def test_target_accuracy_is_reached_again_after_a_rollback(
     run = run_processes(replace(planned, evaluate_every=320), tmp_path, checkpoint_every=20.0)
     assert (run.error, run.stop) == (None, "accuracy")
     assert any("all nodes rolled back to 0.00 s" in note for note in run.notes)
-    # The last row is the final evaluation, a few steps after the target was reached.
-    assert max(row.accuracy for row in run.metrics) >= 0.8
+    assert run.metrics[-1].accuracy >= 0.8
     assert_replays(run, tmp_path)
 
 

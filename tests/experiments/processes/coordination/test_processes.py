@@ -249,13 +249,6 @@ def test_a_budget_in_seconds_ends_the_run():
     assert 0.3 < run.seconds < 30
 
 
-def test_an_accuracy_budget_ends_the_run():
-    budget = Budget(samples=160_000, accuracy=0.8)
-    run = run_processes(experiment(AsyncSGD(), budget=budget, evaluate_every=160))
-    assert run.stop == "accuracy"
-    assert run.metrics[-1].samples < 160_000
-
-
 def test_asynchronous_methods_compute_exactly_the_budget():
     run = run_processes(experiment(AsyncSGD(), 3, samples=1616))
     assert len(run.trace.gradients) == 101

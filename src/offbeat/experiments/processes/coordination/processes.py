@@ -74,6 +74,8 @@ def require_supported(experiment: Experiment, rendezvous: RendezvousSettings | N
             f"{experiment.cluster.all_reduce} does not encrypt its traffic: remove --tls, or "
             "choose another cluster.all_reduce"
         )
+    for rank in range(experiment.cluster.workers if experiment.inject else 0):
+        experiment.compute_times(rank)  # Raises here instead of in the worker.
     require_backend_supports_device(experiment.cluster.all_reduce, experiment.device)
     require_cancellable(experiment.method, experiment.cluster.all_reduce)
     require_sendable(experiment)

@@ -1,0 +1,90 @@
+"""What a sweep needs to train its cells as real processes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+from ..cluster import Cluster
+from ..experiments.experiment import Experiment
+from ..experiments.naming import _INJECTED_SETTINGS, _REAL_SETTINGS
+from ..experiments.training.experiment_setup import ExperimentSetup
+from ..grid.backends import Backend
+from ..grid.tasks import Outcome
+from ..system.forks import exit_if_importing_main
+from ..system.interrupts import set_sigterm_callback
+from ..system.platforms import require_linux
+from ..tensors.parameters import trained_parameters
+from ..util.errors import user_code_location
+from ..util.notices import say
+from .cells import Cell
+
+
+def require_one_at_a_time(jobs: int, backend: Backend, *, early_stopping: bool) -> None:
+    """Raise ValueError for the options that apply only to simulations."""
+    refused = {
+        f"jobs={jobs} (--jobs)": jobs > 1,
+        "the Ray backend": backend != "local",
+        "early_stopping (--early-stopping)": early_stopping,
+    }
+    if given := [name for name, is_given in refused.items() if is_given]:
+        raise ValueError(
+            "a real sweep runs one whole cell at a time on this machine, since the timing affects "
+            f"its results; remove {' and '.join(given)}"
+        )
+
+
+def require_runnable(cells: Sequence[Cell]) -> None:
+    """Raise ValueError for a cell that cannot start, before the others take their time."""
+    require_linux("a real sweep")
+    from ..experiments.processes.coordination.processes import require_supported
+
+    exit_if_importing_main()
+    for cell in cells:
+        try:
+            require_supported(cell.experiment, None)
+            with closing(ExperimentSetup(cell.experiment)) as setup:
+                setup.make_optimizer(trained_parameters(setup.module))
+        except ValueError as error:
+            raise ValueError(f"cell {cell.name}: {error}") from error
+
+
+def say_ignored_settings(cells: Sequence[Cell]) -> bool:
+    """Name the settings that vary without effect. Return whether some of them need `inject`."""
+    experiments = [cell.experiment for cell in cells]
+    not_injected = [each for each in experiments if not each.inject]
+    times, others = list[str](), ["evaluator"] if "evaluator" in cells[0].values else []
+    for name in (field.name for field in dataclasses.fields(Cluster)):
+        is_time = name in (*_INJECTED_SETTINGS, "timed_batch_size")
+        among, found = (not_injected, times) if is_time else (experiments, others)
+        if name not in _REAL_SETTINGS and len({repr(getattr(e.cluster, name)) for e in among}) > 1:
+            found.append(f"cluster.{name}")
+    if times:
+        say(
+            f"the cells differ in {', '.join(times)}, but real workers run at full speed; to slow "
+            "them down, pass inject=True (--inject)"
+        )
+    if others:
+        say(
+            f"the cells differ in {', '.join(others)}, which real runs ignore: they use this "
+            "machine's own links and processors; simulate the sweep to see the effect"
+        )
+    return bool(times)
+
+
+def train(experiment: Experiment, folder: Path | None) -> Outcome:
+    """Run a cell as processes, which write their journals in `folder` if it is given."""
+    from ..experiments.processes.coordination.processes import run_processes
+
+    try:
+        run = run_processes(experiment, folder)
+    except Exception as error:  # As in a simulated sweep, the other cells still run.
+        text = f"{type(error).__name__}: {error}{user_code_location(error)}"
+        return Outcome(error=" ".join(text.split()))
+    finally:
+        set_sigterm_callback(None)  # The signal must now stop the sweep, not the finished run.
+    if run.stop == "interrupted":
+        raise KeyboardInterrupt
+    return Outcome(run) if run.metrics else Outcome(error=f"RunError: {run.error}")

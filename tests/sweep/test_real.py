@@ -1,0 +1,144 @@
+"""Sweeps whose cells run as real processes."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+import offbeat
+from offbeat import Budget, Cluster
+from offbeat.api import simulate_experiment
+from offbeat.cli import main
+from offbeat.cluster import Fault, Outage
+from offbeat.experiments.processes.coordination import processes
+from offbeat.methods import AsyncSGD
+from tests.support.directories import contents
+
+sweep = partial(offbeat.run_sweep, AsyncSGD(), budget=Budget(samples=160), real=True)
+
+
+@pytest.fixture
+def endings(monkeypatch):
+    """Simulate instead of starting processes. Each run takes its fields from the returned list."""
+    fields = []
+
+    def run(experiment, folder):
+        return replace(simulate_experiment(experiment), mode="processes", **fields.pop(0))
+
+    monkeypatch.setattr(processes, "run_processes", run)
+    return fields
+
+
+@pytest.mark.slow
+def test_a_sweep_grows_and_its_times_are_never_called_simulated(tmp_path):
+    out, over = tmp_path / "sweep", {"problem.batch_size": [8, 16]}
+    first = sweep(over | {"seed": [0]}, out)
+    kept = {folder: contents(folder) for folder in first.runs.folders}
+    rows = sweep(over | {"seed": [0, 1]}, out)
+    assert kept == {folder: contents(folder) for folder in kept}
+    assert [(run.mode, run.description.workers) for run in rows.runs] == [("processes", 2)] * 4
+    assert torch.equal(offbeat.replay(rows.runs.folders[1]).vector, rows.runs[1].vector)
+    effects = [str(offbeat.effect(each, "problem.batch_size", "seconds")) for each in (rows, out)]
+    assert effects[0] == effects[1]
+    assert "Wall-clock seconds" in str(rows)
+    for text in (str(rows), rows._repr_html_(), effects[0]):
+        assert "2 real workers" in " ".join(text.split())
+        assert "simulated" not in text.lower()
+
+
+@pytest.mark.slow
+def test_the_command_drops_journals_and_advises_inject_once(tmp_path, capsys):
+    line = "sweep --real --light --method SGD --budget.samples 64 --over cluster.slow={0:1},{0:4}"
+    assert main([*(part.replace(":", ": ") for part in line.split()), "--out", str(tmp_path)]) == 0
+    out, err = capsys.readouterr()
+    assert "2 real workers" in out
+    assert "wall-clock seconds" in out
+    assert (out + err).count("--inject") == 1
+    assert not [*tmp_path.rglob("journals"), *tmp_path.rglob("trace.npz")]
+
+
+@pytest.mark.slow
+def test_run_warns_before_it_replaces_an_equal_run(tmp_path, capsys):
+    settings = {"cluster": Cluster(workers=1), "budget": Budget(samples=32), "directory": tmp_path}
+    warned = []
+    for train in (offbeat.run, offbeat.run, offbeat.simulate, offbeat.simulate):
+        train(AsyncSGD(), **settings)
+        warned.append("will replace" in capsys.readouterr().err)
+    assert warned == [False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("error", "faults", "is_kept"),
+    [
+        ("no worker is left", (), False),
+        ("no worker is left", (Fault(kind="crash", rank=1, at=9.0),), True),
+        ("diverged: the loss is nan", (), True),
+    ],
+)
+def test_only_an_accidental_failure_runs_again(error, faults, is_kept, endings, tmp_path):
+    endings += [{}, {"error": error, "stop": "error"}, {}]
+    for _ in range(2):
+        rows = sweep({"seed": [0, 1]}, tmp_path, cluster=Cluster(workers=2, faults=faults))
+    assert (rows[1].error, endings) == ((error, [{}]) if is_kept else (None, []))
+
+
+def test_an_interrupted_cell_is_not_saved(endings, tmp_path):
+    endings += [{}, {"stop": "interrupted"}]
+    with pytest.raises(KeyboardInterrupt):
+        sweep({"seed": [0, 1, 2]}, tmp_path)
+    assert [path.name for path in (tmp_path / "cells").iterdir()] == ["seed=0"]
+
+
+@pytest.mark.parametrize(("real", "kind"), [(True, "real"), (False, "simulated")])
+def test_a_directory_keeps_its_kind(real, kind, endings, tmp_path):
+    endings.append({})
+    sweep({"seed": [0]}, tmp_path, real=real)
+    with pytest.raises(ValueError, match=f"contains a {kind} sweep"):
+        sweep({"seed": [0, 1]}, tmp_path, real=not real)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"jobs": 2}, "remove jobs=2"),
+        ({"backend": "ray"}, "remove the Ray backend"),
+        ({"early_stopping": True}, "remove early_stopping"),
+        ({"over": {"cluster.workers": [2, 2000]}}, "cell cluster.workers=2000: .* at most"),
+        (
+            {"over": {"cluster.outages": [(), (Outage(at=1, until=2, isolated=(0,)),)]}},
+            "only supported in the simulator",
+        ),
+        ({"cluster": Cluster(workers=2, compute=[0.01, 0.04]), "inject": True}, r"computes=\{0"),
+        ({"cluster": Cluster(workers=2, computes=[0.01, 0.04]), "inject": True}, r"computes=\{0"),
+    ],
+)
+def test_bad_input_is_refused_before_any_cell_starts(options, message, tmp_path):
+    with pytest.raises(ValueError, match=message):
+        sweep(**{"over": {"seed": [0]}, "directory": tmp_path} | options)
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize(
+    ("over", "options", "notice"),
+    [
+        ({"cluster.compute.seconds": [1, 2]}, {}, "differ in cluster.compute, but real"),
+        ({"cluster.compute.seconds": [1, 2]}, {"inject": True}, ""),
+        ({"cluster.bandwidth": [1e6, 1e9]}, {"inject": True}, "cluster.bandwidth, which real"),
+        (
+            {"cluster": [Cluster(workers=1), Cluster(workers=2, latency=1)]},
+            {},
+            "in cluster.latency,",
+        ),
+        ({"seed": [0, 1]}, {"inject": True, "real": False}, "pass real=True"),
+    ],
+)
+def test_ignored_settings_are_named_once(over, options, notice, endings, capsys):
+    endings += [{}, {}]
+    sweep(over, **options)
+    assert capsys.readouterr().err.count(notice or "differ") == bool(notice)
+
+
+def test_a_list_of_compute_times_on_the_command_line(capsys):
+    assert main(["simulate", "--cluster.compute", "[0.01,0.04]"]) == 2
+    assert "--cluster.slow '{1: 4.0}'" in capsys.readouterr().err
