@@ -17,9 +17,10 @@ from matplotlib.colors import LogNorm, Normalize
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
+from matplotlib.transforms import ScaledTranslation
 
 from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, escape_label
-from .model import Chart, Mark, Panel, Series, axis_label, position_text
+from .model import Chart, Gap, Mark, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
 from .raster import draw_raster
 
@@ -28,6 +29,7 @@ PARTIAL_LEGEND = "hollow: mean of the other seeds"
 SEED_LEGEND = "thin line: one seed"
 _NO_VALUE_COLOR = "#dddddd"
 _CHARACTERS_PER_INCH = 16
+_SYMBOL_ROW_INCHES = 0.07
 _MIN_LEGEND_ENTRY_INCHES = 0.6
 _EXISTING_AXES_CHARS = 44
 """The number of characters that `draw_on` assumes to fit across the user's axes."""
@@ -41,8 +43,11 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
     panels, columns = _arrange_panels(chart)
     rows = math.ceil(len(panels) / columns)
     is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_many_categories(chart))
+    gap_rows = max(sum(series.has_gaps for series in panel.series) for panel in panels)
+    is_crowded = is_crowded or gap_rows > 4
     default_width = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
     default_height = 3 if is_crowded and len(panels) == 1 else 2.3 * rows
+    default_height += _SYMBOL_ROW_INCHES * gap_rows * rows
     width, height = chart.size or (default_width, default_height)
     # The number of characters that fit across a panel, and along its vertical axis.
     x_chars = max(12, int(_CHARACTERS_PER_INCH * (width / columns - 0.6)))
@@ -219,12 +224,12 @@ def _draw_panel(
         # Points and bars get rings around their events, since a marker would hide a cross.
         _mark_events(axes, series, style, symbols, x_of, rings=chart.kind != "curve")
         # Put a cross above the axes wherever a seed has no value, in one row per series.
-        missing = x[np.array([math.isnan(mark.mean) or mark.is_partial for mark in marks])]
-        if len(missing) and chart.kind != "curve":
+        missing = {x_of[m.x]: m for m in marks if math.isnan(m.mean) or m.is_partial}
+        if missing and chart.kind != "curve":
+            symbols |= _mark_missing(axes, chart, missing, style, cross_rows)
             # Bars are offset sideways, so their crosses can share a row.
-            cross_rows = _mark_missing(axes, missing, style, cross_rows, chart.has_categories)
-            legend = "no estimate; see the table" if chart.kind == "interval" else MISSING_LEGEND
-            symbols[legend] = Line2D([], [], ls="", marker="x", color=GREY)
+            cross_rows += not chart.has_categories
+            axes.set_title(axes.get_title(), pad=12 + 6 * cross_rows)  # Above the crosses.
     for name, height in panel.references.items():
         symbols[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
     return handles
@@ -287,14 +292,20 @@ def _line_options(style: Style) -> dict[str, Any]:
     return {"color": style.color, "linestyle": (0, style.dashes) if style.dashes else "-"}
 
 
-def _mark_missing(axes: Axes, x: Any, style: Style, row: int, shares_row: bool) -> int:
-    """Draw crosses at `x` in a row above the axes, and return the row for the next series."""
-    top = np.full(len(x), 1.03 + 0.04 * row)
-    above = axes.get_xaxis_transform()
-    axes.plot(x, top, "x", color=style.color, transform=above, clip_on=False)
-    next_row = row if shares_row else row + 1
-    axes.set_title(axes.get_title(), pad=12 + 6 * next_row)  # Moves the title above the crosses.
-    return next_row
+def _mark_missing(
+    axes: Axes, chart: Chart, marks: dict[float, Mark], style: Style, row: int
+) -> Handles:
+    """Draw the symbols of marks, given by coordinate, in a row above the axes."""
+    default = "no estimate; see the table" if chart.kind == "interval" else MISSING_LEGEND
+    by_cause: dict[tuple[str, str], list[float]] = {}
+    for x, mark in marks.items():
+        cause = (mark.note, mark.symbol) if isinstance(mark, Gap) else (default, "x")
+        by_cause.setdefault(cause, []).append(x)
+    shift = ScaledTranslation(0, _SYMBOL_ROW_INCHES * (row + 1), axes.figure.dpi_scale_trans)
+    look: Any = {"transform": axes.get_xaxis_transform() + shift, "clip_on": False, "ls": ""}
+    for (_, symbol), places in by_cause.items():
+        axes.plot(places, np.ones(len(places)), marker=symbol, color=style.color, **look)
+    return {note: Line2D([], [], ls="", marker=symbol, color=GREY) for note, symbol in by_cause}
 
 
 def _mark_events(

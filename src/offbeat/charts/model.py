@@ -98,6 +98,13 @@ class Interval(Mark):
         return self.bounds
 
 
+@dataclass(frozen=True, kw_only=True)
+class Gap(Mark):
+    """A mark that lacks values. Its `symbol`, a Matplotlib marker, is explained by its note."""
+
+    symbol: str
+
+
 @dataclass(frozen=True)
 class Series:
     """A line, a set of bars, or a row of a heat map.
@@ -115,6 +122,10 @@ class Series:
     @property
     def label(self) -> str:
         return position_text(self.name) + (f" ({self.note})" if self.note else "")
+
+    @property
+    def has_gaps(self) -> bool:
+        return any(isinstance(mark, Gap) for mark in self.marks)
 
 
 @dataclass(frozen=True, kw_only=True)

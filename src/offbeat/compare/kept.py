@@ -21,6 +21,7 @@ from ..grid.manifest import Settings, read_flat
 from ..textio.csv_output import unescape
 from ..textio.tables import read_table
 from ..util.labels import file_name
+from .record import Request
 from .recording import with_record
 from .results import Entry, Trial
 from .target import DEFAULT_TARGET, Target
@@ -35,15 +36,18 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     rows = _read_rows(folder / "comparison.csv")
     if not rows:
         return {}
-    goal = _read_target(folder)
-    trials = _read_trials(folder, goal or Target.parse("accuracy"))
+    goal = _read_target(folder) or Target.parse("accuracy")
+    trials = _read_trials(folder, goal)
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
     manifest: Settings = {}
     with suppress(ValueError):  # There is no valid manifest.
         manifest = read_flat(folder / MANIFEST)
     # Whether a row tries several rates unless its scheduler overrides them.
     is_searched = "default_rates" in manifest and manifest.get("trials") != 1
-    timed_for = goal if manifest.get("tune_for") == "time" else None
+    request = Request(
+        metric=goal.metric,
+        timed_for=goal.describe("validation") if manifest.get("tune_for") == "time" else "",
+    )
     # Earlier releases sorted the manifest's methods. comparison.csv has the failures last.
     listed = manifest.get("methods") if "rows" in manifest else [trial.label for trial in trials]
     order = list(dict.fromkeys([*(listed or ()), *map(_entry_name, rows)]))
@@ -66,7 +70,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
             error=errors.get(name) or None,
             varying={k: lowercase_row.get(k.lower(), "") for k in varied} | _tuned_settings(row),
         )
-        entry = with_record(entry, order.index(name), timed_for)
+        entry = with_record(entry, order.index(name), request)
         # A run's folder name includes its seed only if the comparison had several.
         for text in (name, f"{name} seed {seed}") if seed else (name,):
             entries.setdefault(file_name(text), entry)

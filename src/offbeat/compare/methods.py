@@ -34,6 +34,7 @@ from ..util.progress import Counter, count_runs
 from .directory import open_comparison_directory, publish, saved_manifest, with_data_version_of
 from .grids import Grids, choose_grids
 from .race import as_race
+from .record import Request
 from .recording import with_record
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import RateSearch, best_trial, score_rate
@@ -191,8 +192,12 @@ def compare_methods(
             interrupted = True
         # A target that only names a metric gets its value from the runs.
         goal = goal.resolve([run for name in contenders for run in runner.final_runs(name)])
+        request = Request(
+            metric=goal.metric,
+            timed_for=goal.describe("validation") if timed else "",
+        )
         entries = [
-            with_record(runner.entry(name, goal, interrupted, grids), k, goal if timed else None)
+            with_record(runner.entry(name, goal, interrupted, grids), k, request)
             for k, name in enumerate(contenders)
         ]
         comparison = Comparison(

@@ -10,6 +10,19 @@ Values = dict[str, str]
 
 
 @dataclass(frozen=True, kw_only=True)
+class Request:
+    """What the call of a comparison asked for. Readers may rank its runs by another target.
+
+    Args:
+        metric: the metric that its trials were scored on.
+        timed_for: the target in words, if the time to it selected the learning rates.
+    """
+
+    metric: str = ""
+    timed_for: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Record:
     """The facts that a row's runs do not show. It is empty for loose runs.
 
@@ -36,3 +49,4 @@ class Record:
     is_searched: bool = False
     errors: Sequence[str] = ()
     notes: Sequence[str] = ()
+    request: Request = Request()

@@ -15,16 +15,15 @@ from ..textio.csv_output import read_rows
 from ..util.labels import label
 from .entries import Entry
 from .failures import cell_failure_notes
-from .record import Record, Values
+from .record import Record, Request, Values
 from .settings import settings_as_text
-from .target import Target
 
 _SCHEDULER_RATES = {"schedule.factory.max_lr", "schedule.factory.base_lr"}
 """The learning rates of the schedulers that override the optimizer's."""
 
 
-def with_record(entry: Entry, position: int, timed_for: Target | None = None) -> Entry:
-    """Return a comparison's entry with its record. `timed_for` is a target that tuning timed."""
+def with_record(entry: Entry, position: int, request: Request) -> Entry:
+    """Return a comparison's entry with its record."""
     tried = [settings_as_text(((LR_SETTING, t.rate), *t.settings)) for t in entry.trials]
     edges = [LR_SETTING] if entry.at_edge else []
     for name, text in entry.tuned.items():
@@ -32,10 +31,10 @@ def with_record(entry: Entry, position: int, timed_for: Target | None = None) ->
             edges.append(name)
     notes: list[str] = []
     times = [trial.seconds_to_target for trial in entry.trials if trial.rate == entry.rate]
-    if timed_for and set(times) == {None}:
+    if request.timed_for and set(times) == {None}:
         notes.append(
             f"{entry._shown_key}: no stable learning rate reached "
-            f"{timed_for.describe('validation')}; tuned for final {timed_for.metric} instead"
+            f"{request.timed_for}; tuned for final {request.metric} instead"
         )
     record = Record(
         varied={name: entry.varying[name] for name in entry.varied},
@@ -45,6 +44,7 @@ def with_record(entry: Entry, position: int, timed_for: Target | None = None) ->
         index=position,
         is_searched=any(values != tried[0] for values in tried),
         notes=notes,
+        request=request,
     )
     is_untuned = entry._is_untuned and _SCHEDULER_RATES.isdisjoint(entry.tuned)
     return replace(entry, _record=record, _is_untuned=is_untuned)

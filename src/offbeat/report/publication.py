@@ -29,6 +29,7 @@ from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
 from .runs.ranking import Ranking, rankings
 from .runs.sources import Sources
+from .runs.tuning import has_trials, reject_other_axes, tuning_chart
 from .sweep import is_sweep, shortened_names
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def export_results(
     out: Path | str,
     *,
     metrics: Sequence[str] | None = None,
-    kind: Literal["heatmap"] | None = None,
+    kind: Literal["heatmap", "tuning"] | None = None,
     x: str | None = None,
     y: str | None = None,
     xscale: Scale | None = None,
@@ -85,12 +86,19 @@ def export_results(
         results = results[0]  # It may be the directory of a study or an analysis.
     if format not in get_args(Format):
         raise ValueError(f"format is {format!r}; choose from {', '.join(get_args(Format))}")
+    if kind not in (None, "heatmap", "tuning"):
+        raise ValueError(f"kind is {kind!r}; choose heatmap or tuning, or leave it out")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     metrics = [metrics] if isinstance(metrics, str) else metrics
     columns = [columns] if isinstance(columns, str) else columns
+    tuning: dict[str, Chart] = {}
     timelines: dict[str, Figure] = {}
     for_runs = {"x": x, "target": target, "baseline": baseline}
-    if exhibits := exhibits_of(results, metrics, kind, for_runs, y):
+    if kind == "tuning":
+        reject_other_axes(metrics=metrics, y=y, columns=columns, **for_runs)
+        by_problem = rankings(cast("Sources", results), labels=labels)
+        exhibits = Exhibits(_tuning_charts(by_problem, is_required=True), {}, "Tuning")
+    elif exhibits := exhibits_of(results, metrics, kind, for_runs, y):
         exhibits = _restyle(exhibits, labels, columns, shortened_names(results))
         if format == "document" and is_sweep(results) and not (labels or metrics):
             with suppress(ValueError):  # A light sweep has no runs to rank.
@@ -99,13 +107,17 @@ def export_results(
     else:
         by_problem = rankings(cast("Sources", results), target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x, columns)
+        tuning = {} if metrics else _tuning_charts(by_problem, is_required=False)
         first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
         traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
         is_timed = len(by_problem) == 1 and by_problem[0].table.axis == "seconds"
         if traced and is_timed and not metrics and format != "latex":
             timelines["timeline"] = timeline_figure(traced)
-    charts = {} if format == "latex" else exhibits.charts
-    figures = {file_name(name): draw(look.apply(chart)) for name, chart in charts.items()}
+    charts = {name: look.apply(chart) for name, chart in exhibits.charts.items()}
+    for name, chart in tuning.items():  # The scales and axis labels were meant for the curves.
+        charts.setdefault(name, Look(size=size).apply(chart))
+    exhibits = replace(exhibits, charts={} if format == "latex" else charts)
+    figures = {file_name(name): draw(chart) for name, chart in exhibits.charts.items()}
     figures |= timelines
     tex_files = _tex_files(exhibits, figures, format, out.name)
     if not figures and not tex_files:
@@ -156,6 +168,15 @@ def _restyle(
         if not columns or set(columns) & set(table.keys)
     }
     return relabel_exhibits(replace(exhibits, tables=tables), labels, aliases)
+
+
+def _tuning_charts(by_problem: Sequence[Ranking], *, is_required: bool) -> dict[str, Chart]:
+    """Return the tuning figure of each problem that has trials. With `is_required`, each must."""
+    return {
+        f"tuning-{k}" if len(by_problem) > 1 else "tuning": tuning_chart(ranking)
+        for k, ranking in enumerate(by_problem, 1)
+        if is_required or has_trials(ranking)
+    }
 
 
 def _run_exhibits(

@@ -21,8 +21,12 @@ _FIGURE_OPTIONS: dict[str, tuple[Any, str]] = {
         "Comma-separated metrics, one figure each; train_loss+loss puts two in one figure. For a "
         "study or an analysis, the names of its figures.",
     ),
-    "kind": (Literal["heatmap"], "Draw a sweep over two numeric settings as a heat map."),
-    "x": (str, "Horizontal axis: seconds, samples, epoch, steps, bytes or a swept setting."),
+    "kind": (
+        Literal["heatmap", "tuning"],
+        "heatmap draws a sweep over two numeric settings. tuning draws only the scores of a "
+        "comparison's trials against the learning rate.",
+    ),
+    "x": (str, "Horizontal axis: seconds, samples, epoch, steps, bytes or a setting that varies."),
     "y": (str, "Swept setting on the vertical axis of a heat map."),
     "xscale": (Literal["linear", "log"], "Scale of the horizontal axis. Automatic by default."),
     "yscale": (Literal["linear", "log"], "Scale of the vertical axis. Automatic by default."),

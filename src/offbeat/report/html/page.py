@@ -20,6 +20,7 @@ from markupsafe import Markup, escape
 
 from ...charts.drawing import draw
 from ...charts.images import SCREEN_DPI
+from ...charts.model import Chart
 from ...charts.palette import style_of
 from ...experiments.config import has_unsaved_data
 from ...experiments.config_diff import without_addresses
@@ -30,6 +31,7 @@ from ...textio import yaml12
 from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import NamedRun, Sources
+from ..runs.tuning import has_trials, tuning_chart
 from ..sweep import is_sweep, load_sweep
 from ..tables import rate_notes
 from .document import json_in_html, render_template
@@ -93,9 +95,14 @@ def _sweep_figure(sweep: Sources) -> dict[str, str] | None:
         exhibits = load_sweep(sweep).exhibits()
     except ValueError:
         return None
-    chart, image = next(iter(exhibits.charts.values())), io.BytesIO()
+    return _image(next(iter(exhibits.charts.values())))
+
+
+def _image(chart: Chart) -> dict[str, str]:
+    image = io.BytesIO()
     draw(chart).savefig(image, format="png", dpi=SCREEN_DPI)
-    return {"title": chart.title, "png": base64.b64encode(image.getvalue()).decode()}
+    png = base64.b64encode(image.getvalue()).decode()
+    return {"title": chart.title, "caption": chart.caption, "png": png}
 
 
 def breakable(name: str) -> Markup:
@@ -140,6 +147,7 @@ def _section_view(ranking: Ranking) -> dict[str, Any]:
         "ranking": ranking_view(ranking),
         "table": runs_view(ranking),
         **progress_view(ranking),
+        "tuning": _image(tuning_chart(ranking)) if has_trials(ranking) else None,
         "errors": grouped_notes(ranking, errors=True),
         "remarks": grouped_notes(ranking, errors=False),
         # Remove duplicates, since each seed of a method has the same note.

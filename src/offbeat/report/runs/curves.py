@@ -99,7 +99,7 @@ def _sweep_chart(ranking: Ranking, sweep: Rows, rows: Sequence[Row], names: Sequ
                 # The lines look alike, so their heights tell them apart.
                 lines[panel.y][f"{cell}: {mean:.3g}" if len(alone) > 1 else cell] = mean
     panels = [replace(panel, references=lines[panel.y]) for panel in chart.panels]
-    return _mark_unfinished(replace(chart, panels=panels), ranking)
+    return mark_unfinished(replace(chart, panels=panels), ranking)
 
 
 def _final_rows(ranking: Ranking, titles: Mapping[str, str] = {}) -> list[Row]:
@@ -204,10 +204,10 @@ def chart_of(
     caption = table.setup + bands if table.seeds else table.setup
     caption += "".join(f" {note}." for note in table.shortfall_notes)
     chart = replace(chart, title=title[0].upper() + title[1:], caption=caption)
-    return _mark_unfinished(chart, ranking)
+    return mark_unfinished(chart, ranking)
 
 
-def _mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
+def mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
     """Say above the panels if runs are missing, since an image has no caption."""
     if not ranking.table.unfinished:
         return chart

@@ -1,0 +1,179 @@
+"""The tuning figure: the score that selected each row's settings, against the learning rate.
+
+A *point* is a list of trials that differ only in their seed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import starmap
+from typing import NamedTuple
+
+from ...charts.model import Chart, Gap, Mark, Panel, Series
+from ...compare.entries import Entry, Trial
+from ...compare.search import trials_by_point
+from ...compare.settings import settings_as_text
+from ...experiments.curves import PERCENT_METRICS, metric_label
+from ...experiments.naming import value_label
+from ...util.errors import Failure, failure_of
+from ...util.labels import label
+from .curves import mark_unfinished
+from .ranking import Ranking
+
+_HEADROOM = 10
+"""A mean is off the scale at this many times the scores of the lowest and the selected rates."""
+_ROW_RATIO = 1000
+"""A row whose scores are this many times another's does not widen the scale."""
+_LOG_RATIO = 10
+"""The vertical axis is logarithmic if the means span this factor."""
+_FAILURES = {
+    Failure.DIVERGED: ("a seed diverged", "x"),
+    Failure.NONE: ("a seed diverged", "x"),  # It ended with a metric that is not finite.
+    Failure.STOPPED: ("stopped early", "|"),
+}
+
+
+class _Score(NamedTuple):
+    """The field of `Trial` that selected, with the label of its axis."""
+
+    field: str
+    title: str
+    is_percent: bool = False
+
+
+def has_trials(ranking: Ranking) -> bool:
+    return any(entry.trials for entry in ranking.table.entries)
+
+
+def reject_other_axes(**arguments: object) -> None:
+    """Raise ValueError for an argument that is not None, since the figure's axes are fixed."""
+    for name, value in arguments.items():
+        if value is not None:
+            raise ValueError(
+                f"{name} is {value!r}, but the tuning figure shows the score that selected, "
+                f"against the learning rate; remove {name}"
+            )
+
+
+def tuning_chart(ranking: Ranking) -> Chart:
+    """Return a line for each row, or if other settings were tuned too, a panel for each row.
+
+    Raises:
+        ValueError: if no row has trials.
+    """
+    if not has_trials(ranking):
+        raise ValueError(
+            "kind is 'tuning', but these results have no tuning trials; pass a comparison or its "
+            "directory, with tune set to grid, race or optuna"
+        )
+    table = ranking.table
+    rows = [entry for entry in table.entries if entry.trials]
+    has_settings = any(row.trials[0].settings for row in rows)
+    lines: dict[_Score, dict[str, list[Series]]] = {}  # By score, then by the panel's title.
+    for row in rows:
+        # A row whose trials all failed has no score, and joins the first row.
+        score = _score_of(rows[0] if all(map(_has_failed, row.trials)) else row)
+        title, name = (row.label, "learning rate only") if has_settings else ("", row.label)
+        lines.setdefault(score, {}).setdefault(title, []).extend(_lines(row, score, name))
+    counts = [len(point) for row in rows for point in trials_by_point(row.trials)]
+    seeds = " to ".join(map(str, sorted({min(counts), max(counts)})))
+    spread = f"Mean ± standard deviation over {seeds} tuning seeds."
+    sentences = [table.setup, "One tuning seed." if seeds == "1" else spread]
+    sentences += [f"{note}." for note in table.unfinished]
+    chart = Chart(
+        x="learning rate",
+        log=True,
+        panels=[panel for score in lines for panel in _panels(score, lines[score])],
+        title="Tuning of the learning rate",
+        caption=" ".join(sentences),
+    )
+    return mark_unfinished(chart, ranking)
+
+
+def _score_of(row: Entry) -> _Score:
+    """Return what ranked a row's points. If no stable one reached the target, that is a metric."""
+    request, points = row._record.request, trials_by_point(row.trials)
+    stable = [trial for point in points if not any(map(_has_failed, point)) for trial in point]
+    if any(trial.seconds_to_target is not None for trial in stable):
+        return _Score("seconds_to_target", f"seconds to {request.timed_for or 'the target'}")
+    metric, field = request.metric or row.metric, "value"
+    if metric == "loss" or all(trial.value is None for trial in row.trials):
+        lacks_accuracy = all(math.isnan(trial.accuracy) for trial in row.trials)
+        metric = field = "loss" if metric == "loss" or lacks_accuracy else "accuracy"
+    return _Score(field, metric_label(metric, "validation"), metric in PERCENT_METRICS)
+
+
+def _has_failed(trial: Trial) -> bool:
+    return not math.isfinite(trial.score[0])
+
+
+def _lines(row: Entry, score: _Score, default_name: str) -> list[Series]:
+    """Return a series for each combination of the settings that were tuned with the rate."""
+    lines: dict[str, Series] = {}
+    for point in trials_by_point(row.trials):
+        values, mark = settings_as_text(point[0].settings), _mark(point, score)
+        name = ", ".join(starmap(value_label, sorted(values.items()))) or default_name
+        line = lines.setdefault(name, Series(name, []))
+        line.marks.append(mark)
+        is_selected_rate = row.rate is not None and label(float(row.rate)) == label(mark.x)
+        if is_selected_rate and values.items() <= row.varying.items():
+            line.events.append(Mark(mark.x, mark.values, "selected"))
+    return list(lines.values())
+
+
+def _mark(point: Sequence[Trial], score: _Score) -> Mark:
+    """Return a point's scores. It has none if a seed failed, since tuning then excludes it."""
+    rate = float(point[0].rate)
+    if failures := [failure_of(trial.error) for trial in point if _has_failed(trial)]:
+        failure = max(failures, key=lambda kind: kind.is_exception)
+        note, symbol = _FAILURES.get(failure, ("a seed failed", "*"))
+        return Gap(rate, [math.nan], note, symbol=symbol)
+    values = [getattr(trial, score.field) for trial in point]
+    if None in values:
+        times = [math.nan if value is None else value for value in values]
+        return Gap(rate, times, "a seed missed the target", symbol="+")
+    return Mark(rate, values)
+
+
+def _panels(score: _Score, lines: dict[str, list[Series]]) -> list[Panel]:
+    """Return the panels of one score, which share their scale."""
+    if not (score.is_percent or score.field == "seconds_to_target"):
+        limit = _largest_shown([line for panel in lines.values() for line in panel])
+        lines = {title: [_within(limit, line) for line in lines[title]] for title in lines}
+    marks = (mark for panel in lines.values() for line in panel for mark in line.marks)
+    means = [mark.mean for mark in marks if math.isfinite(mark.mean)]
+    log = not score.is_percent and 0 < _LOG_RATIO * min(means, default=0) < max(means)
+    return [
+        Panel(title=title, y=score.title, series=series, log=log, percent=score.is_percent)
+        for title, series in lines.items()
+    ]
+
+
+def _largest_shown(lines: Sequence[Series]) -> float:
+    """Return the magnitude above which a mean would flatten the others.
+
+    Too low a learning rate leaves the loss near its start, whereas too high a one has no bound.
+    """
+    sizes: list[float] = []
+    for line in lines:
+        for selected in line.events:
+            lowest = min(line.marks, key=lambda mark: (math.isnan(mark.mean), float(mark.x)))
+            sizes.append(max(abs(lowest.mean), abs(selected.mean)))
+    usual = (size for size in sizes if 0 < size <= _ROW_RATIO * min(sizes))
+    return _HEADROOM * max(usual, default=math.inf)
+
+
+def _within(limit: float, line: Series) -> Series:
+    """Replace the marks beyond `limit` with symbols."""
+
+    def shown(mark: Mark) -> Mark:
+        if math.isnan(mark.mean) or abs(mark.mean) <= limit:
+            return mark
+        if any(event.x == mark.x for event in line.events):
+            return Gap(mark.x, [math.nan], "selected, but off the scale", symbol="o")
+        return Gap(mark.x, [math.nan], "off the scale", symbol="2")
+
+    events = [event for event in line.events if abs(event.mean) <= limit]
+    return replace(line, marks=list(map(shown, line.marks)), events=events)
