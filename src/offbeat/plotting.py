@@ -17,8 +17,9 @@ from .charts.model import Chart
 from .report.plots import timeline_figure
 from .report.ready_made import exhibits_of
 from .report.runs.curves import chart_of
-from .report.runs.ranking import rankings
+from .report.runs.ranking import Ranking, rankings
 from .report.runs.sources import Sources
+from .report.runs.tuning import reject_other_axes, tuning_chart
 from .report.sweep import shortened_names
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def plot(
     results: Sources | Measured,
     metrics: str | Sequence[str] | None = None,
     *,
-    kind: Literal["heatmap", "timeline"] | None = None,
+    kind: Literal["heatmap", "timeline", "tuning"] | None = None,
     x: str | None = None,
     y: str | None = None,
     xscale: Scale | None = None,
@@ -52,11 +53,13 @@ def plot(
             A study or an analysis takes the name of one of its figures.
         kind: "heatmap" draws a sweep over its first two numeric settings, with a panel for each
             value of any others. "timeline" draws when each node computes, waits and sends, for the
-            first seed of each series. It takes only `labels` and `size`.
+            first seed of each series. It takes only `labels` and `size`. "tuning" draws the score
+            of a comparison's trials against the learning rate, and marks the selected one.
         x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
             metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
             A sweep shows its final values, and `x` may name a swept setting. With any other `x`
-            or a `target`, it shows its curves.
+            or a `target`, it shows its curves. For a comparison, a varied setting gives the final
+            values against that setting.
         y: a swept setting for the vertical axis, which makes the figure a heat map.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
@@ -75,8 +78,8 @@ def plot(
     """
     if ax is not None and not hasattr(ax, "plot"):
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
-    if kind not in (None, "heatmap", "timeline"):
-        raise ValueError(f"kind is {kind!r}; choose heatmap or timeline, or leave it out")
+    if kind not in (None, "heatmap", "timeline", "tuning"):
+        raise ValueError(f"kind is {kind!r}; choose heatmap, timeline or tuning, or leave it out")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
     if kind == "timeline":
@@ -113,7 +116,7 @@ def _shown_once(figure: Figure) -> Figure:
 def _chart(
     results: Any,
     metrics: Sequence[str] | None,
-    kind: Literal["heatmap"] | None,
+    kind: Literal["heatmap", "tuning"] | None,
     x: str | None,
     y: str | None,
     target: float | str | None,
@@ -122,12 +125,13 @@ def _chart(
     overlay: bool,
 ) -> Chart:
     """Return the chart to draw: a ready-made one if the results have any, or else run curves."""
+    if kind == "tuning":
+        reject_other_axes(metrics=metrics, x=x, y=y, target=target)
+        return tuning_chart(_only_ranking(results, None, labels))
     figure_names = ["+".join(metrics)] if metrics else None
     exhibits = exhibits_of(results, figure_names, kind, {"x": x, "target": target}, y)
     if exhibits is None:
-        ranking, *others = rankings(results, target, labels=labels)
-        if others:
-            raise ValueError("these runs have different problems or splits; plot them separately")
+        ranking = _only_ranking(results, target, labels)
         names = metrics or [ranking.target.metric]
         # "lr" is also a column of the table, which has the learning rate before the schedule.
         tracks_rate = any(
@@ -138,3 +142,10 @@ def _chart(
     if not exhibits.charts:
         raise ValueError("these results have no figures")
     return next(iter(relabel_exhibits(exhibits, labels, shortened_names(results)).charts.values()))
+
+
+def _only_ranking(results: Any, target: float | str | None, labels: Labels | None) -> Ranking:
+    ranking, *others = rankings(results, target, labels=labels)
+    if others:
+        raise ValueError("these runs have different problems or splits; plot them separately")
+    return ranking
