@@ -18,6 +18,7 @@ from offbeat.cli import main
 from offbeat.hogwild import count_collisions
 from offbeat.methods import DPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Digits, Supervised
+from offbeat.report.runs.curves import chart_of
 from offbeat.report.runs.ranking import rankings
 from offbeat.topology import Complete, Ring
 
@@ -203,6 +204,27 @@ def test_the_baseline_keeps_the_figure_against_a_varied_setting(varied, series):
     axes = offbeat.plot(result, "final-loss").axes[0]
     assert list(axes.lines[0].get_xdata()) == [2, 4]
     assert len(axes.containers) == len(series)
+
+
+def test_the_final_figure_has_every_row_against_either_varied_setting():
+    varying = {"method.local_steps": [1, 2], "cluster.workers": [2, 4]}
+    methods = [AllReduceSGD(), LocalSGD()]
+    result = offbeat.compare_methods(methods, PROBLEM, varying=varying, tune="none", **SETTINGS)
+    losses = sorted(entry.mean()["loss"] for entry in result.entries)
+    failed = replace(result.entries[0], key="Mine", runs=[], rate=None, error="RuntimeError")
+    (ranking,) = rankings(replace(result, entries=[*result.entries, failed]))
+    by_workers = ["AllReduceSGD", "LocalSGD, local steps 1", "LocalSGD, local steps 2"]
+    for x, axis, names in [
+        (None, "workers", by_workers),
+        ("epoch", "workers", by_workers),
+        ("method.local_steps", "local steps", ["LocalSGD, workers 2", "LocalSGD, workers 4"]),
+    ]:
+        chart = chart_of(ranking, ["final-loss"], x)
+        assert (chart.x, chart.names) == (axis, names)
+        (panel,) = chart.panels
+        assert panel.references.popitem()[0] == "Mine: no value"
+        means = [mark.mean for series in panel.series for mark in series.marks]
+        assert sorted([*means, *panel.references.values()]) == losses
 
 
 def test_a_result_that_can_mislead_is_never_the_headline():

@@ -230,8 +230,12 @@ def _draw_panel(
             # Bars are offset sideways, so their crosses can share a row.
             cross_rows += not chart.has_categories
             axes.set_title(axes.get_title(), pad=12 + 6 * cross_rows)  # Above the crosses.
-    for name, height in panel.references.items():
-        symbols[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
+    for k, (name, height) in enumerate(panel.references.items()):
+        dashes = (6, 3, *(1, 3) * k)  # Each further line has one more dot.
+        if math.isnan(height):
+            symbols[name] = Line2D([], [], ls="")
+        else:
+            symbols[name] = axes.axhline(height, color="#333333", ls=(0, dashes), linewidth=0.7)
     return handles
 
 

@@ -137,7 +137,7 @@ class Panel:
         log: whether the vertical axis, or the color scale of a heat map, is logarithmic.
         percent: whether the values are fractions that are labeled as percentages.
         ceiling: the largest value that the quantity can have, which bands do not exceed.
-        references: the heights of dashed horizontal lines, by name.
+        references: the heights of dashed horizontal lines, by name. NaN shows only the name.
     """
 
     title: str = ""

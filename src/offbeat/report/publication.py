@@ -192,12 +192,15 @@ def _run_exhibits(
         suffix = f"-{k}" if len(by_problem) > 1 else ""
         requested = [text.split("+") for text in metrics or ()]
         for names in requested or default_figures(ranking):
-            charts["-".join(names) + suffix] = chart_of(ranking, names, x)
+            # A varied setting is the axis of the final values, and leaves the curves as they are.
+            is_curve = not all(is_final(ranking, name) for name in names)
+            axis = None if is_curve and x in ranking.varied else x
+            charts["-".join(names) + suffix] = chart_of(ranking, names, axis)
         notes = [CHOSEN_TARGET_NOTE] if ranking.is_chosen else []
         table = ranking.table.table(columns, notes)
         tables[f"results{suffix}"] = replace(table, note=" ".join([table.note, *ranking.notes]))
         curves = [names[0] for names in requested if len(names) == 1]
-        finals = final_exhibits(ranking, [name for name in curves if not is_final(ranking, name)])
+        finals = final_exhibits(ranking, [n for n in curves if not is_final(ranking, n)], x)
         charts |= {name + suffix: chart for name, chart in finals.charts.items()}
         tables |= {name + suffix: table for name, table in finals.tables.items() if not columns}
     problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in by_problem)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from ...charts.model import Chart, Exhibits, Table
+from ...charts.model import Chart, Exhibits, Mark, Table
 from ...compare.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
 from ...experiments.curves import (
     PROGRESS_COLUMNS,
@@ -26,6 +26,7 @@ from ...experiments.setting_text import setup_text
 from ...sweep import Row, Rows
 from ...sweep.results import row_fields, swept_values
 from .ranking import Ranking
+from .setting_axis import against_setting
 
 FINAL_PREFIX = "final-"
 """Precedes the metric in the name of a figure or table of final values."""
@@ -43,18 +44,19 @@ def default_figures(ranking: Ranking) -> list[list[str]]:
     return [names for names in figures if known.issuperset(names)]
 
 
-def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
+def final_exhibits(ranking: Ranking, metrics: Sequence[str] = (), x: str | None = None) -> Exhibits:
     """Return charts and tables of the final values against a numeric setting.
 
-    The result is empty unless the runs form a grid over such a setting.
+    The result is empty unless the runs form a grid over such a setting, or `x` is a varied one.
     """
     rows = _final_rows(ranking)
-    if (sweep := _as_grid(ranking, rows)) is None:
+    grid = _as_grid(ranking, rows)
+    if (sweep := _to_draw(ranking, rows, grid, x)) is None:
         return Exhibits({}, {})
     stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
     for stem, metric in stems.items():
-        tables |= sweep.tables(metric, stem)
+        tables |= (grid or sweep).tables(metric, stem)
     charts = {stem: _sweep_chart(ranking, sweep, rows, [name]) for stem, name in stems.items()}
     return Exhibits(charts, tables)
 
@@ -66,7 +68,7 @@ def is_final(ranking: Ranking, name: str) -> bool:
     return is_only_in_table or name.startswith(FINAL_PREFIX)
 
 
-def _final_chart(ranking: Ranking, names: Sequence[str]) -> Chart:
+def _final_chart(ranking: Ranking, names: Sequence[str], x: str | None) -> Chart:
     """Return a panel for each column of the table: against a numeric setting, or else as bars."""
     table = ranking.table
     if unknown := [name for name in names if name not in table.columns]:
@@ -83,21 +85,35 @@ def _final_chart(ranking: Ranking, names: Sequence[str]) -> Chart:
         )
     rows = _final_rows(ranking, titles)
     bars = Rows(replace(row, values={"": row.cell}) for row in rows)
-    sweep = _as_grid(ranking, rows) or _with_caption(bars, ranking)
+    sweep = _to_draw(ranking, rows, _as_grid(ranking, rows), x) or _with_caption(bars, ranking)
     return _sweep_chart(ranking, sweep, rows, [titles.get(name, name) for name in names])
 
 
+def _to_draw(
+    ranking: Ranking, rows: Sequence[Row], grid: Rows | None, x: str | None
+) -> Rows | None:
+    """Return all rows that have the varied setting `x`, or else the axis of their `grid`."""
+    if x and x in ranking.varied:
+        return _with_caption(against_setting(ranking, rows, x), ranking)
+    if grid and grid.axis and len(more := against_setting(ranking, rows, grid.axis)) > len(grid):
+        return _with_caption(more, ranking)
+    return grid
+
+
 def _sweep_chart(ranking: Ranking, sweep: Rows, rows: Sequence[Row], names: Sequence[str]) -> Chart:
-    """Chart a sweep, with a horizontal line for each one-machine row of `rows` that it lacks."""
+    """Chart a sweep, with a horizontal line for each row of the table that it lacks."""
     chart, drawn = sweep.chart(*names), {row.cell for row in sweep}
-    alone = [n for n, runs in ranking.groups.items() if is_one_machine(runs[0]) and n not in drawn]
+    others = [entry.label for entry in ranking.table.entries if entry.label not in drawn]
     lines: dict[str, dict[str, float]] = {panel.y: {} for panel in chart.panels}
-    for cell in alone:
+    for cell in others:
         own = Rows(replace(row, values={"": cell}) for row in rows if row.cell == cell)
-        for panel in _with_caption(own, ranking).chart(*names).panels if own else ():
-            if math.isfinite(mean := panel.series[0].marks[0].mean):
-                # The lines look alike, so their heights tell them apart.
-                lines[panel.y][f"{cell}: {mean:.3g}" if len(alone) > 1 else cell] = mean
+        panels = _with_caption(own, ranking).chart(*names).panels if own else ()
+        marks = {panel.y: panel.series[0].marks[0] for panel in panels}
+        for quantity, heights in lines.items():
+            mark = marks.get(quantity, Mark(cell, []))
+            name = f"{cell}: {mark.mean:.3g}" if len(others) > 1 else cell
+            name += " (not all seeds)" if mark.is_partial else ""
+            heights[f"{cell}: no value" if math.isnan(mark.mean) else name] = mark.mean
     panels = [replace(panel, references=lines[panel.y]) for panel in chart.panels]
     return mark_unfinished(replace(chart, panels=panels), ranking)
 
@@ -187,11 +203,12 @@ def chart_of(
 ) -> Chart:
     """Return the curves of some metrics with a caption. A target is drawn if the user set it.
 
-    Names for which `is_final` holds give a chart of final values instead, unless `as_curves`.
+    Names for which `is_final` holds give a chart of final values instead, unless `as_curves`. So
+    does an `x` that is a varied setting.
     """
     are_final = all(is_final(ranking, name) for name in metrics) and not as_curves
-    if are_final or (metrics == ["seconds"] and not x):
-        return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics])
+    if are_final or x in ranking.varied or (metrics == ["seconds"] and not x):
+        return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x)
     table, target, groups = ranking.table, ranking.target, ranking.groups
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {target.metric: target.value} if table.has_target and not ranking.is_chosen else {}
