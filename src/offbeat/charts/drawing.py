@@ -309,6 +309,7 @@ def _mark_missing(
     look: Any = {"transform": axes.get_xaxis_transform() + shift, "clip_on": False, "ls": ""}
     for (_, symbol), places in by_cause.items():
         axes.plot(places, np.ones(len(places)), marker=symbol, color=style.color, **look)
+    axes.update_datalim([(x, 1) for x in marks], updatey=False)
     return {note: Line2D([], [], ls="", marker=symbol, color=GREY) for note, symbol in by_cause}
 
 

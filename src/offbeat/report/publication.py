@@ -114,8 +114,8 @@ def export_results(
         if traced and is_timed and not metrics and format != "latex":
             timelines["timeline"] = timeline_figure(traced)
     charts = {name: look.apply(chart) for name, chart in exhibits.charts.items()}
-    for name, chart in tuning.items():  # The scales and axis labels were meant for the curves.
-        charts.setdefault(name, Look(size=size).apply(chart))
+    for name, chart in tuning.items():  # The look was meant for the curves.
+        charts.setdefault(name, chart)
     exhibits = replace(exhibits, charts={} if format == "latex" else charts)
     figures = {file_name(name): draw(chart) for name, chart in exhibits.charts.items()}
     figures |= timelines
