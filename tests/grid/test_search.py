@@ -2,6 +2,7 @@
 
 from math import inf, nan
 
+import numpy as np
 import pytest
 
 from offbeat.grid.search import Range, Score, Search, at_edge, run_searches
@@ -57,3 +58,10 @@ def test_coordinate_descent_stops_at_a_local_optimum_or_at_its_limit():
     assert len(search.scores) == len({repr(values) for values, _ in search.scores}) == 9
     limited = searched(space, coordinates=True, samples=4)
     assert (len(limited.scores), limited.edges) == (4, ["lr", "batch"])
+
+
+@pytest.mark.parametrize("dtype", [np.float64, np.float32, np.int64])
+def test_a_list_of_numpy_numbers_is_extended(dtype):
+    search = Search(space={"rate": list(np.array([1, 10], dtype))}, extend=1)
+    run_searches([search], lambda trials: [Score.of([-v["rate"]], 0) for _, v in trials])
+    assert search.selected == {"rate": 100}

@@ -12,6 +12,7 @@ import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from numbers import Integral, Real
 from typing import Any, Self, TypeVar
 
 FIRST_TUNING_SEED = 1000
@@ -216,17 +217,17 @@ def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
     """Return whether a number is at an end of the values searched. Zero is a natural limit."""
     if isinstance(space, Range):
         return space.is_edge(value)
-    numeric = all(isinstance(v, int | float) and not isinstance(v, bool) for v in space)
+    numeric = all(isinstance(v, Real) and not isinstance(v, bool) for v in space)
     return numeric and len(set(space)) > 1 and value != 0 and value in (min(space), max(space))
 
 
 def _extend_list(values: list[float], edge: float) -> list[float]:
     """Return the values with one more beyond `edge`, at the same ratio as the last step."""
-    next_to_edge = sorted(set(values), reverse=edge == max(values))[1]
+    next_to_edge = sorted(set(values), reverse=bool(edge == max(values)))[1]
     if edge <= 0 or next_to_edge <= 0:
         return values
     value = edge * edge / next_to_edge
-    are_integers = all(isinstance(v, int) for v in values)
+    are_integers = all(isinstance(v, Integral) for v in values)
     return sorted({*values, max(1, round(value)) if are_integers else _round_off(value)})
 
 
