@@ -276,6 +276,13 @@ class ResultsTable:
         for name, entry in self._complete_entries():
             if entry.trials:
                 notes += shortfall_note(name, list(map(barely_trained, entry.runs)))
+        for name, entry in zip(self._names, self.entries, strict=True):
+            raised = sum(failure_of(trial.error).is_exception for trial in entry.trials)
+            if raised and entry.runs:
+                notes.append(
+                    f"{name}: {raised} of {len(entry.trials)} trials raised an exception, which "
+                    "may have changed the selected learning rate"
+                )
         if fixed := sum(entry._is_untuned for entry in self.entries if entry.runs):
             rows = f" in {fixed} of {len(self.entries)} rows" if fixed < len(self.entries) else ""
             notes.append(
