@@ -2,6 +2,7 @@
 
 import dataclasses
 import random
+import re
 import shutil
 from collections import Counter
 from functools import partial
@@ -17,6 +18,7 @@ from offbeat import Budget, Cluster
 from offbeat.grid import tasks
 from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
+from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.sources import find_runs
 from offbeat.util.labels import label
 from tests.support.projects import command
@@ -65,19 +67,21 @@ def models(comparison):
     }
 
 
-def interrupt_after(count):
+def interrupt_after(count, error=KeyboardInterrupt):
     remaining = iter(range(count))
 
     def progress(_):
         if next(remaining, None) is None:
-            raise KeyboardInterrupt
+            raise error
 
     return progress
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "tune"), list(enumerate(["race", "none"])))
-def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, tune, trained):
+def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(
+    seed, tune, trained, capsys
+):
     rng = random.Random(seed)
 
     def some(values):
@@ -91,24 +95,33 @@ def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, 
             "one_machine": rng.random() < 0.3,
         }
 
-    call, finished = draw() | {"tune": tune, "tuning_seeds": [7, 8]}, None
-    for step in range(6):
+    call = draw() | {"tune": tune, "tuning_seeds": [7, 8], "rates": [0.001, 0.01]}
+    finished, replaced = None, 0
+    extends = rng.sample([None, None, None, 0, 1, 2], 6) if tune == "race" else [None] * 6
+    for step, extend in enumerate(extends):
         call |= some(list(draw().items()))
+        call |= {} if extend is None else {"extend": extend}  # A fresh call needs the last one.
         progress = interrupt_after(rng.randrange(6 if tune == "none" else 20))
-        result = compare(**call, progress=progress if step % 2 == 0 else None)
+        result = compare(**call | {"extend": extend}, progress=progress if step % 2 == 0 else None)
         count = len(trained)
+        replaced += sum(map(int, re.findall(r"replacing (\d+)", capsys.readouterr().err)))
         if not result.interrupted:
             finished = f"fresh-{step}"
             expected = models(compare(**call, directory=finished))
             assert models(result) == expected
             del trained[count:]
-        if finished:
+        if finished and not (
+            result.interrupted and "unfinished" in str(offbeat.compare_runs("out"))
+        ):
             assert models(offbeat.compare_runs("out")) == expected
             assert files("*.csv") == files("*.csv", finished)
             assert [p.name for p in find_runs(["out"])] == [p.name for p in find_runs([finished])]
         finals = sum("validation" not in text for text in trained)
-        assert len(files("*/run.json")) == finals
-    assert set(Counter(trained).values()) == {1}
+        assert finals - replaced <= len(files("*/run.json")) <= finals
+    assert bool(replaced) == (tune == "race")
+    repeated = list((Counter(trained) - Counter(set(trained))).elements())
+    assert len(repeated) <= replaced
+    assert not any("validation" in text for text in repeated)
 
 
 def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_written():
@@ -204,11 +217,65 @@ def test_an_interrupted_first_call_has_no_effect_yet_and_keeps_its_optimizer():
         compare(**options, optimizer=torch.optim.Adam)
 
 
-def test_an_interrupted_extension_that_replaced_runs_is_not_shown_as_finished():
-    options = {"rates": [1e-4, 1e-3], "seeds": [0, 1], "tuning_seeds": [7]}
+LOW_RATES = {"rates": [1e-4, 1e-3], "seeds": [0, 1], "tuning_seeds": [7]}
+
+
+def assert_every_reader_says_unfinished():
+    read = offbeat.compare_runs("out")
+    assert str(read.remarks).count("unfinished") == 1
+    for source in ("out", read):
+        assert "unfinished" in offbeat.compare_runs(source).answer
+        assert "unfinished" in rankings(source)[0].table.table().note
+
+
+def test_replacing_runs_is_announced_and_unfinished_until_a_call_completes_it(capsys):
+    options = LOW_RATES | {"methods": [AsyncSGD(), AllReduceSGD()]}
     compare(**options)
-    compare(**options, extend=1, progress=interrupt_after(3))
+    with pytest.raises(SystemExit):  # Like a kill, this writes no tables.
+        compare(**options, extend=1, progress=interrupt_after(6, SystemExit))
+    notice = "replacing 2 final runs of AsyncSGD: optimizer.lr was 0.001 and is now 0.01"
+    assert notice in capsys.readouterr().err
+    assert_every_reader_says_unfinished()
+    with pytest.raises(ValueError, match="unfinished"):
+        offbeat.effect("out", "method")
+    compare(**options, progress=interrupt_after(6))
     assert "interrupted" in Path("out/comparison.csv").read_text()
+    assert [entry.rate for entry in compare(**options).entries] == [0.01, 0.01]
+    assert "pass extend=1" in capsys.readouterr().err
+    assert not offbeat.compare_runs("out").notes
+    shutil.rmtree("out/AsyncSGD-seed-1")
+    assert_every_reader_says_unfinished()
+
+
+def raise_in(patch, applies):
+    """Make the runs of some experiments end with an exception."""
+    simulate = tasks.simulate_group
+
+    def failing(experiments, **options):
+        runs = simulate(experiments, **options)
+        return [
+            dataclasses.replace(run, error="RuntimeError: busy") if applies(run.experiment) else run
+            for run in runs
+        ]
+
+    patch.setattr(tasks, "simulate_group", failing)
+
+
+def test_trials_that_raised_are_in_the_tables_and_a_retry_announces_its_selection(
+    monkeypatch, capsys
+):
+    with monkeypatch.context() as patch:
+        raise_in(patch, lambda experiment: experiment.optimizer.keywords["lr"] == 1e-3)
+        result = compare(**LOW_RATES)
+    (table,) = offbeat.export_results("out", "latex", "paper")
+    for text in (result.table().note, table.read_text()):
+        assert "AsyncSGD: 1 of 2 trials raised an exception" in text
+    before = files("Async*/*")
+    raise_in(monkeypatch, lambda experiment: experiment.evaluate_on == "test")
+    compare(**LOW_RATES)
+    assert "optimizer.lr was 0.0001 and is now 0.001" in capsys.readouterr().err
+    assert files("Async*/*") == before
+    assert_every_reader_says_unfinished()
 
 
 class OwnData(offbeat.problems.Supervised):

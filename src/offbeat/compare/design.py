@@ -136,7 +136,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         for name, value in outcome.metrics.items()
         if not math.isnan(value) and name not in _TO_TARGET.values()
     }
-    notes = [*table.unfinished, *table.comparison_notes, *comparison.notes]
+    notes = list(dict.fromkeys([*table.unfinished, *table.comparison_notes, *comparison.notes]))
     standings = comparison._standings()
     notes += standings._staleness_notes()
     named = zip(standings.table.entries, records, strict=True)
@@ -153,6 +153,8 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
     main = table.measure
     if comparison.goal.is_default and all(record.is_swept for record in records):
         main = comparison.measure  # A sweep's main metric is the accuracy or the loss.
+    # A row whose runs were only partly replaced appears twice, and so cannot be paired.
+    has_split_row = len({entry._record.position for entry in entries}) < len(entries)
     return Design(
         variants=variants,
         titles=titles,
@@ -161,6 +163,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         percent=[name for name in titles if is_percent(name, table.runs)],
         baseline=baseline_method(entries, records),
         is_simulated=any(run.mode == "simulated" for run in table.runs),
+        doubt="".join(f". {note}" for note in table.unfinished if has_split_row),
         time_notes=standings._tuning_notes(),
     )
 

@@ -38,10 +38,11 @@ from ..util.labels import file_name
 from .failures import has_only_exceptions
 from .growth import SavedRow, check_growth, mismatch_error, record_rows, varied_names
 from .kept import entries_from_tables
+from .replacement import REPLACING_FILE, has_stale_runs
 from .results import Comparison, Entry, Trial
 from .search import HALF_DECADES, RateSearch
 from .settings import settings_as_text
-from .tasks import TRIALS_FOLDER, Plan
+from .tasks import TRIALS_FOLDER, FinalRun, Plan
 
 _DEFAULT_KEY = "default_rates"
 """The manifest has the version of the default grid under this key, unless rates were given."""
@@ -85,7 +86,7 @@ def saved_manifest(directory: Path | str | None) -> Settings:
             "rates": [_, *_],
             "seeds": [int(), *_],
             "experiment": {"problem": _},
-        } if _has_valid_rows(saved):
+        } if _has_valid_rows(saved) and isinstance(saved.get("extend", 0), int):
             return saved
         case _:
             raise ValueError(f"cannot read {path}: it is incomplete; choose another directory")
@@ -210,6 +211,8 @@ def _build_manifest(
         "sampler_seed": int(plan.tuning_seeds.sampler),
         "experiment": shared | {"method": to_config(methods)},
     }
+    if plan.extend is not None:
+        manifest["extend"] = int(plan.extend)
     if over:
         manifest["over"] = [
             [name, text] for name, text in settings_as_text(tuple(over.items())).items()
@@ -289,7 +292,7 @@ def _matches_search(
     return matches.get(tune, False)
 
 
-def publish(comparison: Comparison, plan: Plan) -> None:
+def publish(comparison: Comparison, plan: Plan, finals: Sequence[FinalRun]) -> None:
     """Make a call the one that the tables and readers of its open directory show.
 
     An interrupted call does not replace one that finished, unless it has replaced its runs.
@@ -301,6 +304,7 @@ def publish(comparison: Comparison, plan: Plan) -> None:
         is_intact = has_finished_call(directory) and not _has_reselected(comparison, directory)
         if is_intact or not comparison.runs:
             return
+    is_complete = not (comparison.interrupted or has_stale_runs(finals))
     if plan.has_grown:
         for name in plan.entries:
             rename_finals(directory, name, plan.seeds)
@@ -308,6 +312,8 @@ def publish(comparison: Comparison, plan: Plan) -> None:
         _forget_failed_rows(comparison, plan, manifest)
     write_csv(comparison, directory)
     manifest.update(methods=list(plan.entries), seeds=to_config(list(plan.seeds)))
+    if is_complete:
+        (directory / REPLACING_FILE).unlink(missing_ok=True)
 
 
 def _has_reselected(comparison: Comparison, directory: Path) -> bool:

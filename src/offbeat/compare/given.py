@@ -65,7 +65,7 @@ class Given:
             return self._add_directory(Path(source))
         if isinstance(source, Comparison):
             self._goals.add(source.goal)
-            self.notes += ["The comparison is unfinished"] if source.interrupted else []
+            self.notes += source._unfinished
             return self._add(source.entries, source._without_runs)
         if hasattr(source, "_as_entries"):  # A sweep, which this package cannot import.
             return self._add(*source._as_entries())

@@ -12,7 +12,7 @@ from pathlib import Path
 from ..experiments.description import learning_rate
 from ..experiments.training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
-from .directory import GRID_VERSION, grid_version_of
+from .directory import GRID_VERSION, grid_version_of, saved_manifest
 from .results import Tune
 from .search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 from .settings import Candidate, Space, equal_grids
@@ -94,7 +94,7 @@ def choose_grids(
     if extend is None:
         varies_optimizer = any("optimizer" in row.values for row in rows.values())
         most = DEFAULT_EXTENSIONS if version else DEFAULT_EXTRA_RATES if varies_optimizer else 0
-        extend = most if can_extend else 0
+        extend = saved_manifest(directory).get("extend", most) if can_extend else 0
     if extend < 0 or (extend and not can_extend):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"

@@ -74,7 +74,7 @@ def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
         if row["name"] in rows:
             _require_same_row(directory, rows[row["name"]], row, saved)
     before, now = set(saved["methods"]), set(plan.entries)
-    free = ["methods", "seeds", "rates", "rows", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
+    free = ["methods", "seeds", "rates", "rows", "extend", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
     if "rows" in plan.saved or before <= rows.keys():
         own = ["method", "data_version", *map(affected_setting, manifest["varying"])]
         free += [f"experiment.{name}" for name in own]
@@ -85,6 +85,8 @@ def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
         )
     changes = {key: saved[key] for key in ("methods", *_ADDED_KEYS)}
     changes["rows"] = saved["rows"] + [row for row in manifest["rows"] if row["name"] not in rows]
+    if "extend" in manifest:
+        changes["extend"] = manifest["extend"]
     if before != now or set(saved["seeds"]) != set(plan.seeds):
         changes[GROWN_KEY] = True
     earlier = plan.experiments(plan.earlier_rows, saved["rates"][0])

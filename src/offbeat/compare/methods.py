@@ -36,12 +36,13 @@ from .grids import Grids, choose_grids
 from .race import as_race
 from .record import Request
 from .recording import with_record
+from .replacement import start_replacing
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import RateSearch, best_trial, score_rate
 from .seeds import choose_seeds, how_to_repeat
 from .settings import Settings, Varying, build_candidates, search_spaces, settings_as_text
 from .target import DEFAULT_TARGET, Target
-from .tasks import Plan
+from .tasks import FinalRun, Plan
 
 
 def compare_methods(
@@ -89,7 +90,8 @@ def compare_methods(
         trials: number of Optuna trials per method.
         extend: how many times a method's grid may grow, by one learning rate at either end or
             both. Defaults to 8, or with `rates` to 0. If you give `rates` and the optimizer varies,
-            it defaults to 6. The lists in `over` are not extended.
+            it defaults to 6. A directory keeps the last value that it was given. The lists in
+            `over` are not extended.
         target: an accuracy such as `0.9`, or a threshold on any recorded metric, such as
             `"loss=0.3"` or `"f1>=0.8"`. A name alone, such as `"perplexity"`, selects the best
             value that every run reaches. Methods are ranked by the time to it. Without a target,
@@ -159,6 +161,7 @@ def compare_methods(
         tuning_seeds=tuning,
         goal=goal,
         timed=timed,
+        extend=extend,
         directory=None if directory is None else Path(directory),
         saved=saved,
     )
@@ -175,12 +178,16 @@ def compare_methods(
         }
     total = sum(each.fewest_trials(len(tuning.trials)) + len(seeds) for each in searches.values())
     runner, interrupted, executor = _ComparisonRunner(plan, searches), False, None
+    kept_extend = saved.get("extend") if extend is None and grids.tune == "grid" else None
+    advice = how_to_repeat(
+        tuning, seeds, tune, are_given=tuning_seeds is not None, kept_extend=kept_extend
+    )
     opened = open_comparison_directory(plan, searches, tune, rate_grid, trials, over, grids.version)
     with ExitStack() as locked:
         try:
             runner.plan = plan = replace(plan, manifest=locked.enter_context(opened))
-            if advice := how_to_repeat(tuning, seeds, tune, are_given=tuning_seeds is not None):
-                say(f"{directory} keeps its first tuning; to repeat the result elsewhere, {advice}")
+            if advice:
+                say(f"{directory} keeps its tuning; to repeat the result elsewhere, {advice}")
             with (
                 count_runs(progress, "compare", total) as advance,
                 Executor(execution, plan.directory, advance, regroup=plan.has_grown) as executor,
@@ -214,7 +221,7 @@ def compare_methods(
             _is_default_target=goal.is_default,
             _can_extend=grids.tune == "grid" and len(rate_grid) > 1,
         )
-        publish(comparison, plan)
+        publish(comparison, plan, runner.finals)
     if executor and comparison.runs and not interrupted:
         note_gradient_time([each.experiment for each in contenders.values()])
         executor.advise_on_speed(experiment)
@@ -254,6 +261,7 @@ class _ComparisonRunner:
         self.plan, self._searches = plan, searches
         self.counter: Counter | None = None
         """The progress bar's counter, whose total grows when a grid is extended."""
+        self.finals: list[FinalRun] = []
         self._trials = {name: search.trials for name, search in searches.items()}
         self._best_rates: dict[str, float | None] = dict.fromkeys(plan.entries)
         self._best_settings: dict[str, Settings] = dict.fromkeys(plan.entries, ())
@@ -277,6 +285,8 @@ class _ComparisonRunner:
             if rate is not None
             for seed in self.plan.seeds
         ]
+        if self.plan.directory is not None:
+            self.finals = finals = start_replacing(self.plan.directory, finals)
         if self.counter is not None:  # A row that failed takes fewer runs than were planned.
             self.counter.total = sum(map(len, self._trials.values())) + len(finals)
             self.counter.partly(0)

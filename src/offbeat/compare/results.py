@@ -17,6 +17,7 @@ from ..experiments.naming import settings_of
 from ..experiments.notes import merged_notes, notes_beyond_caveats
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
+from ..util.notices import say
 from .answer import Standings
 from .entries import Entry as Entry
 from .entries import Trial as Trial
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 _IDENTITY = ("method", "family", "seed", "rate", "entry", "varied")
 _RESERVED = (*_IDENTITY, "error", "target", "target_given", "shortfall")
 """Columns of comparison.csv. A custom metric with such a name is written as `final_NAME`."""
+
+UNFINISHED = "The comparison is unfinished"
+"""The start of the notes that every table, figure and answer repeats."""
 
 TuneFor = Literal["final", "time"]
 """The tuning objective: the final value of the target's metric, or the time to the target."""
@@ -164,6 +168,12 @@ class Comparison:
         """The method that reaches the target first, or else ends best, and how certain that is."""
         return self._standings().answer if self.runs else "No method has a result."
 
+    @property
+    def _unfinished(self) -> list[str]:
+        if self.interrupted:
+            return [UNFINISHED]
+        return [note for note in self.notes if note.startswith(UNFINISHED)]
+
     def _standings(self) -> Standings:
         table = self.ranked
         named = zip(table.entries, entry_names(self.entries), strict=True)
@@ -189,14 +199,13 @@ class Comparison:
             entries = [
                 replace(e, target=goal.value, metric=goal.metric, mode=goal.mode) for e in entries
             ]
-        unfinished = ["The comparison is unfinished"] if self.interrupted else []
         return ResultsTable(
             entries,
             goal.metric if goal else self.measure,
             self.judged_on,
             goal,
             self.seconds,
-            unfinished=unfinished,
+            unfinished=self._unfinished,
             requested=self.goal,
             methods=[entry.label for entry in self.entries],
         )
@@ -230,7 +239,7 @@ class Comparison:
             for name, entry in named
             for run in entry.runs
         }
-        return remarks + merged_notes(by_run)
+        return list(dict.fromkeys(remarks)) + merged_notes(by_run)
 
     def to_dataframe(self) -> DataFrame:
         """Return one row per method and seed, with the columns of comparison.csv."""
@@ -287,6 +296,8 @@ class Comparison:
         if not isinstance(name, str) or name not in runs:
             choices = ", ".join(map(repr, runs))
             raise ValueError(f"tuned_experiment: name is {name!r}; choose a row from {choices}")
+        for note in self._unfinished:
+            say(note)
         return runs[name][0].experiment
 
     def _at_common_time(self, run: Run) -> dict[str, float]:

@@ -21,7 +21,7 @@ from .kept import target_from_tables
 from .methods import check_goals
 from .one_machine import is_one_machine, needs_several_workers
 from .record import Record
-from .results import Comparison, Entry, common_seconds, incomplete
+from .results import UNFINISHED, Comparison, Entry, common_seconds, incomplete
 from .target import Target
 
 FREE_SETTINGS = ("method", "optimizer.lr", "seed")
@@ -116,7 +116,10 @@ def _compare(
     edits = edit_notes([saved.run for saved in loaded], any(versions))
     has_failures = any(entry.error for entry in (*given.stored.values(), *given.failed))
     has_failures = has_failures or any(saved.record.errors for saved in loaded)
-    if not (edits or has_failures or any(is_within("seed", field) for field in varying)):
+    is_unfinished = any(note.startswith(UNFINISHED) for note in given.notes)
+    if not (
+        edits or has_failures or is_unfinished or any(is_within("seed", field) for field in varying)
+    ):
         _require_same_seeds(groups)
     varied_names = [
         name

@@ -52,12 +52,16 @@ def saved_seeds(manifest: Settings) -> TuningSeeds:
     return TuningSeeds(trials, manifest.get("sampler_seed", seeds[0]))
 
 
-def how_to_repeat(used: TuningSeeds, seeds: Sequence[int], tune: str, *, are_given: bool) -> str:
-    """Return what a call needs to tune with the `used` seeds in a new directory, or ""."""
+def how_to_repeat(
+    used: TuningSeeds, seeds: Sequence[int], tune: str, *, are_given: bool, kept_extend: int | None
+) -> str:
+    """Return what a call needs to tune in the same way in a new directory, or ""."""
     steps: list[str] = []
     if tune != "none" and not are_given and used.trials != tuning_seeds(seeds):
         listed = ",".join(map(str, used.trials))
         steps.append(f"pass tuning_seeds={used.trials} (--tuning_seeds {listed})")
     if tune == "optuna" and used.sampler != seeds[0]:
         steps.append(f"list {used.sampler} first in seeds")
+    if kept_extend is not None:
+        steps.append(f"pass extend={kept_extend}")
     return " and ".join(steps)

@@ -45,6 +45,8 @@ class Plan:
     goal: Target
     timed: bool
     """Whether to tune for the time to the target instead of the final metric."""
+    extend: int | None
+    """The argument `extend`, which the directory keeps for calls that omit it."""
     directory: Path | None
     saved: Mapping[str, Any]
     """The manifest from before this call. It is empty if there was none."""
@@ -197,6 +199,9 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
 class FinalRun(_RequiresMetric, Task[Run | str]):
     """Produces a run directory, or the message of the error that prevented the run."""
 
+    replaces: bool = False
+    """Whether the folder has a run with other settings. It is kept if this one raises."""
+
     def load(self, folder: Path) -> Run | None:
         assert self.experiment is not None
         try:
@@ -213,6 +218,6 @@ class FinalRun(_RequiresMetric, Task[Run | str]):
         # A pool's process cannot return device memory, and a loaded run is on the CPU too.
         run.vector = run.vector.cpu()
         run.buffers = {name: buffer.cpu() for name, buffer in run.buffers.items()}
-        if folder is not None:
+        if folder is not None and not (self.replaces and failure_of(run.error).is_exception):
             run.save(folder)
         return run

@@ -12,13 +12,21 @@ from ..grid.storage import CELLS_FOLDER
 from ..textio.csv_output import read_rows
 from ..util.errors import Failure, failure_of
 from .kept import entries_from_tables
+from .replacement import REPLACING_FILE
+from .results import UNFINISHED
 
 
 def unfinished_notes(runs: Iterable[Path]) -> list[str]:
-    """Return a note for each unfinished sweep or comparison whose runs are all among `runs`."""
+    """Return a note for each unfinished sweep or comparison whose runs are all among `runs`.
+
+    While a comparison's runs are being replaced, any of them may be stale, so one suffices.
+    """
     given = {run.resolve() for run in runs}
     notes: list[str] = []
     for folder in sorted({run.parent for run in given}):
+        if (folder / REPLACING_FILE).is_file():
+            notes.append(f"{UNFINISHED}: a call began to replace its final runs; repeat that call")
+            continue
         kind = "sweep" if folder.name == CELLS_FOLDER else "comparison"
         with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
             done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)

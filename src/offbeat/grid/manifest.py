@@ -167,11 +167,16 @@ def changed_settings(folder: Path, config: Settings) -> str | None:
 
 def changed_config(document: Settings, config: Settings, free: Sequence[str] = ()) -> str | None:
     """Describe how settings that were read differ from `config`, apart from the `free` ones."""
+    return _first_of(changes) if (changes := config_changes(document, config, free)) else None
+
+
+def config_changes(document: Settings, config: Settings, free: Sequence[str] = ()) -> list[str]:
+    """Like `changed_config`, but describe each setting that differs."""
     saved, requested = settings(document), _flatten_as_saved(config)
     free = [*free, "evaluator"]  # A run saves the gradient backend that "auto" selected.
     names = differing_beyond_addresses(saved, requested)
     names = [name for name in names if not any(is_within(name, key) for key in free)]
-    return _describe_difference(saved, requested, names) if names else None
+    return [_describe_change(saved, requested, name) for name in names]
 
 
 def _require_same(
@@ -188,7 +193,7 @@ def _require_same(
     free = [*_NOT_SETTINGS, *(growth.free if growth else ())]
     names = find_differences(saved, requested)
     if names := [name for name in names if not any(is_within(name, key) for key in free)]:
-        difference = _describe_difference(saved, requested, names)
+        difference = _first_of([_describe_change(saved, requested, name) for name in names])
         raise ValueError(
             f"{directory} contains a different {kind}: {difference}; choose another directory"
         )
@@ -242,8 +247,11 @@ def _flatten_as_saved(config: Settings) -> Settings:
     return settings(_canonical(yaml12.load(yaml12.dump(config))))
 
 
-def _describe_difference(saved: Settings, requested: Settings, names: Sequence[str]) -> str:
-    name = names[0]
-    more = f" (and {len(names) - 1} more settings differ)" if len(names) > 1 else ""
+def _describe_change(saved: Settings, requested: Settings, name: str) -> str:
     before = f"{name.removeprefix('experiment.')} was {format_or_default(saved, name)}"
-    return f"{before} and is now {format_or_default(requested, name)}{more}"
+    return f"{before} and is now {format_or_default(requested, name)}"
+
+
+def _first_of(changes: Sequence[str]) -> str:
+    more = f" (and {len(changes) - 1} more settings differ)" if len(changes) > 1 else ""
+    return changes[0] + more

@@ -92,7 +92,7 @@ def footnotes(comparison: Comparison) -> list[str]:
             notes.append(f"{sometimes} reached {goal}, but not on every seed")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
-    return notes + list(comparison.notes)
+    return list(dict.fromkeys([*notes, *comparison.notes]))
 
 
 def rate_notes(entries: Sequence[Entry]) -> list[str]:

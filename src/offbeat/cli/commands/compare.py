@@ -187,7 +187,7 @@ def _parser() -> ArgumentParser:
         type=int | None,
         help="How many times the grid may grow, by one learning rate at either end or both. "
         f"Defaults to {DEFAULT_EXTENSIONS}. With --rates, defaults to 0, or to "
-        f"{DEFAULT_EXTRA_RATES} if the optimizer varies.",
+        f"{DEFAULT_EXTRA_RATES} if the optimizer varies. A directory keeps the last value given.",
     )
     parser.add_argument(
         "--target",

@@ -1,0 +1,46 @@
+"""Announce that a call replaces finished final runs, and mark its directory until it has."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from ..experiments.serialization import to_config
+from ..grid.manifest import config_changes, read_document
+from ..util.files import write_text
+from ..util.notices import say
+from .tasks import FinalRun
+
+REPLACING_FILE = "replacing.txt"
+"""It exists while a directory may mix the final runs of two selections."""
+
+
+def start_replacing(directory: Path, finals: Sequence[FinalRun]) -> list[FinalRun]:
+    """Say which saved runs have other settings than their tasks. Return the tasks to run."""
+    changes = {task: _changes(task) for task in finals}
+    counts = Counter((task.name, text) for task, text in changes.items() if text)
+    notices = [
+        f"replacing {count} final run{'s' * (count > 1)} of {row}: {text}"
+        for (row, text), count in counts.items()
+    ]
+    for notice in notices:
+        say(notice)
+    if notices:
+        write_text(directory / REPLACING_FILE, "\n".join([*notices, ""]))
+    return [replace(task, replaces=bool(text)) for task, text in changes.items()]
+
+
+def has_stale_runs(finals: Sequence[FinalRun]) -> bool:
+    """Return whether an earlier run remains, as it does if its replacement raised."""
+    return any(task.replaces and _changes(task) for task in finals)
+
+
+def _changes(task: FinalRun) -> str:
+    if task.folder is not None:
+        with suppress(ValueError):  # The run is missing or damaged.
+            saved = read_document(task.folder / "experiment.yaml")
+            return "; ".join(config_changes(saved, to_config(task.experiment)))
+    return ""
