@@ -20,12 +20,11 @@ from ...compare.results import Comparison, Entry, common_seconds
 from ...compare.saved import unexpected_differences
 from ...compare.table import ResultsTable
 from ...compare.target import Target, incomplete, usable_target
-from ...compare.unfinished import unfinished_notes
 from ...experiments.edits import edit_notes
 from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
 from ...experiments.setting_text import training_text
-from .sources import NamedRun, Sources, named_runs
+from .sources import NamedRun, Sources, named_runs, unfinished_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,8 +92,7 @@ def rankings(
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))
         raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
-    directories = [entry.directory for entry in named if entry.directory]
-    unfinished = comparison.summary.unfinished if comparison else unfinished_notes(directories)
+    unfinished = unfinished_of(sources, named)
     return [
         _rank_problem(
             {new_names[name]: members for name, members in series.items()},

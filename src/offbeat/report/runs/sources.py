@@ -11,6 +11,7 @@ from pathlib import Path
 from ...compare import Comparison
 from ...compare.entries import tuned_settings
 from ...compare.kept import entries_from_tables, saved_entries_of
+from ...compare.unfinished import unfinished_notes
 from ...experiments.naming import Group, group_runs
 from ...experiments.runs import Run, load_run, require_finished
 from ...grid.cell_names import current_runs
@@ -80,6 +81,13 @@ def named_runs(runs: Sources, *, by_problem: bool = True) -> list[NamedRun]:
                 name=unique, group=replace(group, name=name), run=all_runs[k], directory=paths[k]
             )
     return [named[k] for k in sorted(named)]
+
+
+def unfinished_of(sources: Sources, named: Sequence[NamedRun]) -> Sequence[str]:
+    """Return the notes on the unfinished sweeps and comparisons that these runs are from."""
+    if isinstance(sources, Comparison):
+        return sources._unfinished
+    return unfinished_notes(each.directory for each in named if each.directory)
 
 
 def _load_with_labels(runs: Sources) -> tuple[list[tuple[str, Run, Path | None]], list[str]]:
