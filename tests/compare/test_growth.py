@@ -245,6 +245,7 @@ def test_replacing_runs_is_announced_and_unfinished_until_a_call_completes_it(ca
     assert not offbeat.compare_runs("out").notes
     shutil.rmtree("out/AsyncSGD-seed-1")
     assert_every_reader_says_unfinished()
+    assert "it has 3 of 4 runs" in str(offbeat.analyze("out", measures="eigenvalues"))
 
 
 def raise_in(patch, applies):

@@ -21,7 +21,7 @@ from ...experiments.setting_text import setup_text
 from ...util.call_syntax import require_keywords
 from ...util.errors import input_error_text
 from ...util.progress import progress_bar
-from ..runs.sources import NamedRun, Sources, named_runs
+from ..runs.sources import NamedRun, Sources, named_runs, unfinished_of
 from .design import record_design
 from .results import Member, Results
 
@@ -61,6 +61,7 @@ def analyze(results: Sources, *, progress: bool | None = None, **settings: Any) 
             found.directories[each.name] = str(each.directory)
     descriptions = [(each.run.description, each.run.mode) for each in named]
     found.setup = setup_text(descriptions, labels=[each.group.name for each in named])
+    found.notes += unfinished_of(results, named)
     record_design(found, results, named)
     _measure(named, found, progress)
     if not found.analyses:
