@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat import Budget, Cluster
+from offbeat.cli.commands import compare_script
 from offbeat.grid import tasks
 from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
@@ -277,6 +278,31 @@ def test_trials_that_raised_are_in_the_tables_and_a_retry_announces_its_selectio
     assert "optimizer.lr was 0.0001 and is now 0.001" in capsys.readouterr().err
     assert files("Async*/*") == before
     assert_every_reader_says_unfinished()
+
+
+def test_a_folder_without_a_run_is_never_deleted(trained, capsys):
+    def mine(name):
+        Path("out", name).mkdir()
+        Path("out", name, "metrics.csv").write_text("mine")
+
+    compare(tuning_seeds=[7], progress=interrupt_after(0))
+    mine("AsyncSGD")
+    mine("AsyncSGD-seed-1")
+    for seeds in ([0], [0], [0, 1], [1]):
+        assert models(compare(seeds=seeds)) == models(offbeat.compare_runs("out"))
+    assert len(trained) == 2 + 2
+    kept = {path.parent.name for path, content in files().items() if content == b"mine"}
+    assert kept == {"AsyncSGD", "AsyncSGD-seed-1.kept-1"}
+    assert capsys.readouterr().err.count("moved it to") == 1
+
+
+def test_a_scripts_report_deletes_only_its_own_files():
+    for name in ("SGD/run.json", "report.html", "notes/a.txt"):
+        path = Path("out", compare_script.MEASURED_FOLDER, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    compare_script._delete_earlier_reports(Path("out"))
+    assert [path.name for path in files()] == ["a.txt"]
 
 
 class OwnData(offbeat.problems.Supervised):

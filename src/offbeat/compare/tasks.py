@@ -18,7 +18,7 @@ from ..experiments.experiment import Experiment
 from ..experiments.overrides import replaced
 from ..experiments.runs import Metrics, Run, load_run_of
 from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder
+from ..grid.cell_names import final_folder, first_folder
 from ..grid.manifest import GROWN_KEY, changed_settings, with_evaluation_of
 from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
@@ -89,7 +89,7 @@ class Plan:
 
     def final(self, label: str, rate: float, seed: int, settings: Settings = ()) -> FinalRun:
         """Return the task of a final run, which is evaluated on the test set."""
-        folder = self.directory and self.directory / file_name(run_label(label, seed, self.seeds))
+        folder = self.directory and first_folder(self.directory, label, seed, self.seeds)
         if self.directory and self.has_grown:  # Folders are renamed only when the call finishes.
             folder = final_folder(self.directory, label, seed)
         return FinalRun(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import re
-import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +11,7 @@ from pathlib import Path
 from ..experiments.runs import run_directories
 from ..util.labels import file_name
 from .manifest import GROWN_KEY, read_flat
-from .storage import CELLS_FOLDER
+from .storage import CELLS_FOLDER, is_foreign, make_room
 
 MANIFEST = "sweep.yaml"
 COMPARISON_MANIFEST = "comparison.yaml"
@@ -61,11 +60,24 @@ def final_folder(directory: Path, row: str, seed: int) -> Path:
     The folders of a call with one seed omit that seed from their names.
     """
     plain, numbered = directory / file_name(row), _numbered_folder(directory, row, seed)
-    return plain if not numbered.exists() and _seed_in(plain) == seed else numbered
+    if numbered.exists() and not is_foreign(numbered):
+        return numbered
+    return plain if _seed_in(plain) == seed else numbered
+
+
+def first_folder(directory: Path, row: str, seed: int, seeds: Sequence[int]) -> Path:
+    """Return the folder of a final run in a comparison that has not grown."""
+    plain, saved = directory / file_name(row), final_folder(directory, row, seed)
+    if len(seeds) > 1 or is_foreign(plain):
+        return _numbered_folder(directory, row, seed)
+    return saved if _seed_in(saved) == seed else plain
 
 
 def rename_finals(directory: Path, row: str, seeds: Sequence[int]) -> None:
-    """Give a row's final runs the names that a fresh call with these seeds would give them."""
+    """Give a row's final runs the names that a fresh call with these seeds would give them.
+
+    A run keeps its name if the user has something else under the other one.
+    """
     plain = directory / file_name(row)
     seed = _seed_in(plain)
     if seed is not None:
@@ -74,8 +86,8 @@ def rename_finals(directory: Path, row: str, seeds: Sequence[int]) -> None:
             return
         plain.rename(numbered)
     only = _numbered_folder(directory, row, seeds[0])
-    if len(seeds) == 1 and only.exists():
-        shutil.rmtree(plain, ignore_errors=True)  # Only a damaged run can still be there.
+    if len(seeds) == 1 and _seed_in(only) is not None and not is_foreign(plain):
+        make_room(plain)  # Only a damaged run can still be there.
         only.rename(plain)
 
 
@@ -85,7 +97,7 @@ def _numbered_folder(directory: Path, row: str, seed: int) -> Path:
 
 def _seed_in(folder: Path) -> int | None:
     with suppress(ValueError):  # The run is missing or damaged.
-        return read_flat(folder / "experiment.yaml").get("seed")
+        return None if is_foreign(folder) else read_flat(folder / "experiment.yaml").get("seed")
     return None
 
 

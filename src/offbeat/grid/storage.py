@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ..util.files import PARTIAL_PREFIX
+from ..experiments.runs import RUN_FILES
+from ..util.files import PARTIAL_PREFIX, set_aside
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
 CHECKPOINTS_PREFIX = ".checkpoints-"
@@ -24,10 +25,28 @@ def atomic_folder(folder: Path) -> Generator[Path]:
     partial.mkdir(parents=True)
     yield partial
     if any(partial.iterdir()):
-        shutil.rmtree(folder, ignore_errors=True)
+        make_room(folder)
         os.replace(partial, folder)
     else:
         partial.rmdir()
+
+
+def is_foreign(path: Path) -> bool:
+    """Return whether a path holds something, but not a run or a cell, even a damaged one."""
+    if not path.is_dir():
+        return path.exists()
+    names = set(os.listdir(path))
+    # A user's own folder can have a metrics.csv or a model.safetensors.
+    is_run = not names.isdisjoint(["run.json", RESULT_FILE]) or len(names & {*RUN_FILES}) > 2
+    return bool(names) and not is_run
+
+
+def make_room(folder: Path) -> None:
+    """Delete an earlier run's folder. Anything else of that name is set aside."""
+    if is_foreign(folder):
+        set_aside(folder)
+    else:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def drop_partial(parent: Path) -> None:

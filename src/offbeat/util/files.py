@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import mmap
 import os
 import shutil
@@ -10,6 +11,8 @@ import zlib
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+
+from .notices import say
 
 PARTIAL_PREFIX = ".part-"
 """Name prefix of files and directories that are still being written."""
@@ -41,6 +44,13 @@ def write_text(path: Path, text: str) -> None:
     """Atomically replace `path` with a UTF-8 text file."""
     with atomic_write(path) as part:
         part.write_text(text, encoding="utf-8")
+
+
+def set_aside(path: Path) -> None:
+    """Rename a user's file or folder whose name is needed, and say so."""
+    names = (path.with_name(f"{path.name}.kept-{k}") for k in itertools.count(1))
+    kept = path.rename(next(name for name in names if not os.path.lexists(name)))
+    say(f"{path} holds no run, but one needs its name; moved it to {kept}")
 
 
 def hold(file: int) -> bool:

@@ -43,6 +43,7 @@ from ...experiments.parsing.config_file import Config, merge_settings
 from ...experiments.runs import Run
 from ...experiments.setting_text import gradient_text
 from ...experiments.simulator.gradient_time import dismiss_gradient_time
+from ...grid.cell_names import final_folder
 from ...methods import ADPSGD, METHODS
 from ...methods.capabilities import untuned_note
 from ...report.tables import comparison_tables, footnotes, write_csv
@@ -50,7 +51,6 @@ from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.callers import set_context_var
 from ...util.errors import failure_of
-from ...util.labels import file_name
 from ...util.notices import say
 from ...util.progress import counting_progress
 from ...util.userfile import is_reference
@@ -445,7 +445,8 @@ def _write_report(result: Comparison, directory: Path) -> Path | None:
 
     plot_comparison(result, directory)
     page = directory / "report.html"
-    write_report([directory / file_name(name) for name in _final_runs(result)], page)
+    finals = ((e.key or e.label, run.description.seed) for e in result.entries for run in e.runs)
+    write_report([final_folder(directory, row, seed) for row, seed in finals], page)
     return page
 
 

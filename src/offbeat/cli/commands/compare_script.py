@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.runs import Run, run_directories
 from ...experiments.scripts import ESTIMATED_LOSS_NOTE
+from ...grid.storage import make_room
 from ...planning.scripts import comparison
 from ...planning.scripts.comparison import Result
 from ...planning.scripts.jobs import MANIFEST, Jobs, final_value
@@ -272,15 +274,25 @@ def _write_reports(
     A report ranks by time, so it must not mix the two. If only some methods have predicted times,
     a second report in a subfolder has the measured times of all.
     """
-    # Delete the runs of an earlier report, which may be for another cluster.
-    for earlier in (*run_directories(directory), directory / MEASURED_FOLDER):
-        shutil.rmtree(earlier, ignore_errors=True)
+    _delete_earlier_reports(directory)
     predicted = [result for result in results if result.is_predicted]
     _write_report(predicted or measured, seeds, goal, directory)
     methods_with_runs = sum(bool(result.runs) for result in results)
     if predicted and len(predicted) < methods_with_runs:
         _write_report(measured, seeds, goal, directory / MEASURED_FOLDER)
         _write_summary(_rows(measured, goal, metrics), goal, directory / MEASURED_FOLDER)
+
+
+def _delete_earlier_reports(directory: Path) -> None:
+    """Delete what was reported before, possibly for another cluster. The user's files stay."""
+    measured = directory / MEASURED_FOLDER
+    if earlier := run_directories(measured):
+        for name in ("report.html", "summary.csv"):
+            (measured / name).unlink(missing_ok=True)
+    for run in (*run_directories(directory), *earlier):
+        shutil.rmtree(run, ignore_errors=True)
+    with suppress(OSError):  # Removes the folder only if it is empty.
+        measured.rmdir()
 
 
 def _write_report(
@@ -292,6 +304,7 @@ def _write_report(
     for run in (run for result in results for run in result.runs):
         label = run_label(run.description.label, run.description.seed, seeds)
         saved[label] = directory / file_name(label)
+        make_room(saved[label])
         run.save(saved[label])
     if saved:
         write_report(saved, directory / "report.html", target=str(goal))

@@ -25,7 +25,7 @@ import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
-from ...util.files import write_text
+from ...util.files import set_aside, write_text
 from ...util.formats import format_entry, pop_format_version
 from ...util.labels import file_name
 from ...util.notices import WARNINGS_VARIABLE
@@ -143,6 +143,8 @@ class Jobs:
         name += ",shared" if method in self.sharing else ""
         folder = self.directory / "jobs" / name
         if not (folder / "finished").exists():
+            if folder.exists() and not (folder / "out").is_dir():
+                set_aside(folder)
             # Remove any interrupted attempt, so that the script cannot resume from it.
             shutil.rmtree(folder, ignore_errors=True)
             (folder / "out").mkdir(parents=True)
