@@ -305,6 +305,17 @@ def test_a_scripts_report_deletes_only_its_own_files():
     assert [path.name for path in files()] == ["a.txt"]
 
 
+def test_a_call_names_what_it_omits_and_one_that_only_raised_hides_nothing(monkeypatch, capsys):
+    first = compare(methods=[AsyncSGD(), LocalSGD()], tune="none")
+    assert "leaves out" not in capsys.readouterr().err
+    raise_in(monkeypatch, lambda _: True)
+    compare(seeds=[3], tune="none")
+    said = capsys.readouterr().err
+    assert "leaves out seed 0 and the row LocalSGD, whose runs stay in out" in said
+    assert "out still shows its earlier result" in said
+    assert models(offbeat.compare_runs("out")) == models(first)
+
+
 class OwnData(offbeat.problems.Supervised):
     def data(self):
         return super().data()

@@ -35,9 +35,10 @@ from ..textio.csv_output import write_rows
 from ..util.errors import Failure, failure_of
 from ..util.files import PARTIAL_PREFIX
 from ..util.labels import file_name
-from .failures import has_only_exceptions
-from .growth import SavedRow, check_growth, mismatch_error, record_rows, varied_names
-from .kept import entries_from_tables
+from ..util.notices import say
+from .failures import every_run_raised, has_only_exceptions
+from .growth import SavedRow, check_growth, mismatch_error, omitted_runs, record_rows, varied_names
+from .kept import entries_from_tables, has_result
 from .replacement import REPLACING_FILE, has_stale_runs
 from .results import Comparison, Entry, Trial
 from .search import HALF_DECADES, RateSearch
@@ -174,6 +175,8 @@ def open_comparison_directory(
     try:
         with lock_manifest(manifest_path, manifest, experiments, growth=growth) as saved:
             _save_as_finished_tasks(plan, old_trials)
+            if GROWN_KEY in saved and (omitted := omitted_runs(directory, plan, saved)):
+                say(f"this call leaves out {omitted}, whose runs stay in {directory}")
             try:
                 yield saved
             finally:
@@ -304,16 +307,24 @@ def publish(comparison: Comparison, plan: Plan, finals: Sequence[FinalRun]) -> N
         is_intact = has_finished_call(directory) and not _has_reselected(comparison, directory)
         if is_intact or not comparison.runs:
             return
+    else:
+        _forget_failed_rows(comparison, plan, manifest)
+        if keeps_earlier_result(comparison, directory):
+            say(f"every run raised an exception, so {directory} still shows its earlier result")
+            return
     is_complete = not (comparison.interrupted or has_stale_runs(finals))
     if plan.has_grown:
         for name in plan.entries:
             rename_finals(directory, name, plan.seeds)
-    if not comparison.interrupted:
-        _forget_failed_rows(comparison, plan, manifest)
     write_csv(comparison, directory)
     manifest.update(methods=list(plan.entries), seeds=to_config(list(plan.seeds)))
     if is_complete:
         (directory / REPLACING_FILE).unlink(missing_ok=True)
+
+
+def keeps_earlier_result(comparison: Comparison, directory: Path) -> bool:
+    """Return whether a finished call has nothing to show in place of a directory's result."""
+    return every_run_raised(comparison.entries) and has_result(directory)
 
 
 def _has_reselected(comparison: Comparison, directory: Path) -> bool:

@@ -48,6 +48,15 @@ def has_only_exceptions(entry: Entry) -> bool:
     return all(failure_of(error).is_exception for error in errors)
 
 
+def every_run_raised(entries: Sequence[Entry]) -> bool:
+    """Return whether every final run raised, or every trial of a row without final runs."""
+    errors: list[str | None] = []
+    for entry in entries:
+        attempts = entry.trials if entry.rate is None else entry.runs
+        errors += [attempt.error for attempt in attempts] or [entry.error]
+    return all(failure_of(error).is_exception for error in errors)
+
+
 def _describe_rates(trials: Sequence[Trial]) -> str:
     """List the learning rates of these trials for each combination of the other tuned settings."""
     by_settings: dict[str, set[float]] = {}

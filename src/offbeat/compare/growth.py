@@ -15,7 +15,7 @@ from ..experiments.config_diff import is_within, without_addresses
 from ..experiments.description import learning_rate
 from ..experiments.naming import LR_SETTING
 from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder
+from ..grid.cell_names import final_folder, final_seeds
 from ..grid.manifest import (
     GROWN_KEY,
     Growth,
@@ -24,6 +24,7 @@ from ..grid.manifest import (
     changed_config,
     read_document,
 )
+from ..util.notices import format_numbered
 from .kept import entries_from_tables
 from .search import RateSearch
 from .seeds import saved_seeds
@@ -91,6 +92,16 @@ def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
         changes[GROWN_KEY] = True
     earlier = plan.experiments(plan.earlier_rows, saved["rates"][0])
     return Growth(free, earlier, before <= now, changes)
+
+
+def omitted_runs(directory: Path, plan: Plan, manifest: Settings) -> str:
+    """Name the seeds and rows that have saved final runs but are not in a call, or return ""."""
+    saved = {row["name"]: final_seeds(directory, row["name"]) for row in manifest["rows"]}
+    seeds = {seed for name in plan.entries for seed in saved[name]} - set(plan.seeds)
+    parts = [format_numbered("seed", seeds)] if seeds else []
+    if rows := [name for name in saved if saved[name] and name not in plan.entries]:
+        parts.append(f"the row{'s' * (len(rows) > 1)} {'; '.join(rows)}")
+    return " and ".join(parts)
 
 
 def mismatch_error(directory: Path, what: str, remedy: str = "") -> ValueError:

@@ -20,6 +20,7 @@ from ..grid.cell_names import current_runs
 from ..grid.manifest import Settings, read_flat
 from ..textio.csv_output import unescape
 from ..textio.tables import read_table
+from ..util.errors import failure_of
 from ..util.labels import file_name
 from .record import Request
 from .recording import with_record
@@ -95,6 +96,14 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
         if entries and by_resolved_path.keys() >= set(current_runs(folder)):
             without_runs += [e for e in entries.values() if e.rate is None and e.error]
     return by_run, without_runs
+
+
+def has_result(folder: Path) -> bool:
+    """Return whether a comparison's table has a final run that did not raise."""
+    with suppress(ValueError):  # The table is damaged.
+        runs = (row for row in _read_rows(folder / "comparison.csv") if row.get("seed"))
+        return not all(failure_of(row.get("error")).is_exception for row in runs)
+    return False
 
 
 def target_from_tables(runs: Iterable[Path]) -> Target | None:

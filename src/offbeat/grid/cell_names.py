@@ -73,6 +73,15 @@ def first_folder(directory: Path, row: str, seed: int, seeds: Sequence[int]) -> 
     return saved if _seed_in(saved) == seed else plain
 
 
+def final_seeds(directory: Path, row: str) -> set[int]:
+    """Return the seeds for which a comparison's row has a saved final run."""
+    runs = directory.glob(f"{file_name(f'{row} seed')}-*/run.json")
+    suffixes = (path.parent.name.rpartition("-seed-")[2] for path in runs)
+    seeds = {int(text) for text in suffixes if text.isdecimal()}
+    plain = _seed_in(directory / file_name(row))
+    return seeds if plain is None else seeds | {plain}
+
+
 def rename_finals(directory: Path, row: str, seeds: Sequence[int]) -> None:
     """Give a row's final runs the names that a fresh call with these seeds would give them.
 

@@ -20,7 +20,13 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...cluster import Cluster
 from ...compare import Comparison, compare_runs
-from ...compare.directory import has_comparison, has_finished_call, with_data_version_of
+from ...compare.directory import (
+    has_comparison,
+    has_finished_call,
+    keeps_earlier_result,
+    with_data_version_of,
+)
+from ...compare.failures import every_run_raised
 from ...compare.grids import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES
 from ...compare.methods import compare_methods
 from ...compare.settings import (
@@ -50,7 +56,6 @@ from ...report.tables import comparison_tables, footnotes, write_csv
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.callers import set_context_var
-from ...util.errors import failure_of
 from ...util.notices import say
 from ...util.progress import counting_progress
 from ...util.userfile import is_reference
@@ -322,16 +327,7 @@ def _compare_methods(
     if page is not None:
         print(f"report     {page}")
     _print_effect_hint(result, directory)
-    return INTERRUPTED if result.interrupted else int(_has_only_exceptions(result))
-
-
-def _has_only_exceptions(result: Comparison) -> bool:
-    """Return whether every final run raised, or every trial of a method without final runs."""
-    errors: list[str | None] = []
-    for entry in result.entries:
-        attempts = entry.trials if entry.rate is None else entry.runs
-        errors += [attempt.error for attempt in attempts] or [entry.error]
-    return all(failure_of(error).is_exception for error in errors)
+    return INTERRUPTED if result.interrupted else int(every_run_raised(result.entries))
 
 
 def _final_runs(result: Comparison) -> dict[str, Run]:
@@ -437,7 +433,7 @@ def _print_effect_hint(result: Comparison, directory: Path | str) -> None:
 
 def _write_report(result: Comparison, directory: Path) -> Path | None:
     """Write the plots and the report. Return the report's path, or None if there are no runs."""
-    if not result.runs:
+    if not result.runs or keeps_earlier_result(result, directory):
         return None
     # Imported here: other commands do not need Matplotlib or Plotly.
     from ...report.html import write_report
