@@ -401,3 +401,11 @@ def test_a_tuned_experiment_starts_a_sweep():
     assert both.tuned_experiment("SGD (one machine)").method == SGD()
     with pytest.raises(ValueError, match="name is None; choose a row from 'AsyncSGD', "):
         both.tuned_experiment()
+
+
+def test_a_directory_gives_the_tuned_experiment_and_the_advice_of_its_result():
+    result = compare(tune="race", target="loss=99", seeds=[3, 1], tuning_seeds=[7], plain=False)
+    for source in (result, offbeat.compare_runs("out")):
+        tuned = source.tuned_experiment()
+        assert (tuned.seed, tuned.evaluator) == (3, "auto")
+        assert "set tune to grid and tune_for to time" in source.answer

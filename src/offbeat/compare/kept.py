@@ -45,9 +45,13 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
         manifest = read_flat(folder / MANIFEST)
     # Whether a row tries several rates unless its scheduler overrides them.
     is_searched = "default_rates" in manifest and manifest.get("trials") != 1
+    seeds = manifest.get("seeds")
     request = Request(
         metric=goal.metric,
         timed_for=goal.describe("validation") if manifest.get("tune_for") == "time" else "",
+        is_race=manifest.get("tune") == "race",
+        first_seed=seeds[0] if seeds and isinstance(seeds, list) else None,
+        evaluator=manifest.get("experiment.evaluator", ""),
     )
     # Earlier releases sorted the manifest's methods. comparison.csv has the failures last.
     listed = manifest.get("methods") if "rows" in manifest else [trial.label for trial in trials]

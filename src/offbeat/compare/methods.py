@@ -202,6 +202,7 @@ def compare_methods(
         request = Request(
             metric=goal.metric,
             timed_for=goal.describe("validation") if timed else "",
+            is_race=tune == "race",
         )
         entries = [
             with_record(runner.entry(name, goal, interrupted, grids), k, request)

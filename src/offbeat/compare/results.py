@@ -298,7 +298,11 @@ class Comparison:
             raise ValueError(f"tuned_experiment: name is {name!r}; choose a row from {choices}")
         for note in self._unfinished:
             say(note)
-        return runs[name][0].experiment
+        record = next(entry._record for entry in self.entries if runs[name][0] in entry.runs)
+        first = min(runs[name], key=lambda run: run.description.seed != record.request.first_seed)
+        if evaluator := record.varied.get("evaluator", record.request.evaluator):
+            return replace(first.experiment, evaluator=evaluator)
+        return first.experiment
 
     def _at_common_time(self, run: Run) -> dict[str, float]:
         """Return the CSV columns for a run's evaluation at `self.seconds`, the common time."""
