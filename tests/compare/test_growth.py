@@ -272,6 +272,7 @@ def test_trials_that_raised_are_in_the_tables_and_a_retry_announces_its_selectio
     (table,) = offbeat.export_results("out", "latex", "paper")
     for text in (result.table().note, table.read_text()):
         assert "AsyncSGD: 1 of 2 trials raised an exception" in text
+        assert text.count("Optimizer: SGD. Batch size per worker: 4. Schedule: Constant.") == 1
     before = files("Async*/*")
     raise_in(monkeypatch, lambda experiment: experiment.evaluate_on == "test")
     compare(**LOW_RATES)

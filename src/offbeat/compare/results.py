@@ -217,8 +217,7 @@ class Comparison:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
         """
         results = self.summary if columns else self.ranked
-        table, setup = results.table(columns), f"{results.setup} {results.training}".rstrip()
-        return replace(table, note=setup + table.note.removeprefix(results.setup))
+        return results.table(columns)
 
     def _repr_html_(self) -> str:
         table, hint = self.table(), self._effect_hint()

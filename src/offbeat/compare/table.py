@@ -178,7 +178,7 @@ class ResultsTable:
         """Explain the setup, the columns in `names`, and the marks in `cell_text`."""
         failures = [f"{e.label}: {e.error}" for e in self.entries if e.error and not e.runs]
         notes = filter(None, [self.few_seeds_note, *failures, *self.shortfall_notes])
-        sentences = [self.setup, self.seeds_note, *(f"{note}." for note in notes)]
+        sentences = [self.setup, self.training, self.seeds_note, *(f"{note}." for note in notes)]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
             sentences += [f"Target: {self.goal.describe(self.split)}.", *target_notes]
         if self.axis != "seconds" and self.to_target in names:

@@ -155,6 +155,7 @@ def _with_caption(sweep: Rows, ranking: Ranking) -> Rows:
     descriptions = [(run.description, run.mode) for run in ranking.table.runs]
     sweep.split, sweep.stops_at_loss = ranking.table.split, bool(ranking.table.stopped_at)
     sweep.setup = setup_text(descriptions, sweep[0].values)
+    sweep.setup = f"{sweep.setup} {ranking.table.training}".strip()
     if all(entry._record.is_searched for entry in ranking.table.entries):
         sweep.setup += " Learning rates are tuned for each point."
     if edges := [entry.label for entry in ranking.table.entries if entry._record.edges]:
