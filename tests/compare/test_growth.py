@@ -410,3 +410,10 @@ def test_a_directory_gives_the_tuned_experiment_and_the_advice_of_its_result():
         tuned = source.tuned_experiment()
         assert (tuned.seed, tuned.evaluator) == (3, "auto")
         assert "set tune to grid and tune_for to time" in source.answer
+
+
+def test_real_runs_are_referred_to_a_sweep(project, capsys):
+    with pytest.raises(TypeError, match=r"are simulated; .*tuned_experiment.*real=True"):
+        compare(real=True)
+    assert command("compare SGD --real") == 2
+    assert "offbeat sweep --real" in capsys.readouterr().err

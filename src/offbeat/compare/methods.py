@@ -131,6 +131,11 @@ def compare_methods(
         ValueError: if a setting is invalid or the target's metric is not recorded.
         offbeat.grid.BackendError: if the Ray cluster cannot be used.
     """
+    if "real" in settings:
+        raise TypeError(
+            "compare_methods has no argument real, since comparisons are simulated; tune without "
+            "it, then call run_sweep(comparison.tuned_experiment(), over=..., real=True)"
+        )
     methods = _named_methods(methods)
     if isinstance(problem, Experiment):
         problem, experiment = None, problem

@@ -94,6 +94,11 @@ _TUNE_MODES = {
 
 def compare(options: Sequence[str]) -> int:
     """Run `offbeat compare` and return its exit code."""
+    if any(word.partition("=")[0] == "--real" for word in options):
+        raise UsageError(
+            "--real does not apply, since comparisons are simulated; tune without it, then pass "
+            "a final run's experiment.yaml as --config to offbeat sweep --real"
+        )
     parser = _parser()
     with usage_errors():
         arguments = read_arguments(parser, options, _IGNORED_KEYS)
