@@ -417,3 +417,38 @@ def test_real_runs_are_referred_to_a_sweep(project, capsys):
         compare(real=True)
     assert command("compare SGD --real") == 2
     assert "offbeat sweep --real" in capsys.readouterr().err
+
+
+def local_optimizers():
+    """Return new functions on each call, as a new process would define them."""
+
+    def plain(params, lr=0.1):
+        return torch.optim.SGD(params, lr)
+
+    def with_momentum(momentum):
+        return lambda params, lr=0.1: torch.optim.SGD(params, lr, momentum)
+
+    return [plain, with_momentum(0.5), with_momentum(0.9)]
+
+
+def adam(params, lr=0.1):
+    return torch.optim.Adam(params, lr)
+
+
+def test_varied_functions_find_their_own_runs_at_other_addresses(trained):
+    first = compare(tune="none", varying={"optimizer": [adam, *local_optimizers()]})
+    functions = [*local_optimizers()[::-1], adam]
+    again = compare(tune="none", varying={"optimizer": functions})
+    assert len(trained) == 4
+    assert list(models(again).values()) == list(models(first).values())[::-1]
+    assert Path("out/AsyncSGD,-optimizer-adam").is_dir()
+    assert "0x" not in f"{again} {list(again.runs)}"
+
+
+def test_an_earlier_release_with_addresses_in_its_rows_can_be_finished(monkeypatch):
+    options = {"rates": [0.1], "varying": {"optimizer": [adam]}}
+    with monkeypatch.context() as patch:
+        patch.setattr("offbeat.grid.value_names._has_address", lambda _: False)
+        compare(**options, progress=interrupt_after(0))
+    as_in_earlier_releases()
+    assert list(compare(**options).runs) == ["AsyncSGD"]

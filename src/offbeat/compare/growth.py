@@ -76,10 +76,12 @@ def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
             _require_same_row(directory, rows[row["name"]], row, saved)
     before, now = set(saved["methods"]), set(plan.entries)
     free = ["methods", "seeds", "rates", "rows", "extend", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
+    # No call can repeat a name with a memory address, so such a row trains again.
+    repeatable = {name for name in before if " at 0x" not in name}
     if "rows" in plan.saved or before <= rows.keys():
         own = ["method", "data_version", *map(affected_setting, manifest["varying"])]
         free += [f"experiment.{name}" for name in own]
-    elif not before <= now or ("over" in manifest and before != now):
+    elif not repeatable <= now or ("over" in manifest and len(before) != len(now)):
         raise ValueError(
             f"{directory} is from an earlier release, and lacks the settings of "
             f"{min(before - rows.keys())}; first repeat it with its own methods and values"

@@ -26,6 +26,7 @@ from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
+from ..grid.value_names import value_names
 from ..problems import Problem
 from ..util.errors import Failure
 from ..util.labels import label
@@ -251,7 +252,7 @@ def _named_methods(methods: Any) -> Mapping[str, Method]:
             f"compare_methods: methods is {label(methods)}; pass a list or dict of instances, such "
             "as [AsyncSGD(), LocalSGD()]"
         )
-    named = methods if is_named else {label(method): method for method in listed}
+    named = methods if is_named else dict(zip(value_names(listed), listed, strict=True))
     if len(named) < len(listed):
         raise ValueError("two methods have the same name; pass a dict keyed by display name")
     return named

@@ -22,6 +22,7 @@ from ..experiments.description import config_name
 from ..experiments.experiment import Experiment
 from ..experiments.naming import LR_SETTING, value_key
 from ..experiments.overrides import full_name_hint, replaced, setting_names
+from ..grid.value_names import value_names
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..util.labels import label, optimizer_class
@@ -83,8 +84,8 @@ def build_candidates(
             raise ValueError(f"Experiment has no setting {name!r}{hint}")
         shared = {name: v for name, v in varying.items() if not name.startswith("method.")}
         variants = [
-            Variant(settings_as_text(settings), replaced(experiment, dict(settings)))
-            for settings in _combinations(shared)
+            Variant(texts, replaced(experiment, dict(settings)))
+            for settings, texts in _combinations(shared)
         ]
         varying = with_method_settings(
             variants, {n: varying[n] for n in varying if n not in shared}
@@ -107,15 +108,20 @@ def with_method_settings(
 ) -> list[Variant]:
     """Combine each variant with all `values` of settings such as "method.local_steps"."""
     return [
-        Variant({**variant.values, **settings_as_text(settings)}, variant.experiment, settings)
-        for variant, settings in product(variants, _combinations(values))
+        Variant({**variant.values, **texts}, variant.experiment, settings)
+        for variant, (settings, texts) in product(variants, _combinations(values))
     ]
 
 
-def _combinations(values: Mapping[str, Sequence[Any]]) -> list[Settings]:
+def _combinations(values: Mapping[str, Sequence[Any]]) -> list[tuple[Settings, dict[str, str]]]:
+    """Return each combination of the values, and the same as text."""
     for name, listed in values.items():
         _require_distinct(name, listed)
-    return [tuple(zip(values, row, strict=True)) for row in product(*values.values())]
+    rows = zip(product(*values.values()), product(*map(value_names, values.values())), strict=True)
+    return [
+        (tuple(zip(values, row, strict=True)), dict(zip(values, texts, strict=True)))
+        for row, texts in rows
+    ]
 
 
 def _apply_variant(name: str, method: Method, variant: Variant) -> Candidate:

@@ -35,6 +35,8 @@ _REAL_SETTINGS = ("workers", "faults", "all_reduce")
 """The fields of a cluster that affect every real run."""
 _INJECTED_SETTINGS = ("compute", "computes", "slow", "balance_batches")
 """Those that affect it only with `inject`."""
+_FUNCTION = re.compile(r"<function (?:\S*\.)?(\S+) at 0x\w+>")
+"""How a config names a local function."""
 _BETWEEN_OPTIONS = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)")
 
 
@@ -310,6 +312,8 @@ def _value_text(flat: Mapping[str, Any], name: str) -> str:
     value = flat[name] if name in flat else default_of(flat, name)
     if value is None or value in ("", [], {}):
         return ""
+    if isinstance(value, str) and (function := _FUNCTION.fullmatch(value)):
+        return function[1]
     return format_setting({name: value}, name) if isinstance(value, str) else config_label(value)
 
 

@@ -11,25 +11,26 @@ from typing import Any
 from torch.optim import Optimizer
 
 
-def label(value: Any) -> str:
-    """Format a value as `Name(setting=value)` with its non-default settings, or as plain text."""
+def label(value: Any, fallback: Callable[[Any], str] = str) -> str:
+    """Format a value as `Name(setting=value)` with its non-default settings, or by `fallback`."""
+    text = functools.partial(label, fallback=fallback)
     if isinstance(value, functools.partial):  # An optimizer class with its settings.
         settings: Mapping[str, Any] = value.keywords
-        return _format_call(optimizer_class(value).__name__, dict(settings))
+        return _format_call(optimizer_class(value).__name__, settings, text)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _format_call(type(value).__name__, changed_settings(value))
+        return _format_call(type(value).__name__, changed_settings(value), text)
     if isinstance(value, type):
         return value.__name__
     if isinstance(value, float):
         return f"{value:g}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(label, value))}]"
+        return f"[{', '.join(map(text, value))}]"
     if isinstance(value, set | frozenset):
         # Sorted, because set order differs between processes.
-        return f"{{{', '.join(sorted(map(label, value)))}}}"
+        return f"{{{', '.join(sorted(map(text, value)))}}}"
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{key}: {label(item)}' for key, item in value.items())}}}"
-    return "null" if value is None else str(value)
+        return f"{{{', '.join(f'{key}: {text(item)}' for key, item in value.items())}}}"
+    return "null" if value is None else fallback(value)
 
 
 def changed_settings(value: Any) -> dict[str, Any]:
@@ -46,10 +47,10 @@ def file_name(label: str) -> str:
     return re.sub(r"[^\w.=,-]+", "-", label).strip("-")
 
 
-def _format_call(name: str, settings: Mapping[str, Any]) -> str:
+def _format_call(name: str, settings: Mapping[str, Any], text: Callable[[Any], str]) -> str:
     if not settings:
         return name
-    return f"{name}({', '.join(f'{key}={label(item)}' for key, item in settings.items())})"
+    return f"{name}({', '.join(f'{key}={text(item)}' for key, item in settings.items())})"
 
 
 def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
