@@ -443,6 +443,9 @@ def test_varied_functions_find_their_own_runs_at_other_addresses(trained):
     assert list(models(again).values()) == list(models(first).values())[::-1]
     assert Path("out/AsyncSGD,-optimizer-adam").is_dir()
     assert "0x" not in f"{again} {list(again.runs)}"
+    assert "with optimizer adam" in " ".join(
+        str(offbeat.effect(again, "optimizer", reference=adam)).split()
+    )
 
 
 def test_an_earlier_release_with_addresses_in_its_rows_can_be_finished(monkeypatch):

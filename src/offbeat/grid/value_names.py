@@ -22,7 +22,7 @@ def value_names(values: Collection[Any]) -> list[str]:
 
 
 def possible_names(value: Any) -> list[str]:
-    """Return the names that `value_names` may have given a value, the most specific first."""
+    """Return the names that `value_names` may have given a value."""
     return [label(value, fallback) for fallback in (str, _name_with_checksum, _short_name)]
 
 

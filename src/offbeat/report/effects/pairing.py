@@ -16,6 +16,7 @@ from ...compare.effects import MIN_SEEDS, estimate
 from ...compare.record import Values
 from ...experiments.naming import value_words, without_replaced
 from ...experiments.work import untimed_differences
+from ...grid.value_names import possible_names
 from ...util.labels import label
 
 _WORK_SETTINGS = ("problem", "full_batch", "problem.batch_size")
@@ -96,8 +97,9 @@ class Pairing:
         values = self._varied[self.of]
         if given is None:
             return (self.of == "method" and self.design.baseline) or values[0]
+        names = possible_names(given)
         for text in values:
-            if label(given) in (text, value_words(self.of, self.shown(self.of, text))):
+            if text in names or value_words(self.of, self.shown(self.of, text)) in names:
                 return text
             with suppress(ValueError):  # The shell stores a number as it was typed.
                 if float(text) == float(label(given)):
