@@ -448,6 +448,12 @@ def test_varied_functions_find_their_own_runs_at_other_addresses(trained):
     )
 
 
+def test_a_sweep_names_functions_as_a_comparison_does():
+    settings = {name: SHARED[name] for name in ("cluster", "budget", "plain")}
+    (row,) = offbeat.run_sweep(AsyncSGD(), SHARED["problem"], {"optimizer": [adam]}, **settings)
+    assert row.cell == "optimizer=adam"
+
+
 def test_an_earlier_release_with_addresses_in_its_rows_can_be_finished(monkeypatch):
     options = {"rates": [0.1], "varying": {"optimizer": [adam]}}
     with monkeypatch.context() as patch:

@@ -16,7 +16,7 @@ from ..experiments.experiment import Experiment
 from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
 from ..grid.cell_names import cell_name, distinct_names
-from ..util.labels import label
+from ..grid.value_names import value_names
 
 MAX_CELLS = 100_000
 
@@ -49,12 +49,13 @@ def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell
         if isinstance(values, str) or not hasattr(values, "__len__"):
             raise ValueError(f"the values of {name} are {values!r}; pass a list")
     check_size(over)
-    labels = {name: [label(value) for value in values] for name, values in over.items()}
+    labels = {name: value_names(values) for name, values in over.items()}
     check_swept_values(labels, "over")
     cells: list[Cell] = []
-    for chosen in itertools.product(*over.values()):
+    named = itertools.product(*labels.values())
+    for chosen, texts in zip(itertools.product(*over.values()), named, strict=True):
         changes = dict(zip(over, chosen, strict=True))
-        values = {name: label(value) for name, value in changes.items()}
+        values = dict(zip(over, texts, strict=True))
         cells.append(
             Cell(
                 name=cell_name(values),
