@@ -236,6 +236,14 @@ def test_earlier_journals_are_kept_if_they_cannot_be_renamed(tmp_path: Path, mon
     assert (tmp_path / "journals" / "node-0.journal").read_bytes() == b"earlier"
 
 
+def test_a_users_folder_named_journals_is_kept(tmp_path: Path):
+    (tmp_path / "journals" / "papers").mkdir(parents=True)
+    journals = Journals(tmp_path / "journals")
+    journals.make()
+    journals.delete_backup()
+    assert (tmp_path / "journals.kept-1" / "papers").is_dir()
+
+
 def test_a_full_disk_leaves_no_partial_set_of_survivor_markers(tmp_path: Path, monkeypatch):
     """The run still succeeds. With only some markers, a replay would omit the other survivors."""
     journals = Journals(tmp_path / "journals")
