@@ -85,7 +85,7 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     assert main(["compare", "SGD", "AsyncSGD", *options.split(), "--out", "out"]) == 0
     assert "spread: the last value of each run" in capsys.readouterr().out
     assert summary_lines(load_run(Path("out/SGD")))[0][1].startswith("SGD on tiny, ")
-    figures = ["loss", "spread", "timeline", "train_loss-loss"]
+    figures = ["loss", "spread", "timeline", "train_loss-loss", "tuning"]
     assert export("out", "document") == sorted(
         [*(f"{name}.pdf" for name in figures), "main.tex", "results.tex"]
     )

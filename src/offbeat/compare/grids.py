@@ -94,7 +94,7 @@ def choose_grids(
     if extend is None:
         varies_optimizer = any("optimizer" in row.values for row in rows.values())
         most = DEFAULT_EXTENSIONS if version else DEFAULT_EXTRA_RATES if varies_optimizer else 0
-        extend = saved_manifest(directory).get("extend", most) if can_extend else 0
+        extend = int(saved_manifest(directory).get("extend", most)) if can_extend else 0
     if extend < 0 or (extend and not can_extend):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"

@@ -217,7 +217,7 @@ def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
     """Return whether a number is at an end of the values searched. Zero is a natural limit."""
     if isinstance(space, Range):
         return space.is_edge(value)
-    numeric = all(isinstance(v, Real) and not isinstance(v, bool) for v in space)
+    numeric = all(not isinstance(v, bool) and isinstance(v, Real) for v in space)
     return numeric and len(set(space)) > 1 and value != 0 and value in (min(space), max(space))
 
 
