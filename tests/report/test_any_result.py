@@ -221,6 +221,7 @@ def test_the_final_figure_has_every_row_against_either_varied_setting():
     ]:
         chart = chart_of(ranking, ["final-loss"], x)
         assert (chart.x, chart.names) == (axis, names)
+        assert "1 Mbit/s links" in chart.caption
         (panel,) = chart.panels
         assert panel.references.popitem()[0] == "Mine: no value"
         means = [mark.mean for series in panel.series for mark in series.marks]

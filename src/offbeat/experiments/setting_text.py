@@ -137,7 +137,8 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
         if {"cluster.compute", "cluster.compute.seconds", "cluster.computes"}.isdisjoint(swept):
             parts.append(gradient_text(run))
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float) and has_links:
-            parts.append(f"{bandwidth / 125e6:.3g} Gbit/s links")  # From bytes per second.
+            unit, size = ("Gbit/s", 125e6) if bandwidth >= 125e6 else ("Mbit/s", 125e3)
+            parts.append(f"{bandwidth / size:.3g} {unit} links")  # From bytes per second.
         extras = {
             "computes": "unequal compute times",
             "access": "unequal links",
