@@ -21,7 +21,7 @@ import torch
 from offbeat import Experiment
 from offbeat.api import simulate_experiment
 from offbeat.compare import HALF_DECADES
-from offbeat.compare.search import tuning_seeds
+from offbeat.compare.tuning.search import tuning_seeds
 from offbeat.core.method import Method
 from offbeat.experiments.runs import Run
 from offbeat.grid.search import at_edge

@@ -14,7 +14,7 @@ from offbeat import methods
 from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
 from offbeat.cli.commands import doctor
-from offbeat.compare.tasks import FinalRun
+from offbeat.compare.tuning.tasks import FinalRun
 from offbeat.experiments.training import gradient_backends
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.vmap import VmapEvaluator

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from offbeat import compare_runs
-from offbeat.compare.by_time import ByTime
+from offbeat.compare.ranking.by_time import ByTime
 from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.report.runs.ranking import rankings
 from offbeat.testing import simulated, small_experiment

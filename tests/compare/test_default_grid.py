@@ -15,8 +15,8 @@ from torch.utils.data import TensorDataset
 from offbeat import Budget, Cluster, compare_methods
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES
-from offbeat.compare.entries import Trial
-from offbeat.compare.search import HalfDecadeSearch, best_rate, default_rates, score_rate
+from offbeat.compare.rows.entries import Trial
+from offbeat.compare.tuning.search import HalfDecadeSearch, best_rate, default_rates, score_rate
 from offbeat.experiments.training.schedulers import overrides_learning_rate
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised

@@ -17,7 +17,7 @@ from offbeat import (
     run_sweep,
     write_report,
 )
-from offbeat.compare.answer import Standings
+from offbeat.compare.ranking.answer import Standings
 from offbeat.experiments.setting_text import training_text
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Digits, LeastSquares

@@ -8,8 +8,8 @@ import pytest
 import offbeat
 from offbeat.cli import main
 from offbeat.compare import Trial, best_rate
-from offbeat.compare.race import as_race
-from offbeat.compare.search import HalfDecadeSearch, RateSearch
+from offbeat.compare.tuning.race import as_race
+from offbeat.compare.tuning.search import HalfDecadeSearch, RateSearch
 from offbeat.methods import AsyncSGD
 from offbeat.problems import LeastSquares
 from offbeat.util import progress

@@ -11,8 +11,8 @@ from offbeat import Budget, Cluster, Experiment
 from offbeat.api import simulate_experiment
 from offbeat.cli import main
 from offbeat.compare import Trial, best_rate, compare, compare_runs
-from offbeat.compare.search import rate_search, score_rate
-from offbeat.compare.target import Target
+from offbeat.compare.rows.target import Target
+from offbeat.compare.tuning.search import rate_search, score_rate
 from offbeat.grid.search import run_searches
 from offbeat.methods import AllReduceSGD
 from offbeat.problems import LeastSquares

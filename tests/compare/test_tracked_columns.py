@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 
 import offbeat
 from offbeat.compare import compare
-from offbeat.compare.target import Target
+from offbeat.compare.rows.target import Target
 from offbeat.methods import AllReduceSGD
 from offbeat.problems import Objective
 

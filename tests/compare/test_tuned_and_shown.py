@@ -7,7 +7,7 @@ from torch.optim import SGD, Adam
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 from offbeat import Budget, Cluster, compare_methods, compare_runs, methods
-from offbeat.compare.settings import with_batch_size
+from offbeat.compare.rows.settings import with_batch_size
 from offbeat.experiments.config import experiment_of
 from offbeat.experiments.naming import without_replaced
 from offbeat.methods import AsyncSGD, DelayCompensatedSGD, LocalSGD

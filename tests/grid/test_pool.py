@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from offbeat import Budget, Cluster, simulate
-from offbeat.compare.tasks import FinalRun
+from offbeat.compare.tuning.tasks import FinalRun
 from offbeat.grid.imported_code import code_of
 from offbeat.grid.tasks import Outcome
 from offbeat.methods import SGD

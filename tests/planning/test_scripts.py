@@ -16,7 +16,7 @@ import offbeat
 from offbeat import methods
 from offbeat.cli import main
 from offbeat.cli.spec import build_from_spec
-from offbeat.compare.kept import target_from_tables
+from offbeat.compare.storage.csv_tables import target_from_tables
 from offbeat.experiments.runs import run_directories
 from offbeat.experiments.scripts import script_run
 from offbeat.integrations.ddp import failures

@@ -1,9 +1,12 @@
 """Compare methods with equal budgets and equal learning rate tuning."""
 
+from types import ModuleType
+
+from ..util.moved import submodule
 from .methods import compare
-from .results import Comparison, Entry, Trial
+from .ranking.results import Comparison, Entry, Trial
 from .saved import compare_runs
-from .search import HALF_DECADES, best_rate
+from .tuning.search import HALF_DECADES, best_rate
 
 __all__ = [
     "HALF_DECADES",
@@ -14,3 +17,7 @@ __all__ = [
     "compare",
     "compare_runs",
 ]
+
+
+def __getattr__(name: str) -> ModuleType:
+    return submodule(__name__, name)

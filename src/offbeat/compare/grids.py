@@ -12,10 +12,10 @@ from pathlib import Path
 from ..experiments.description import learning_rate
 from ..experiments.training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
-from .directory import GRID_VERSION, grid_version_of, saved_manifest
-from .results import Tune
-from .search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
-from .settings import Candidate, Space, equal_grids
+from .ranking.results import Tune
+from .rows.settings import Candidate, Space, equal_grids
+from .storage.directory import GRID_VERSION, grid_version_of, saved_manifest
+from .tuning.search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 
 DEFAULT_EXTENSIONS = 8
 """How many times the default grid may grow."""

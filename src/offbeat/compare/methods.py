@@ -32,18 +32,23 @@ from ..util.errors import Failure
 from ..util.labels import label
 from ..util.notices import say
 from ..util.progress import Counter, count_runs
-from .directory import open_comparison_directory, publish, saved_manifest, with_data_version_of
 from .grids import Grids, choose_grids
-from .race import as_race
-from .record import Request
-from .recording import with_record
-from .replacement import start_replacing
-from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
-from .search import RateSearch, best_trial, score_rate
-from .seeds import choose_seeds, how_to_repeat
-from .settings import Settings, Varying, build_candidates, search_spaces, settings_as_text
-from .target import DEFAULT_TARGET, Target
-from .tasks import FinalRun, Plan
+from .ranking.results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
+from .rows.build_provenance import with_record
+from .rows.provenance import Request
+from .rows.settings import Settings, Varying, build_candidates, search_spaces, settings_as_text
+from .rows.target import DEFAULT_TARGET, Target
+from .storage.directory import (
+    open_comparison_directory,
+    publish,
+    saved_manifest,
+    with_data_version_of,
+)
+from .storage.replacement import start_replacing
+from .tuning.race import as_race
+from .tuning.search import RateSearch, best_trial, score_rate
+from .tuning.seeds import choose_seeds, how_to_repeat
+from .tuning.tasks import FinalRun, Plan
 
 
 def compare_methods(

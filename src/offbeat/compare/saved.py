@@ -16,13 +16,13 @@ from ..experiments.naming import COMPUTATION_SETTINGS, group_runs
 from ..experiments.runs import Run, load_run
 from ..experiments.saved import held_experiment
 from ..grid.manifest import affected_setting
-from .given import Given
-from .kept import target_from_tables
 from .methods import check_goals
-from .one_machine import is_one_machine, needs_several_workers
-from .record import Record
-from .results import UNFINISHED, Comparison, Entry, common_seconds, incomplete
-from .target import Target
+from .ranking.results import UNFINISHED, Comparison, Entry, common_seconds, incomplete
+from .rows.one_machine import is_one_machine, needs_several_workers
+from .rows.provenance import Record
+from .rows.target import Target
+from .storage.csv_tables import target_from_tables
+from .storage.run_sources import Given
 
 FREE_SETTINGS = ("method", "optimizer.lr", "seed")
 """Settings that may always differ between the runs of a comparison."""

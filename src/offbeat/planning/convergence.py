@@ -9,8 +9,8 @@ from dataclasses import replace
 import torch
 
 from ..compare import compare
-from ..compare.results import Entry
-from ..compare.target import Target
+from ..compare.ranking.results import Entry
+from ..compare.rows.target import Target
 from ..experiments.experiment import Experiment
 from ..experiments.notes import CALLER_SUMMARIZES
 from ..problems import Problem

@@ -24,7 +24,7 @@ from ..cluster.speeds import worker_seconds
 from ..cluster.units import parse_bytes, parse_count, parse_seconds
 from ..collectives.bucketed import gradient_bucket_size
 from ..compare import HALF_DECADES
-from ..compare.target import Target
+from ..compare.rows.target import Target
 from ..core.method import Method
 from ..experiments.config import load_cluster
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass

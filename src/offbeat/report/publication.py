@@ -19,7 +19,7 @@ from ..charts.images import PRINT_DPI, save_figure
 from ..charts.look import Labels, Look, Scale, relabel_exhibits
 from ..charts.markup import latex_document, latex_table
 from ..charts.model import Chart, Exhibits, Table, column_key
-from ..compare.target import CHOSEN_TARGET_NOTE
+from ..compare.rows.target import CHOSEN_TARGET_NOTE
 from ..experiments.setting_text import problem_name
 from ..sweep import Rows
 from ..util.files import write_text

@@ -10,12 +10,12 @@ from rich.table import Table
 
 from ..charts.model import EMPTY_CELL
 from ..compare import Comparison, Entry
-from ..compare.directory import write_csv as write_csv
-from ..compare.entries import entry_names
-from ..compare.failures import failure_notes
-from ..compare.results import common_seconds
-from ..compare.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
-from ..compare.target import METRIC_MODES
+from ..compare.ranking.results import common_seconds
+from ..compare.ranking.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
+from ..compare.rows.entries import entry_names
+from ..compare.rows.failures import failure_notes
+from ..compare.rows.target import METRIC_MODES
+from ..compare.storage.directory import write_csv as write_csv
 from ..experiments.curves import EPOCHS_NOTE
 from .columns import Column, fit_tables
 

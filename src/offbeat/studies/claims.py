@@ -15,7 +15,7 @@ from enum import StrEnum
 import numpy as np
 from scipy import stats
 
-from ..compare.effects import MIN_SEEDS, Effect, Values, estimate
+from ..compare.ranking.effects import MIN_SEEDS, Effect, Values, estimate
 from ..experiments.outcome import MISSED_TARGET
 from .formatting import finite_mean, number, summarize
 from .grid import axis_of, describe_point, select, short_name, varying

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ..charts.model import Exhibits, Table
-from ..compare.effects import MIN_SEEDS, Values, estimate
+from ..compare.ranking.effects import MIN_SEEDS, Values, estimate
 from ..grid.executor import Execution
 from ..util.progress import count_runs
 from .adapting.parts import with_parts

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from ..compare.effects import MIN_SEEDS
+from ..compare.ranking.effects import MIN_SEEDS
 from ..grid.backends import Backend
 from ..grid.executor import Execution
 from ..grid.search import Score, run_searches

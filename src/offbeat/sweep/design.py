@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..compare.design import Design, Outcome, Variant, evaluation_spacing
+from ..compare.ranking.design import Design, Outcome, Variant, evaluation_spacing
 from ..experiments.curves import metric_label
 from ..experiments.outcome import ACCURACY_REACHED
 from ..experiments.runs import read_metrics

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from ..charts.model import EMPTY_CELL, Table
-from ..compare.table import VALUE_EDGE_NOTE
+from ..compare.ranking.table import VALUE_EDGE_NOTE
 from ..experiments.naming import setting_label, value_label, value_words, without_replaced
 from .pivot import format_cells, measuring
 from .results import Group, Row, grouped, swept_values

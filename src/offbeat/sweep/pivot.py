@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ..charts.summary import Summary, format_alike
-from ..compare.by_value import LEAST_TIME_RATIO
+from ..compare.ranking.by_value import LEAST_TIME_RATIO
 from ..experiments.curves import PERCENT_METRICS
 from ..util.errors import Failure, failure_of
 from .results import SEED, Group, Row, grouped, swept_values

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Literal
 
 from ..charts.model import Chart, Exhibits, Kind, Panel, Table
 from ..charts.summary import Summary, format_alike
-from ..compare.answer import staleness_notes
-from ..compare.design import NONE_REMAINS
-from ..compare.entries import Entry
-from ..compare.failures import cell_failure_notes
-from ..compare.record import Record
+from ..compare.ranking.answer import staleness_notes
+from ..compare.ranking.design import NONE_REMAINS
+from ..compare.rows.entries import Entry
+from ..compare.rows.failures import cell_failure_notes
+from ..compare.rows.provenance import Record
 from ..experiments.config_diff import is_within
 from ..experiments.curves import PERCENT_METRICS, metric_label, not_recorded, recorded_names
 from ..experiments.description import Description

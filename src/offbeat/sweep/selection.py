@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from statistics import fmean
 
-from ..compare.target import METRIC_MODES
+from ..compare.rows.target import METRIC_MODES
 from ..experiments.curves import OFF_TARGET, metric_label
 from ..experiments.metrics import higher_is_better
 from ..experiments.naming import setting_label

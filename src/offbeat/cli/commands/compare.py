@@ -20,24 +20,24 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...cluster import Cluster
 from ...compare import Comparison, compare_runs
-from ...compare.directory import (
-    has_comparison,
-    has_finished_call,
-    keeps_earlier_result,
-    with_data_version_of,
-)
-from ...compare.failures import every_run_raised
 from ...compare.grids import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES
 from ...compare.methods import compare_methods
-from ...compare.settings import (
+from ...compare.rows.failures import every_run_raised
+from ...compare.rows.settings import (
     Variant,
     build_candidates,
     check_varied,
     get_method_setting,
     with_method_settings,
 )
-from ...compare.target import DEFAULT_TARGET
-from ...compare.tasks import run_label
+from ...compare.rows.target import DEFAULT_TARGET
+from ...compare.storage.directory import (
+    has_comparison,
+    has_finished_call,
+    keeps_earlier_result,
+    with_data_version_of,
+)
+from ...compare.tuning.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment

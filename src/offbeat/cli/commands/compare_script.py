@@ -19,10 +19,10 @@ from rich.table import Table
 
 from ...charts.summary import Summary, format_alike
 from ...cluster import Cluster
-from ...compare.search import RateSearch, rate_search
-from ...compare.table import FORMATS
-from ...compare.target import Target
-from ...compare.tasks import run_label
+from ...compare.ranking.table import FORMATS
+from ...compare.rows.target import Target
+from ...compare.tuning.search import RateSearch, rate_search
+from ...compare.tuning.tasks import run_label
 from ...core.method import Method
 from ...experiments.runs import Run, run_directories
 from ...experiments.scripts import ESTIMATED_LOSS_NOTE

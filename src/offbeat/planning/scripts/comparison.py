@@ -17,8 +17,8 @@ import numpy as np
 
 from ...cluster import Cluster
 from ...cluster.description import DType
-from ...compare.search import RateSearch, tuning_seeds
-from ...compare.target import Target
+from ...compare.rows.target import Target
+from ...compare.tuning.search import RateSearch, tuning_seeds
 from ...core.method import Method
 from ...core.trace import Trace
 from ...experiments.runs import Run

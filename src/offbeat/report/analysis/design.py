@@ -9,10 +9,10 @@ from typing import Any
 
 from ...analysis.runs import TITLES
 from ...compare import Comparison
-from ...compare.design import Design, Outcome, Variant
-from ...compare.entries import in_listed_order
-from ...compare.inference import baseline_method, complete_records
-from ...compare.record import Record
+from ...compare.ranking.design import Design, Outcome, Variant
+from ...compare.rows.entries import in_listed_order
+from ...compare.rows.inference import baseline_method, complete_records
+from ...compare.rows.provenance import Record
 from ...experiments.curves import metric_label
 from ...experiments.setting_text import training_text
 from ...sweep import Rows

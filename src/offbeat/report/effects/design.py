@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from ...compare import Comparison, compare_runs
-from ...compare.design import Design, design_of_comparison
+from ...compare.ranking.design import Design, design_of_comparison
 from ...sweep.design import design_of_sweep
 from ...sweep.results import SEED
 from ..sweep import is_sweep, load_sweep

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from ...charts.summary import Summary
-from ...compare.by_value import TIE_TOLERANCE
-from ...compare.design import Design, Variant
-from ...compare.effects import MIN_SEEDS, estimate
-from ...compare.record import Values
+from ...compare.ranking.by_value import TIE_TOLERANCE
+from ...compare.ranking.design import Design, Variant
+from ...compare.ranking.effects import MIN_SEEDS, estimate
+from ...compare.rows.provenance import Values
 from ...experiments.naming import value_words, without_replaced
 from ...experiments.work import untimed_differences
 from ...grid.value_names import possible_names

@@ -14,7 +14,7 @@ from ...charts.look import AbbreviatedTable
 from ...charts.model import EMPTY_CELL, Chart, Exhibits, Interval, Panel, Series, Table
 from ...charts.summary import format_alike
 from ...compare import Comparison
-from ...compare.effects import MIN_SEEDS
+from ...compare.ranking.effects import MIN_SEEDS
 from ...experiments.naming import setting_label, value_label, value_words
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
 from ...sweep import Rows

@@ -12,8 +12,8 @@ import re
 from dataclasses import replace
 from typing import Any
 
-from ...compare.table import ResultsTable
-from ...compare.target import CHOSEN_TARGET_NOTE, incomplete
+from ...compare.ranking.table import ResultsTable
+from ...compare.rows.target import CHOSEN_TARGET_NOTE, incomplete
 from ...experiments.curves import EPOCHS_NOTE
 from ...experiments.naming import LR_SETTING
 from ...experiments.outcome import stop_text

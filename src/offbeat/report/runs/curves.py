@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ...charts.model import Chart, Exhibits, Mark, Table
-from ...compare.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
+from ...compare.rows.one_machine import ONE_MACHINE, is_one_machine, needs_several_workers
 from ...experiments.curves import (
     PROGRESS_COLUMNS,
     curve_chart,

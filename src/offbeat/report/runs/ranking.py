@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from ...charts.look import Labels, resolve_labels
-from ...compare.answer import Standings
-from ...compare.kept import saved_entries_of, target_from_tables
-from ...compare.record import Record
-from ...compare.results import Comparison, Entry, common_seconds
+from ...compare.ranking.answer import Standings
+from ...compare.ranking.results import Comparison, Entry, common_seconds
+from ...compare.ranking.table import ResultsTable
+from ...compare.rows.provenance import Record
+from ...compare.rows.target import Target, incomplete, usable_target
 from ...compare.saved import unexpected_differences
-from ...compare.table import ResultsTable
-from ...compare.target import Target, incomplete, usable_target
+from ...compare.storage.csv_tables import saved_entries_of, target_from_tables
 from ...experiments.edits import edit_notes
 from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...compare import Comparison
-from ...compare.entries import tuned_settings
-from ...compare.kept import entries_from_tables, saved_entries_of
-from ...compare.unfinished import unfinished_notes
+from ...compare.rows.entries import tuned_settings
+from ...compare.storage.csv_tables import entries_from_tables, saved_entries_of
+from ...compare.storage.unfinished import unfinished_notes
 from ...experiments.naming import Group, group_runs
 from ...experiments.runs import Run, load_run, require_finished
 from ...grid.cell_names import current_runs

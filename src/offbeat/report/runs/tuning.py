@@ -12,9 +12,9 @@ from itertools import starmap
 from typing import NamedTuple
 
 from ...charts.model import Chart, Gap, Mark, Panel, Series
-from ...compare.entries import Entry, Trial
-from ...compare.search import trials_by_point
-from ...compare.settings import settings_as_text
+from ...compare.rows.entries import Entry, Trial
+from ...compare.rows.settings import settings_as_text
+from ...compare.tuning.search import trials_by_point
 from ...experiments.curves import PERCENT_METRICS, metric_label
 from ...experiments.naming import value_label
 from ...util.errors import Failure, failure_of

@@ -10,23 +10,23 @@ from dataclasses import dataclass, replace
 from html import escape
 from typing import TYPE_CHECKING, Literal
 
-from ..charts.model import Table
-from ..experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
-from ..experiments.experiment import Experiment
-from ..experiments.naming import settings_of
-from ..experiments.notes import merged_notes, notes_beyond_caveats
-from ..experiments.runs import Run
-from ..experiments.saved import LazyExperiment
-from ..util.notices import say
+from ...charts.model import Table
+from ...experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
+from ...experiments.experiment import Experiment
+from ...experiments.naming import settings_of
+from ...experiments.notes import merged_notes, notes_beyond_caveats
+from ...experiments.runs import Run
+from ...experiments.saved import LazyExperiment
+from ...util.notices import say
+from ..rows.entries import Entry as Entry
+from ..rows.entries import Trial as Trial
+from ..rows.entries import entry_names, evaluation_at
+from ..rows.failures import failure_notes
+from ..rows.provenance import Record
+from ..rows.target import DEFAULT_TARGET, Mode, Target, usable_target
+from ..rows.target import incomplete as incomplete
 from .answer import Standings
-from .entries import Entry as Entry
-from .entries import Trial as Trial
-from .entries import entry_names, evaluation_at
-from .failures import failure_notes
-from .record import Record
 from .table import ResultsTable
-from .target import DEFAULT_TARGET, Mode, Target, usable_target
-from .target import incomplete as incomplete
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -7,15 +7,15 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..experiments.naming import LR_SETTING
-from ..grid.cell_names import current_cells
-from ..grid.search import at_edge
-from ..grid.storage import CELLS_FOLDER
-from ..textio.csv_output import read_rows
-from ..util.labels import label
+from ...experiments.naming import LR_SETTING
+from ...grid.cell_names import current_cells
+from ...grid.search import at_edge
+from ...grid.storage import CELLS_FOLDER
+from ...textio.csv_output import read_rows
+from ...util.labels import label
 from .entries import Entry
 from .failures import cell_failure_notes
-from .record import Record, Request, Values
+from .provenance import Record, Request, Values
 from .settings import settings_as_text
 
 _SCHEDULER_RATES = {"schedule.factory.max_lr", "schedule.factory.base_lr"}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..cluster import Cluster
-from ..experiments.runs import Run
+from ...cluster import Cluster
+from ...experiments.runs import Run
 
 ONE_MACHINE = "SGD (one machine)"
 _OF_ONE_WORKER = ("compute", "optimizer_seconds", "parameters", "dtype", "shapes")

@@ -11,18 +11,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from ..experiments.config_diff import settings
-from ..experiments.curves import (
+from ...experiments.config_diff import settings
+from ...experiments.curves import (
     PERCENT_METRICS,
     PROGRESS_COLUMNS,
     main_metric,
     metric_label,
     recorded_columns,
 )
-from ..experiments.metrics import advice_on_missing, higher_is_better
-from ..experiments.outcome import TARGET_STOPS
-from ..experiments.reaching import sustained_scores, time_to_target
-from ..experiments.runs import Metrics, Run
+from ...experiments.metrics import advice_on_missing, higher_is_better
+from ...experiments.outcome import TARGET_STOPS
+from ...experiments.reaching import sustained_scores, time_to_target
+from ...experiments.runs import Metrics, Run
 
 Mode = Literal["min", "max"]
 

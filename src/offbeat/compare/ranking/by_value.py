@@ -8,12 +8,12 @@ from functools import cached_property
 
 import numpy as np
 
-from ..charts.summary import Summary
-from ..experiments.curves import is_percent
-from ..experiments.outcome import MISSED_TARGET
-from .contest import MAX_NAMED_ROWS, Contest
+from ...charts.summary import Summary
+from ...experiments.curves import is_percent
+from ...experiments.outcome import MISSED_TARGET
+from ..rows.entries import Entry, final_metrics
+from .criterion import MAX_NAMED_ROWS, Contest
 from .effects import Effect, estimate
-from .entries import Entry, final_metrics
 from .table import format_duration
 
 TIE_TOLERANCE = 1e-5

@@ -12,14 +12,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from ..experiments.experiment import Experiment
-from ..experiments.input_record import without_unused
-from ..experiments.runs import run_directories
-from ..experiments.serialization import to_config
-from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
-from ..grid.cell_names import rename_finals
-from ..grid.early_stopping import SCREENING_FOLDER
-from ..grid.manifest import (
+from ...experiments.experiment import Experiment
+from ...experiments.input_record import without_unused
+from ...experiments.runs import run_directories
+from ...experiments.serialization import to_config
+from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
+from ...grid.cell_names import rename_finals
+from ...grid.early_stopping import SCREENING_FOLDER
+from ...grid.manifest import (
     EVALUATION_KEY,
     GROWN_KEY,
     UNSAVED,
@@ -30,20 +30,20 @@ from ..grid.manifest import (
     read_flat,
     with_saved_data_version,
 )
-from ..grid.storage import atomic_folder, write_result
-from ..textio.csv_output import write_rows
-from ..util.errors import Failure, failure_of
-from ..util.files import PARTIAL_PREFIX
-from ..util.labels import file_name
-from ..util.notices import say
-from .failures import every_run_raised, has_only_exceptions
+from ...grid.storage import atomic_folder, write_result
+from ...textio.csv_output import write_rows
+from ...util.errors import Failure, failure_of
+from ...util.files import PARTIAL_PREFIX
+from ...util.labels import file_name
+from ...util.notices import say
+from ..ranking.results import Comparison, Entry, Trial
+from ..rows.failures import every_run_raised, has_only_exceptions
+from ..rows.settings import settings_as_text
+from ..tuning.search import HALF_DECADES, RateSearch
+from ..tuning.tasks import TRIALS_FOLDER, FinalRun, Plan
+from .csv_tables import entries_from_tables, has_result
 from .growth import SavedRow, check_growth, mismatch_error, omitted_runs, record_rows, varied_names
-from .kept import entries_from_tables, has_result
 from .replacement import REPLACING_FILE, has_stale_runs
-from .results import Comparison, Entry, Trial
-from .search import HALF_DECADES, RateSearch
-from .settings import settings_as_text
-from .tasks import TRIALS_FOLDER, FinalRun, Plan
 
 _DEFAULT_KEY = "default_rates"
 """The manifest has the version of the default grid under this key, unless rates were given."""

@@ -7,10 +7,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from ..charts.summary import Summary
-from ..experiments.curves import UNMEASURED_MODES, metric_label
-from ..experiments.runs import Run
-from .entries import Entry
+from ...charts.summary import Summary
+from ...experiments.curves import UNMEASURED_MODES, metric_label
+from ...experiments.runs import Run
+from ..rows.entries import Entry
 from .table import ResultsTable, format_duration
 
 MAX_NAMED_ROWS = 3

@@ -7,16 +7,16 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from ..experiments.curves import failure_label
-from ..experiments.description import Description
-from ..experiments.naming import LR_SETTING, setting_label
-from ..methods import DelayCompensatedSGD
-from ..methods.capabilities import UNSEEN_DELAY
+from ...experiments.curves import failure_label
+from ...experiments.description import Description
+from ...experiments.naming import LR_SETTING, setting_label
+from ...methods import DelayCompensatedSGD
+from ...methods.capabilities import UNSEEN_DELAY
+from ..rows.entries import Entry
+from ..rows.settings import BATCH_SIZE
 from .by_time import ByTime
 from .by_value import ByFinalValue
-from .contest import Contest, listed
-from .entries import Entry
-from .settings import BATCH_SIZE
+from .criterion import Contest, listed
 from .table import ResultsTable
 
 

@@ -16,16 +16,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..core.method import Method
-from ..experiments.config import experiment_of
-from ..experiments.description import config_name
-from ..experiments.experiment import Experiment
-from ..experiments.naming import LR_SETTING, value_key
-from ..experiments.overrides import full_name_hint, replaced, setting_names
-from ..grid.value_names import value_names
-from ..methods import SGD
-from ..problems import IID, Problem
-from ..util.labels import label, optimizer_class
+from ...core.method import Method
+from ...experiments.config import experiment_of
+from ...experiments.description import config_name
+from ...experiments.experiment import Experiment
+from ...experiments.naming import LR_SETTING, value_key
+from ...experiments.overrides import full_name_hint, replaced, setting_names
+from ...grid.value_names import value_names
+from ...methods import SGD
+from ...problems import IID, Problem
+from ...util.labels import label, optimizer_class
 from .one_machine import ONE_MACHINE, alone, needs_several_workers
 
 Settings = tuple[tuple[str, Any], ...]

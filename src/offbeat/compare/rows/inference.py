@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ..experiments.config_diff import NOT_SET, is_within, settings
-from ..experiments.description import format_or_default
-from ..experiments.naming import LR_SETTING, without_replaced
-from ..util.labels import label
+from ...experiments.config_diff import NOT_SET, is_within, settings
+from ...experiments.description import format_or_default
+from ...experiments.naming import LR_SETTING, without_replaced
+from ...util.labels import label
 from .baselines import choose_baseline
+from .build_provenance import with_record
 from .entries import Entry
 from .one_machine import is_one_machine, needs_several_workers
-from .record import Record, Values
-from .recording import with_record
+from .provenance import Record, Values
 from .settings import BATCH_SIZE
 
 

@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ..grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
-from ..grid.manifest import read_flat
-from ..grid.storage import CELLS_FOLDER
-from ..textio.csv_output import read_rows
-from ..util.errors import Failure, failure_of
-from .kept import entries_from_tables
+from ...grid.cell_names import COMPARISON_MANIFEST, current_cells, current_runs
+from ...grid.manifest import read_flat
+from ...grid.storage import CELLS_FOLDER
+from ...textio.csv_output import read_rows
+from ...util.errors import Failure, failure_of
+from ..ranking.results import UNFINISHED
+from .csv_tables import entries_from_tables
 from .replacement import REPLACING_FILE
-from .results import UNFINISHED
 
 
 def unfinished_notes(runs: Iterable[Path]) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..util.errors import Failure, failure_of
+from ...util.errors import Failure, failure_of
 from .entries import Entry, Trial, entry_names
 from .settings import settings_as_text
 

@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..experiments.serialization import to_config
-from ..grid.manifest import config_changes, read_document
-from ..util.files import write_text
-from ..util.notices import say
-from .tasks import FinalRun
+from ...experiments.serialization import to_config
+from ...grid.manifest import config_changes, read_document
+from ...util.files import write_text
+from ...util.notices import say
+from ..tuning.tasks import FinalRun
 
 REPLACING_FILE = "replacing.txt"
 """It exists while a directory may mix the final runs of two selections."""

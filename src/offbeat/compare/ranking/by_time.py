@@ -8,14 +8,14 @@ from functools import cached_property
 
 import numpy as np
 
-from ..charts.summary import Summary
-from ..experiments.runs import Run
-from ..util.errors import Failure, failure_of
-from .contest import MAX_NAMED_ROWS, Contest, listed
+from ...charts.summary import Summary
+from ...experiments.runs import Run
+from ...util.errors import Failure, failure_of
+from ..rows.entries import Entry
+from ..rows.target import incomplete
+from .criterion import MAX_NAMED_ROWS, Contest, listed
 from .effects import MIN_SEEDS, estimate
-from .entries import Entry
 from .table import format_duration
-from .target import incomplete
 
 
 class ByTime(Contest):

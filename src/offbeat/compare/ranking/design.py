@@ -8,17 +8,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
-from ..experiments.curves import PERCENT_METRICS, caveats, is_percent, metric_label
-from ..experiments.metrics import Metrics
-from ..experiments.naming import setting_label
-from ..experiments.outcome import MISSED_TARGET, barely_trained, summarize_labels
-from ..experiments.saved import held_experiment
-from ..experiments.work import Work, work_of
-from ..util.errors import failure_of
-from .contest import listed
-from .entries import Entry, final_metrics, in_listed_order
-from .inference import baseline_method, complete_records
-from .record import Record
+from ...experiments.curves import PERCENT_METRICS, caveats, is_percent, metric_label
+from ...experiments.metrics import Metrics
+from ...experiments.naming import setting_label
+from ...experiments.outcome import MISSED_TARGET, barely_trained, summarize_labels
+from ...experiments.saved import held_experiment
+from ...experiments.work import Work, work_of
+from ...util.errors import failure_of
+from ..rows.entries import Entry, final_metrics, in_listed_order
+from ..rows.inference import baseline_method, complete_records
+from ..rows.provenance import Record
+from .criterion import listed
 from .results import Comparison
 
 NONE_REMAINS = "every choice has a run that failed or missed its target"

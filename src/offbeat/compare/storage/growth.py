@@ -11,12 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypedDict
 
-from ..experiments.config_diff import is_within, without_addresses
-from ..experiments.description import learning_rate
-from ..experiments.naming import LR_SETTING
-from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder, final_seeds
-from ..grid.manifest import (
+from ...experiments.config_diff import is_within, without_addresses
+from ...experiments.description import learning_rate
+from ...experiments.naming import LR_SETTING
+from ...experiments.serialization import to_config
+from ...grid.cell_names import final_folder, final_seeds
+from ...grid.manifest import (
     GROWN_KEY,
     Growth,
     Settings,
@@ -24,11 +24,11 @@ from ..grid.manifest import (
     changed_config,
     read_document,
 )
-from ..util.notices import format_numbered
-from .kept import entries_from_tables
-from .search import RateSearch
-from .seeds import saved_seeds
-from .tasks import Plan
+from ...util.notices import format_numbered
+from ..tuning.search import RateSearch
+from ..tuning.seeds import saved_seeds
+from ..tuning.tasks import Plan
+from .csv_tables import entries_from_tables
 
 _ADDED_KEYS = ("varying", "tuning_seeds", "sampler_seed")
 """Manifests up to offbeat 0.11 lack these keys, and "rows"."""

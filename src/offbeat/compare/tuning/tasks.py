@@ -14,21 +14,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..experiments.experiment import Experiment
-from ..experiments.overrides import replaced
-from ..experiments.runs import Metrics, Run, load_run_of
-from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder, first_folder
-from ..grid.manifest import GROWN_KEY, changed_settings, with_evaluation_of
-from ..grid.storage import read_result, write_result
-from ..grid.tasks import Outcome, Task, TrialTask
-from ..problems import Problem
-from ..util.errors import failure_of
-from ..util.labels import file_name, optimizer_class
-from .results import Trial
+from ...experiments.experiment import Experiment
+from ...experiments.overrides import replaced
+from ...experiments.runs import Metrics, Run, load_run_of
+from ...experiments.serialization import to_config
+from ...grid.cell_names import final_folder, first_folder
+from ...grid.manifest import GROWN_KEY, changed_settings, with_evaluation_of
+from ...grid.storage import read_result, write_result
+from ...grid.tasks import Outcome, Task, TrialTask
+from ...problems import Problem
+from ...util.errors import failure_of
+from ...util.labels import file_name, optimizer_class
+from ..ranking.results import Trial
+from ..rows.settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
+from ..rows.target import Target
 from .seeds import TuningSeeds
-from .settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
-from .target import Target
 
 TRIALS_FOLDER = "trials"
 _NEVER = 1 << 61

@@ -8,15 +8,15 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-from ..experiments.runs import Run
-from ..grid.cell_names import current_runs
-from ..grid.storage import CELLS_FOLDER
-from .entries import are_reordered
-from .kept import saved_entries_of
-from .record import Record
-from .recording import saved_sweep_records
-from .results import Comparison, Entry
-from .target import Target
+from ...experiments.runs import Run
+from ...grid.cell_names import current_runs
+from ...grid.storage import CELLS_FOLDER
+from ..ranking.results import Comparison, Entry
+from ..rows.build_provenance import saved_sweep_records
+from ..rows.entries import are_reordered
+from ..rows.provenance import Record
+from ..rows.target import Target
+from .csv_tables import saved_entries_of
 from .unfinished import unfinished_notes
 
 

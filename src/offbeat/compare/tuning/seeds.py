@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from numbers import Integral
 from typing import NamedTuple
 
-from ..grid.manifest import Settings
+from ...grid.manifest import Settings
 from .search import tuning_seeds
 
 

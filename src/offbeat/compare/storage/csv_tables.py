@@ -15,17 +15,17 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
-from ..grid.cell_names import current_runs
-from ..grid.manifest import Settings, read_flat
-from ..textio.csv_output import unescape
-from ..textio.tables import read_table
-from ..util.errors import failure_of
-from ..util.labels import file_name
-from .record import Request
-from .recording import with_record
-from .results import Entry, Trial
-from .target import DEFAULT_TARGET, Target
+from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
+from ...grid.cell_names import current_runs
+from ...grid.manifest import Settings, read_flat
+from ...textio.csv_output import unescape
+from ...textio.tables import read_table
+from ...util.errors import failure_of
+from ...util.labels import file_name
+from ..ranking.results import Entry, Trial
+from ..rows.build_provenance import with_record
+from ..rows.provenance import Request
+from ..rows.target import DEFAULT_TARGET, Target
 
 
 def entries_from_tables(folder: Path) -> dict[str, Entry]:

@@ -6,13 +6,13 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from ..charts.summary import Summary
-from ..experiments.curves import UNMEASURED_MODES
-from ..experiments.metrics import REQUIRED_COLUMNS
-from ..experiments.naming import LR_SETTING, group_runs, without_replaced
-from ..experiments.outcome import artifacts_of
-from ..experiments.runs import Metrics, Run
-from .record import Record
+from ...charts.summary import Summary
+from ...experiments.curves import UNMEASURED_MODES
+from ...experiments.metrics import REQUIRED_COLUMNS
+from ...experiments.naming import LR_SETTING, group_runs, without_replaced
+from ...experiments.outcome import artifacts_of
+from ...experiments.runs import Metrics, Run
+from .provenance import Record
 from .settings import Settings
 from .target import Mode, Target
 

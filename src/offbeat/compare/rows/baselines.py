@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..experiments.config_diff import differing_settings, settings
-from ..experiments.naming import LR_SETTING, NOT_IN_NAMES
+from ...experiments.config_diff import differing_settings, settings
+from ...experiments.naming import LR_SETTING, NOT_IN_NAMES
 from .entries import Entry, in_listed_order
 from .one_machine import is_one_machine, needs_several_workers
 

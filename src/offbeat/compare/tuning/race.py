@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from ..experiments.curves import PERCENT_METRICS
-from ..grid.search import Values
-from .results import Trial
+from ...experiments.curves import PERCENT_METRICS
+from ...grid.search import Values
+from ..ranking.results import Trial
 from .search import HalfDecadeSearch, RateSearch, score_rate, trials_by_point
 
 MARGIN = 0.2

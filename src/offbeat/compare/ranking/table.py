@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from ..charts.model import EMPTY_CELL, Table
-from ..charts.summary import Summary, format_alike
-from ..experiments.curves import (
+from ...charts.model import EMPTY_CELL, Table
+from ...charts.summary import Summary, format_alike
+from ...experiments.curves import (
     EPOCHS_NOTE,
     PROGRESS_COLUMNS,
     UNMEASURED_MODES,
@@ -21,19 +21,19 @@ from ..experiments.curves import (
     progress_axis,
     recorded_columns,
 )
-from ..experiments.description import has_staleness
-from ..experiments.naming import setting_label, value_words
-from ..experiments.outcome import barely_trained, shortfall_note
-from ..experiments.runs import Run
-from ..experiments.setting_text import setup_text, training_text
-from ..experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
-from ..util.errors import Failure, failure_of
-from .baselines import choose_baseline, matching_rows
+from ...experiments.description import has_staleness
+from ...experiments.naming import setting_label, value_words
+from ...experiments.outcome import barely_trained, shortfall_note
+from ...experiments.runs import Run
+from ...experiments.setting_text import setup_text, training_text
+from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
+from ...util.errors import Failure, failure_of
+from ..rows.baselines import choose_baseline, matching_rows
+from ..rows.entries import Entry, entry_names, evaluation_at, final_metrics
+from ..rows.inference import fixed_value
+from ..rows.one_machine import ONE_MACHINE
+from ..rows.target import Target, budget_thresholds
 from .effects import MIN_SEEDS
-from .entries import Entry, entry_names, evaluation_at, final_metrics
-from .inference import fixed_value
-from .one_machine import ONE_MACHINE
-from .target import Target, budget_thresholds
 
 GRID_EDGE_NOTE = "* at the edge of the grid: a better learning rate may lie outside it"
 VALUE_EDGE_NOTE = "* at the edge of the grid: a better value may lie outside it"

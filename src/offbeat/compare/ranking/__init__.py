@@ -1,0 +1,1 @@
+"""The result of a comparison, with its table, its answer and the estimates behind them."""

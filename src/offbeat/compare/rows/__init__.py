@@ -1,0 +1,1 @@
+"""The rows of a comparison: their settings, targets, runs and failures."""

@@ -1,0 +1,1 @@
+"""Save, grow and read the directory of a comparison."""

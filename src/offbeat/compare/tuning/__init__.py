@@ -1,0 +1,1 @@
+"""Search for each row's learning rate, and describe its trials and final runs as tasks."""
