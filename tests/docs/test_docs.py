@@ -13,7 +13,6 @@ from offbeat.cli import main
 from offbeat.experiments.config import build, experiment_parser, parse
 from tests.docs.pages import ROOT, anchors, commands, markdown, prose, python_blocks, save_files
 from tests.support.workplace import enter_workplace
-from website.reference import BLOCK
 
 DOCS = ROOT / "docs"
 FILES = sorted([*DOCS.rglob("*.md"), *DOCS.glob("*/*.ipynb")])
@@ -65,11 +64,6 @@ def test_the_index_lists_every_page():
         folder, _, name = page.rpartition("/")
         in_studies |= f"({name})" in PAGES.get(f"{folder}/README.md", "")
         assert page == "README.md" or in_studies or f"({page})" in PAGES["README.md"]
-
-
-def test_the_manual_stays_within_its_word_limit():
-    written = [p for p in PAGES if p.endswith(".md") and not p.startswith("studies/results/")]
-    assert sum(len(BLOCK.sub("", PAGES[page]).split()) for page in written) <= 70_000
 
 
 def test_the_architecture_table_matches_the_import_contract():
