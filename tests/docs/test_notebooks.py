@@ -55,7 +55,7 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
         joined.cells += map(nbformat.v4.new_code_cell, [*map(shortened, sources), "%reset -f"])
     client = NotebookClient(joined, config=Config({"KernelManager": {"transport": "ipc"}}))
     outputs = [output for cell in client.execute().cells for output in cell.get("outputs")]
-    assert sum("image/png" in output.get("data", {}) for output in outputs) == 13
+    assert sum("image/png" in output.get("data", {}) for output in outputs) == 14
     assert not any("Warning" in output.get("text", "") for output in outputs)
     assert (tmp_path / "paper" / "loss.pdf").read_bytes().startswith(b"%PDF")
     assert any("over 2 seeds" in output.get("data", {}).get("text/html", "") for output in outputs)
@@ -65,7 +65,7 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
 def test_each_answer_of_the_course_project_has_at_most_ten_lines_and_a_saved_figure():
     cells = NOTEBOOKS["course-project"].cells
     answers = [cell for cell in cells if cell.cell_type == "code" and "plot(" in cell.source]
-    assert len(answers) == 12
+    assert len(answers) == 13
     for cell in answers:
         assert len(cell.source.splitlines()) <= 10
         assert sum("image/png" in output.get("data", {}) for output in cell.outputs) == 1
