@@ -8,6 +8,7 @@ import pytest
 from matplotlib import pyplot
 
 import offbeat
+from offbeat.charts.drawing import draw
 from offbeat.cli import main
 from offbeat.compare import Trial
 from offbeat.methods import AsyncSGD, LocalSGD
@@ -94,6 +95,15 @@ def test_failed_and_huge_scores_become_symbols(result):
         "selected, but off the scale",
     ]
     pyplot.close(figure)
+
+
+def test_the_panel_of_a_row_without_scores_shares_the_logarithmic_scale(result):
+    settings = {"settings": (("optimizer.momentum", 0),)}
+    rows = {0.01: [settings | {"loss": 50}], 0.1: [settings]}, {1: [{"error": "diverged"}]}
+    first, empty = draw(tuning_chart(rankings(with_trials(result, *rows))[0])).axes
+    assert empty.transData.transform((1, 7))[1] == pytest.approx(
+        first.transData.transform((1, 7))[1]
+    )
 
 
 def test_a_row_that_never_reached_the_target_shows_the_final_value_that_selected(result):

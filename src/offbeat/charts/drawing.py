@@ -78,7 +78,8 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
             if shared is not axes:
                 axes.sharey(shared)
                 axes.autoscale(axis="y")
-                if panel.has_log_y and not (panel.percent or panel.limits):
+                is_log = panel.has_log_y or (panel.log and shared.get_yscale() == "log")
+                if is_log and not (panel.percent or panel.limits):
                     axes.set_yscale("log")  # Drops the ticks that suited only the first panel.
                     _set_log_ticks(axes.yaxis, *axes.get_ylim())
             if limits := panel.limits or chart.limits:
