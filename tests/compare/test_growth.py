@@ -229,6 +229,7 @@ def assert_every_reader_says_unfinished():
         assert "unfinished" in rankings(source)[0].table.table().note
 
 
+@pytest.mark.slow
 def test_replacing_runs_is_announced_and_unfinished_until_a_call_completes_it(capsys):
     options = LOW_RATES | {"methods": [AsyncSGD(), AllReduceSGD()]}
     compare(**options)

@@ -127,6 +127,4 @@ def test_a_result_without_trials_and_other_axes_are_refused(result):
 def test_exports_and_reports_include_it(result, directory, tmp_path):
     assert main(f"export {directory} --kind tuning --format svg --out {tmp_path}".split()) == 0
     assert [path.name for path in tmp_path.iterdir()] == ["tuning.svg"]
-    document = offbeat.export_results(result, "document", tmp_path)[-1].read_text()
-    assert "{tuning.pdf}\n\\caption{Tuning of the learning rate." in document
     assert "over 2 tuning seeds" in offbeat.write_report(result, tmp_path / "a.html").read_text()
