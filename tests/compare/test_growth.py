@@ -2,6 +2,7 @@
 
 import dataclasses
 import random
+import re
 import shutil
 from collections import Counter
 from functools import partial
@@ -14,9 +15,11 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat import Budget, Cluster
+from offbeat.cli.commands import compare_script
 from offbeat.grid import tasks
 from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
+from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.sources import find_runs
 from offbeat.util.labels import label
 from tests.support.projects import command
@@ -65,19 +68,21 @@ def models(comparison):
     }
 
 
-def interrupt_after(count):
+def interrupt_after(count, error=KeyboardInterrupt):
     remaining = iter(range(count))
 
     def progress(_):
         if next(remaining, None) is None:
-            raise KeyboardInterrupt
+            raise error
 
     return progress
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "tune"), list(enumerate(["race", "none"])))
-def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, tune, trained):
+def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(
+    seed, tune, trained, capsys
+):
     rng = random.Random(seed)
 
     def some(values):
@@ -91,24 +96,33 @@ def test_any_sequence_of_calls_equals_fresh_ones_and_trains_nothing_twice(seed, 
             "one_machine": rng.random() < 0.3,
         }
 
-    call, finished = draw() | {"tune": tune, "tuning_seeds": [7, 8]}, None
-    for step in range(6):
+    call = draw() | {"tune": tune, "tuning_seeds": [7, 8], "rates": [0.001, 0.01]}
+    finished, replaced = None, 0
+    extends = rng.sample([None, None, None, 0, 1, 2], 6) if tune == "race" else [None] * 6
+    for step, extend in enumerate(extends):
         call |= some(list(draw().items()))
+        call |= {} if extend is None else {"extend": extend}  # A fresh call needs the last one.
         progress = interrupt_after(rng.randrange(6 if tune == "none" else 20))
-        result = compare(**call, progress=progress if step % 2 == 0 else None)
+        result = compare(**call | {"extend": extend}, progress=progress if step % 2 == 0 else None)
         count = len(trained)
+        replaced += sum(map(int, re.findall(r"replacing (\d+)", capsys.readouterr().err)))
         if not result.interrupted:
             finished = f"fresh-{step}"
             expected = models(compare(**call, directory=finished))
             assert models(result) == expected
             del trained[count:]
-        if finished:
+        if finished and not (
+            result.interrupted and "unfinished" in str(offbeat.compare_runs("out"))
+        ):
             assert models(offbeat.compare_runs("out")) == expected
             assert files("*.csv") == files("*.csv", finished)
             assert [p.name for p in find_runs(["out"])] == [p.name for p in find_runs([finished])]
         finals = sum("validation" not in text for text in trained)
-        assert len(files("*/run.json")) == finals
-    assert set(Counter(trained).values()) == {1}
+        assert finals - replaced <= len(files("*/run.json")) <= finals
+    assert bool(replaced) == (tune == "race")
+    repeated = list((Counter(trained) - Counter(set(trained))).elements())
+    assert len(repeated) <= replaced
+    assert not any("validation" in text for text in repeated)
 
 
 def test_a_change_that_would_reuse_stale_work_is_refused_before_anything_is_written():
@@ -204,11 +218,104 @@ def test_an_interrupted_first_call_has_no_effect_yet_and_keeps_its_optimizer():
         compare(**options, optimizer=torch.optim.Adam)
 
 
-def test_an_interrupted_extension_that_replaced_runs_is_not_shown_as_finished():
-    options = {"rates": [1e-4, 1e-3], "seeds": [0, 1], "tuning_seeds": [7]}
+LOW_RATES = {"rates": [1e-4, 1e-3], "seeds": [0, 1], "tuning_seeds": [7]}
+
+
+def assert_every_reader_says_unfinished():
+    read = offbeat.compare_runs("out")
+    assert str(read.remarks).count("unfinished") == 1
+    for source in ("out", read):
+        assert "unfinished" in offbeat.compare_runs(source).answer
+        assert "unfinished" in rankings(source)[0].table.table().note
+
+
+@pytest.mark.slow
+def test_replacing_runs_is_announced_and_unfinished_until_a_call_completes_it(capsys):
+    options = LOW_RATES | {"methods": [AsyncSGD(), AllReduceSGD()]}
     compare(**options)
-    compare(**options, extend=1, progress=interrupt_after(3))
+    with pytest.raises(SystemExit):  # Like a kill, this writes no tables.
+        compare(**options, extend=1, progress=interrupt_after(6, SystemExit))
+    notice = "replacing 2 final runs of AsyncSGD: optimizer.lr was 0.001 and is now 0.01"
+    assert notice in capsys.readouterr().err
+    assert_every_reader_says_unfinished()
+    with pytest.raises(ValueError, match="unfinished"):
+        offbeat.effect("out", "method")
+    compare(**options, progress=interrupt_after(6))
     assert "interrupted" in Path("out/comparison.csv").read_text()
+    assert [entry.rate for entry in compare(**options).entries] == [0.01, 0.01]
+    assert "pass extend=1" in capsys.readouterr().err
+    assert not offbeat.compare_runs("out").notes
+    shutil.rmtree("out/AsyncSGD-seed-1")
+    assert_every_reader_says_unfinished()
+    assert "it has 3 of 4 runs" in str(offbeat.analyze("out", measures="eigenvalues"))
+
+
+def raise_in(patch, applies):
+    """Make the runs of some experiments end with an exception."""
+    simulate = tasks.simulate_group
+
+    def failing(experiments, **options):
+        runs = simulate(experiments, **options)
+        return [
+            dataclasses.replace(run, error="RuntimeError: busy") if applies(run.experiment) else run
+            for run in runs
+        ]
+
+    patch.setattr(tasks, "simulate_group", failing)
+
+
+def test_trials_that_raised_are_in_the_tables_and_a_retry_announces_its_selection(
+    monkeypatch, capsys
+):
+    with monkeypatch.context() as patch:
+        raise_in(patch, lambda experiment: experiment.optimizer.keywords["lr"] == 1e-3)
+        result = compare(**LOW_RATES)
+    (table,) = offbeat.export_results("out", "latex", "paper")
+    for text in (result.table().note, table.read_text()):
+        assert "AsyncSGD: 1 of 2 trials raised an exception" in text
+        assert text.count("Optimizer: SGD. Batch size per worker: 4. Schedule: Constant.") == 1
+    before = files("Async*/*")
+    raise_in(monkeypatch, lambda experiment: experiment.evaluate_on == "test")
+    compare(**LOW_RATES)
+    assert "optimizer.lr was 0.0001 and is now 0.001" in capsys.readouterr().err
+    assert files("Async*/*") == before
+    assert_every_reader_says_unfinished()
+
+
+def test_a_folder_without_a_run_is_never_deleted(trained, capsys):
+    def mine(name):
+        Path("out", name).mkdir()
+        Path("out", name, "metrics.csv").write_text("mine")
+
+    compare(tuning_seeds=[7], progress=interrupt_after(0))
+    mine("AsyncSGD")
+    mine("AsyncSGD-seed-1")
+    for seeds in ([0], [0], [0, 1], [1]):
+        assert models(compare(seeds=seeds)) == models(offbeat.compare_runs("out"))
+    assert len(trained) == 2 + 2
+    kept = {path.parent.name for path, content in files().items() if content == b"mine"}
+    assert kept == {"AsyncSGD", "AsyncSGD-seed-1.kept-1"}
+    assert capsys.readouterr().err.count("moved it to") == 1
+
+
+def test_a_scripts_report_deletes_only_its_own_files():
+    for name in ("SGD/run.json", "report.html", "notes/a.txt"):
+        path = Path("out", compare_script.MEASURED_FOLDER, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    compare_script._delete_earlier_reports(Path("out"))
+    assert [path.name for path in files()] == ["a.txt"]
+
+
+def test_a_call_names_what_it_omits_and_one_that_only_raised_hides_nothing(monkeypatch, capsys):
+    first = compare(methods=[AsyncSGD(), LocalSGD()], tune="none")
+    assert "leaves out" not in capsys.readouterr().err
+    raise_in(monkeypatch, lambda _: True)
+    compare(seeds=[3], tune="none")
+    said = capsys.readouterr().err
+    assert "leaves out seed 0 and the row LocalSGD, whose runs stay in out" in said
+    assert "out still shows its earlier result" in said
+    assert models(offbeat.compare_runs("out")) == models(first)
 
 
 class OwnData(offbeat.problems.Supervised):
@@ -296,3 +403,62 @@ def test_a_tuned_experiment_starts_a_sweep():
     assert both.tuned_experiment("SGD (one machine)").method == SGD()
     with pytest.raises(ValueError, match="name is None; choose a row from 'AsyncSGD', "):
         both.tuned_experiment()
+
+
+def test_a_directory_gives_the_tuned_experiment_and_the_advice_of_its_result():
+    result = compare(tune="race", target="loss=99", seeds=[3, 1], tuning_seeds=[7], plain=False)
+    for source in (result, offbeat.compare_runs("out")):
+        tuned = source.tuned_experiment()
+        assert (tuned.seed, tuned.evaluator) == (3, "auto")
+        assert "set tune to grid and tune_for to time" in source.answer
+
+
+def test_real_runs_are_referred_to_a_sweep(project, capsys):
+    with pytest.raises(TypeError, match=r"are simulated; .*tuned_experiment.*real=True"):
+        compare(real=True)
+    assert command("compare SGD --real") == 2
+    assert "offbeat sweep --real" in capsys.readouterr().err
+
+
+def local_optimizers():
+    """Return new functions on each call, as a new process would define them."""
+
+    def plain(params, lr=0.1):
+        return torch.optim.SGD(params, lr)
+
+    def with_momentum(momentum):
+        return lambda params, lr=0.1: torch.optim.SGD(params, lr, momentum)
+
+    return [plain, with_momentum(0.5), with_momentum(0.9)]
+
+
+def adam(params, lr=0.1):
+    return torch.optim.Adam(params, lr)
+
+
+def test_varied_functions_find_their_own_runs_at_other_addresses(trained):
+    first = compare(tune="none", varying={"optimizer": [adam, *local_optimizers()]})
+    functions = [*local_optimizers()[::-1], adam]
+    again = compare(tune="none", varying={"optimizer": functions})
+    assert len(trained) == 4
+    assert list(models(again).values()) == list(models(first).values())[::-1]
+    assert Path("out/AsyncSGD,-optimizer-adam").is_dir()
+    assert "0x" not in f"{again} {list(again.runs)}"
+    assert "with optimizer adam" in " ".join(
+        str(offbeat.effect(again, "optimizer", reference=adam)).split()
+    )
+
+
+def test_a_sweep_names_functions_as_a_comparison_does():
+    settings = {name: SHARED[name] for name in ("cluster", "budget", "plain")}
+    (row,) = offbeat.run_sweep(AsyncSGD(), SHARED["problem"], {"optimizer": [adam]}, **settings)
+    assert row.cell == "optimizer=adam"
+
+
+def test_an_earlier_release_with_addresses_in_its_rows_can_be_finished(monkeypatch):
+    options = {"rates": [0.1], "varying": {"optimizer": [adam]}}
+    with monkeypatch.context() as patch:
+        patch.setattr("offbeat.grid.value_names._has_address", lambda _: False)
+        compare(**options, progress=interrupt_after(0))
+    as_in_earlier_releases()
+    assert list(compare(**options).runs) == ["AsyncSGD"]

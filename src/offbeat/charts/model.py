@@ -98,6 +98,13 @@ class Interval(Mark):
         return self.bounds
 
 
+@dataclass(frozen=True, kw_only=True)
+class Gap(Mark):
+    """A mark that lacks values. Its `symbol`, a Matplotlib marker, is explained by its note."""
+
+    symbol: str
+
+
 @dataclass(frozen=True)
 class Series:
     """A line, a set of bars, or a row of a heat map.
@@ -116,6 +123,10 @@ class Series:
     def label(self) -> str:
         return position_text(self.name) + (f" ({self.note})" if self.note else "")
 
+    @property
+    def has_gaps(self) -> bool:
+        return any(isinstance(mark, Gap) for mark in self.marks)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Panel:
@@ -126,7 +137,7 @@ class Panel:
         log: whether the vertical axis, or the color scale of a heat map, is logarithmic.
         percent: whether the values are fractions that are labeled as percentages.
         ceiling: the largest value that the quantity can have, which bands do not exceed.
-        references: the heights of dashed horizontal lines, by name.
+        references: the heights of dashed horizontal lines, by name. NaN shows only the name.
     """
 
     title: str = ""

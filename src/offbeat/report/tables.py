@@ -10,12 +10,12 @@ from rich.table import Table
 
 from ..charts.model import EMPTY_CELL
 from ..compare import Comparison, Entry
-from ..compare.directory import write_csv as write_csv
-from ..compare.entries import entry_names
-from ..compare.failures import failure_notes
-from ..compare.results import common_seconds
-from ..compare.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
-from ..compare.target import METRIC_MODES
+from ..compare.ranking.results import common_seconds
+from ..compare.ranking.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
+from ..compare.rows.entries import entry_names
+from ..compare.rows.failures import failure_notes
+from ..compare.rows.target import METRIC_MODES
+from ..compare.storage.directory import write_csv as write_csv
 from ..experiments.curves import EPOCHS_NOTE
 from .columns import Column, fit_tables
 
@@ -92,7 +92,7 @@ def footnotes(comparison: Comparison) -> list[str]:
             notes.append(f"{sometimes} reached {goal}, but not on every seed")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
-    return notes + list(comparison.notes)
+    return list(dict.fromkeys([*notes, *comparison.notes]))
 
 
 def rate_notes(entries: Sequence[Entry]) -> list[str]:

@@ -15,7 +15,7 @@ from enum import StrEnum
 import numpy as np
 from scipy import stats
 
-from ..compare.effects import MIN_SEEDS, Effect, Values, estimate
+from ..compare.ranking.effects import MIN_SEEDS, Effect, Values, estimate
 from ..experiments.curves import OFF_TARGET
 from ..experiments.outcome import MISSED_TARGET
 from .formatting import finite_mean, number, summarize

@@ -20,18 +20,24 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...cluster import Cluster
 from ...compare import Comparison, compare_runs
-from ...compare.directory import has_comparison, has_finished_call, with_data_version_of
 from ...compare.grids import DEFAULT_EXTENSIONS, DEFAULT_EXTRA_RATES
 from ...compare.methods import compare_methods
-from ...compare.settings import (
+from ...compare.rows.failures import every_run_raised
+from ...compare.rows.settings import (
     Variant,
     build_candidates,
     check_varied,
     get_method_setting,
     with_method_settings,
 )
-from ...compare.target import DEFAULT_TARGET
-from ...compare.tasks import run_label
+from ...compare.rows.target import DEFAULT_TARGET
+from ...compare.storage.directory import (
+    has_comparison,
+    has_finished_call,
+    keeps_earlier_result,
+    with_data_version_of,
+)
+from ...compare.tuning.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment
@@ -43,14 +49,13 @@ from ...experiments.parsing.config_file import Config, merge_settings
 from ...experiments.runs import Run
 from ...experiments.setting_text import gradient_text
 from ...experiments.simulator.gradient_time import dismiss_gradient_time
+from ...grid.cell_names import final_folder
 from ...methods import ADPSGD, METHODS
 from ...methods.capabilities import untuned_note
 from ...report.tables import comparison_tables, footnotes, write_csv
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.callers import set_context_var
-from ...util.errors import failure_of
-from ...util.labels import file_name
 from ...util.notices import say
 from ...util.progress import counting_progress
 from ...util.userfile import is_reference
@@ -89,6 +94,11 @@ _TUNE_MODES = {
 
 def compare(options: Sequence[str]) -> int:
     """Run `offbeat compare` and return its exit code."""
+    if any(word.partition("=")[0] == "--real" for word in options):
+        raise UsageError(
+            "--real does not apply, since comparisons are simulated; tune without it, then pass "
+            "a final run's experiment.yaml as --config to offbeat sweep --real"
+        )
     parser = _parser()
     with usage_errors():
         arguments = read_arguments(parser, options, _IGNORED_KEYS)
@@ -187,7 +197,7 @@ def _parser() -> ArgumentParser:
         type=int | None,
         help="How many times the grid may grow, by one learning rate at either end or both. "
         f"Defaults to {DEFAULT_EXTENSIONS}. With --rates, defaults to 0, or to "
-        f"{DEFAULT_EXTRA_RATES} if the optimizer varies.",
+        f"{DEFAULT_EXTRA_RATES} if the optimizer varies. A directory keeps the last value given.",
     )
     parser.add_argument(
         "--target",
@@ -322,16 +332,7 @@ def _compare_methods(
     if page is not None:
         print(f"report     {page}")
     _print_effect_hint(result, directory)
-    return INTERRUPTED if result.interrupted else int(_has_only_exceptions(result))
-
-
-def _has_only_exceptions(result: Comparison) -> bool:
-    """Return whether every final run raised, or every trial of a method without final runs."""
-    errors: list[str | None] = []
-    for entry in result.entries:
-        attempts = entry.trials if entry.rate is None else entry.runs
-        errors += [attempt.error for attempt in attempts] or [entry.error]
-    return all(failure_of(error).is_exception for error in errors)
+    return INTERRUPTED if result.interrupted else int(every_run_raised(result.entries))
 
 
 def _final_runs(result: Comparison) -> dict[str, Run]:
@@ -437,7 +438,7 @@ def _print_effect_hint(result: Comparison, directory: Path | str) -> None:
 
 def _write_report(result: Comparison, directory: Path) -> Path | None:
     """Write the plots and the report. Return the report's path, or None if there are no runs."""
-    if not result.runs:
+    if not result.runs or keeps_earlier_result(result, directory):
         return None
     # Imported here: other commands do not need Matplotlib or Plotly.
     from ...report.html import write_report
@@ -445,7 +446,8 @@ def _write_report(result: Comparison, directory: Path) -> Path | None:
 
     plot_comparison(result, directory)
     page = directory / "report.html"
-    write_report([directory / file_name(name) for name in _final_runs(result)], page)
+    finals = ((e.key or e.label, run.description.seed) for e in result.entries for run in e.runs)
+    write_report([final_folder(directory, row, seed) for row, seed in finals], page)
     return page
 
 

@@ -13,19 +13,18 @@ from pathlib import Path
 from typing import Any
 
 from ...charts.look import Labels, resolve_labels
-from ...compare.answer import Standings
-from ...compare.kept import saved_entries_of, target_from_tables
-from ...compare.record import Record
-from ...compare.results import Comparison, Entry, common_seconds
+from ...compare.ranking.answer import Standings
+from ...compare.ranking.results import Comparison, Entry, common_seconds
+from ...compare.ranking.table import ResultsTable
+from ...compare.rows.provenance import Record
+from ...compare.rows.target import Target, incomplete, usable_target
 from ...compare.saved import unexpected_differences
-from ...compare.table import ResultsTable
-from ...compare.target import Target, incomplete, usable_target
-from ...compare.unfinished import unfinished_notes
+from ...compare.storage.csv_tables import saved_entries_of, target_from_tables
 from ...experiments.edits import edit_notes
 from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
 from ...experiments.setting_text import training_text
-from .sources import NamedRun, Sources, named_runs
+from .sources import NamedRun, Sources, named_runs, unfinished_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +47,12 @@ class Ranking(Standings):
     def training(self) -> str:
         """The optimizer, batch size and schedule, in sentences."""
         return training_text([run.description for run in self.table.runs])
+
+    @property
+    def varied(self) -> set[str]:
+        """The settings that a comparison varied, in its rows that have runs."""
+        rows = (entry for entry in self.table.entries if entry.runs)
+        return {name for entry in rows for name in entry._record.varied} - {"method"}
 
     @property
     def groups(self) -> dict[str, list[Run]]:
@@ -87,8 +92,7 @@ def rankings(
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))
         raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
-    directories = [entry.directory for entry in named if entry.directory]
-    unfinished = comparison.summary.unfinished if comparison else unfinished_notes(directories)
+    unfinished = unfinished_of(sources, named)
     return [
         _rank_problem(
             {new_names[name]: members for name, members in series.items()},

@@ -10,22 +10,23 @@ from dataclasses import dataclass, replace
 from html import escape
 from typing import TYPE_CHECKING, Literal
 
-from ..charts.model import Table
-from ..experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
-from ..experiments.experiment import Experiment
-from ..experiments.naming import settings_of
-from ..experiments.notes import merged_notes, notes_beyond_caveats
-from ..experiments.runs import Run
-from ..experiments.saved import LazyExperiment
+from ...charts.model import Table
+from ...experiments.curves import main_metric, plot_curves, progress_axis, recorded_columns
+from ...experiments.experiment import Experiment
+from ...experiments.naming import settings_of
+from ...experiments.notes import merged_notes, notes_beyond_caveats
+from ...experiments.runs import Run
+from ...experiments.saved import LazyExperiment
+from ...util.notices import say
+from ..rows.entries import Entry as Entry
+from ..rows.entries import Trial as Trial
+from ..rows.entries import entry_names, evaluation_at
+from ..rows.failures import failure_notes
+from ..rows.provenance import Record
+from ..rows.target import DEFAULT_TARGET, Mode, Target, usable_target
+from ..rows.target import incomplete as incomplete
 from .answer import Standings
-from .entries import Entry as Entry
-from .entries import Trial as Trial
-from .entries import entry_names, evaluation_at
-from .failures import failure_notes
-from .record import Record
 from .table import ResultsTable
-from .target import DEFAULT_TARGET, Mode, Target, usable_target
-from .target import incomplete as incomplete
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 _IDENTITY = ("method", "family", "seed", "rate", "entry", "varied")
 _RESERVED = (*_IDENTITY, "error", "target", "target_given", "shortfall")
 """Columns of comparison.csv. A custom metric with such a name is written as `final_NAME`."""
+
+UNFINISHED = "The comparison is unfinished"
+"""The start of the notes that every table, figure and answer repeats."""
 
 TuneFor = Literal["final", "time"]
 """The tuning objective: the final value of the target's metric, or the time to the target."""
@@ -164,6 +168,12 @@ class Comparison:
         """The method that reaches the target first, or else ends best, and how certain that is."""
         return self._standings().answer if self.runs else "No method has a result."
 
+    @property
+    def _unfinished(self) -> list[str]:
+        if self.interrupted:
+            return [UNFINISHED]
+        return [note for note in self.notes if note.startswith(UNFINISHED)]
+
     def _standings(self) -> Standings:
         table = self.ranked
         named = zip(table.entries, entry_names(self.entries), strict=True)
@@ -189,14 +199,13 @@ class Comparison:
             entries = [
                 replace(e, target=goal.value, metric=goal.metric, mode=goal.mode) for e in entries
             ]
-        unfinished = ["The comparison is unfinished"] if self.interrupted else []
         return ResultsTable(
             entries,
             goal.metric if goal else self.measure,
             self.judged_on,
             goal,
             self.seconds,
-            unfinished=unfinished,
+            unfinished=self._unfinished,
             requested=self.goal,
             methods=[entry.label for entry in self.entries],
         )
@@ -208,8 +217,7 @@ class Comparison:
             columns: names such as "lr", "loss" or "seconds_to_target". Defaults to the main ones.
         """
         results = self.summary if columns else self.ranked
-        table, setup = results.table(columns), f"{results.setup} {results.training}".rstrip()
-        return replace(table, note=setup + table.note.removeprefix(results.setup))
+        return results.table(columns)
 
     def _repr_html_(self) -> str:
         table, hint = self.table(), self._effect_hint()
@@ -230,7 +238,7 @@ class Comparison:
             for name, entry in named
             for run in entry.runs
         }
-        return remarks + merged_notes(by_run)
+        return list(dict.fromkeys(remarks)) + merged_notes(by_run)
 
     def to_dataframe(self) -> DataFrame:
         """Return one row per method and seed, with the columns of comparison.csv."""
@@ -287,7 +295,13 @@ class Comparison:
         if not isinstance(name, str) or name not in runs:
             choices = ", ".join(map(repr, runs))
             raise ValueError(f"tuned_experiment: name is {name!r}; choose a row from {choices}")
-        return runs[name][0].experiment
+        for note in self._unfinished:
+            say(note)
+        record = next(entry._record for entry in self.entries if runs[name][0] in entry.runs)
+        first = min(runs[name], key=lambda run: run.description.seed != record.request.first_seed)
+        if evaluator := record.varied.get("evaluator", record.request.evaluator):
+            return replace(first.experiment, evaluator=evaluator)
+        return first.experiment
 
     def _at_common_time(self, run: Run) -> dict[str, float]:
         """Return the CSV columns for a run's evaluation at `self.seconds`, the common time."""

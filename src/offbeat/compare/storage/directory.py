@@ -12,14 +12,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from ..experiments.experiment import Experiment
-from ..experiments.input_record import without_unused
-from ..experiments.runs import run_directories
-from ..experiments.serialization import to_config
-from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
-from ..grid.cell_names import rename_finals
-from ..grid.early_stopping import SCREENING_FOLDER
-from ..grid.manifest import (
+from ...experiments.experiment import Experiment
+from ...experiments.input_record import without_unused
+from ...experiments.runs import run_directories
+from ...experiments.serialization import to_config
+from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
+from ...grid.cell_names import rename_finals
+from ...grid.early_stopping import SCREENING_FOLDER
+from ...grid.manifest import (
     EVALUATION_KEY,
     GROWN_KEY,
     UNSAVED,
@@ -30,18 +30,20 @@ from ..grid.manifest import (
     read_flat,
     with_saved_data_version,
 )
-from ..grid.storage import atomic_folder, write_result
-from ..textio.csv_output import write_rows
-from ..util.errors import Failure, failure_of
-from ..util.files import PARTIAL_PREFIX
-from ..util.labels import file_name
-from .failures import has_only_exceptions
-from .growth import SavedRow, check_growth, mismatch_error, record_rows, varied_names
-from .kept import entries_from_tables
-from .results import Comparison, Entry, Trial
-from .search import HALF_DECADES, RateSearch
-from .settings import settings_as_text
-from .tasks import TRIALS_FOLDER, Plan
+from ...grid.storage import atomic_folder, write_result
+from ...textio.csv_output import write_rows
+from ...util.errors import Failure, failure_of
+from ...util.files import PARTIAL_PREFIX
+from ...util.labels import file_name
+from ...util.notices import say
+from ..ranking.results import Comparison, Entry, Trial
+from ..rows.failures import every_run_raised, has_only_exceptions
+from ..rows.settings import settings_as_text
+from ..tuning.search import HALF_DECADES, RateSearch
+from ..tuning.tasks import TRIALS_FOLDER, FinalRun, Plan
+from .csv_tables import entries_from_tables, has_result
+from .growth import SavedRow, check_growth, mismatch_error, omitted_runs, record_rows, varied_names
+from .replacement import REPLACING_FILE, has_stale_runs
 
 _DEFAULT_KEY = "default_rates"
 """The manifest has the version of the default grid under this key, unless rates were given."""
@@ -85,7 +87,7 @@ def saved_manifest(directory: Path | str | None) -> Settings:
             "rates": [_, *_],
             "seeds": [int(), *_],
             "experiment": {"problem": _},
-        } if _has_valid_rows(saved):
+        } if _has_valid_rows(saved) and isinstance(saved.get("extend", 0), int):
             return saved
         case _:
             raise ValueError(f"cannot read {path}: it is incomplete; choose another directory")
@@ -173,6 +175,8 @@ def open_comparison_directory(
     try:
         with lock_manifest(manifest_path, manifest, experiments, growth=growth) as saved:
             _save_as_finished_tasks(plan, old_trials)
+            if GROWN_KEY in saved and (omitted := omitted_runs(directory, plan, saved)):
+                say(f"this call leaves out {omitted}, whose runs stay in {directory}")
             try:
                 yield saved
             finally:
@@ -210,6 +214,8 @@ def _build_manifest(
         "sampler_seed": int(plan.tuning_seeds.sampler),
         "experiment": shared | {"method": to_config(methods)},
     }
+    if plan.extend is not None:
+        manifest["extend"] = int(plan.extend)
     if over:
         manifest["over"] = [
             [name, text] for name, text in settings_as_text(tuple(over.items())).items()
@@ -289,7 +295,7 @@ def _matches_search(
     return matches.get(tune, False)
 
 
-def publish(comparison: Comparison, plan: Plan) -> None:
+def publish(comparison: Comparison, plan: Plan, finals: Sequence[FinalRun]) -> None:
     """Make a call the one that the tables and readers of its open directory show.
 
     An interrupted call does not replace one that finished, unless it has replaced its runs.
@@ -301,13 +307,24 @@ def publish(comparison: Comparison, plan: Plan) -> None:
         is_intact = has_finished_call(directory) and not _has_reselected(comparison, directory)
         if is_intact or not comparison.runs:
             return
+    else:
+        _forget_failed_rows(comparison, plan, manifest)
+        if keeps_earlier_result(comparison, directory):
+            say(f"every run raised an exception, so {directory} still shows its earlier result")
+            return
+    is_complete = not (comparison.interrupted or has_stale_runs(finals))
     if plan.has_grown:
         for name in plan.entries:
             rename_finals(directory, name, plan.seeds)
-    if not comparison.interrupted:
-        _forget_failed_rows(comparison, plan, manifest)
     write_csv(comparison, directory)
     manifest.update(methods=list(plan.entries), seeds=to_config(list(plan.seeds)))
+    if is_complete:
+        (directory / REPLACING_FILE).unlink(missing_ok=True)
+
+
+def keeps_earlier_result(comparison: Comparison, directory: Path) -> bool:
+    """Return whether a finished call has nothing to show in place of a directory's result."""
+    return every_run_raised(comparison.entries) and has_result(directory)
 
 
 def _has_reselected(comparison: Comparison, directory: Path) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..util.errors import Failure, failure_of
+from ...util.errors import Failure, failure_of
 from .entries import Entry, Trial, entry_names
 from .settings import settings_as_text
 
@@ -45,6 +45,15 @@ def cell_failure_notes(cells: Sequence[tuple[str, str | None]]) -> list[str]:
 def has_only_exceptions(entry: Entry) -> bool:
     """Return whether every trial and final run raised, so that none of them will be reused."""
     errors = [attempt.error for attempt in (*entry.trials, *entry.runs)] or [entry.error]
+    return all(failure_of(error).is_exception for error in errors)
+
+
+def every_run_raised(entries: Sequence[Entry]) -> bool:
+    """Return whether every final run raised, or every trial of a row without final runs."""
+    errors: list[str | None] = []
+    for entry in entries:
+        attempts = entry.trials if entry.rate is None else entry.runs
+        errors += [attempt.error for attempt in attempts] or [entry.error]
     return all(failure_of(error).is_exception for error in errors)
 
 

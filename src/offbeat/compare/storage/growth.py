@@ -11,12 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypedDict
 
-from ..experiments.config_diff import is_within, without_addresses
-from ..experiments.description import learning_rate
-from ..experiments.naming import LR_SETTING
-from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder
-from ..grid.manifest import (
+from ...experiments.config_diff import is_within, without_addresses
+from ...experiments.description import learning_rate
+from ...experiments.naming import LR_SETTING
+from ...experiments.serialization import to_config
+from ...grid.cell_names import final_folder, final_seeds
+from ...grid.manifest import (
     GROWN_KEY,
     Growth,
     Settings,
@@ -24,10 +24,11 @@ from ..grid.manifest import (
     changed_config,
     read_document,
 )
-from .kept import entries_from_tables
-from .search import RateSearch
-from .seeds import saved_seeds
-from .tasks import Plan
+from ...util.notices import format_numbered
+from ..tuning.search import RateSearch
+from ..tuning.seeds import saved_seeds
+from ..tuning.tasks import Plan
+from .csv_tables import entries_from_tables
 
 _ADDED_KEYS = ("varying", "tuning_seeds", "sampler_seed")
 """Manifests up to offbeat 0.11 lack these keys, and "rows"."""
@@ -74,21 +75,35 @@ def check_growth(directory: Path, plan: Plan, manifest: Settings) -> Growth:
         if row["name"] in rows:
             _require_same_row(directory, rows[row["name"]], row, saved)
     before, now = set(saved["methods"]), set(plan.entries)
-    free = ["methods", "seeds", "rates", "rows", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
+    free = ["methods", "seeds", "rates", "rows", "extend", *_ADDED_KEYS, f"experiment.{LR_SETTING}"]
+    # No call can repeat a name with a memory address, so such a row trains again.
+    repeatable = {name for name in before if " at 0x" not in name}
     if "rows" in plan.saved or before <= rows.keys():
         own = ["method", "data_version", *map(affected_setting, manifest["varying"])]
         free += [f"experiment.{name}" for name in own]
-    elif not before <= now or ("over" in manifest and before != now):
+    elif not repeatable <= now or ("over" in manifest and len(before) != len(now)):
         raise ValueError(
             f"{directory} is from an earlier release, and lacks the settings of "
             f"{min(before - rows.keys())}; first repeat it with its own methods and values"
         )
     changes = {key: saved[key] for key in ("methods", *_ADDED_KEYS)}
     changes["rows"] = saved["rows"] + [row for row in manifest["rows"] if row["name"] not in rows]
+    if "extend" in manifest:
+        changes["extend"] = manifest["extend"]
     if before != now or set(saved["seeds"]) != set(plan.seeds):
         changes[GROWN_KEY] = True
     earlier = plan.experiments(plan.earlier_rows, saved["rates"][0])
     return Growth(free, earlier, before <= now, changes)
+
+
+def omitted_runs(directory: Path, plan: Plan, manifest: Settings) -> str:
+    """Name the seeds and rows that have saved final runs but are not in a call, or return ""."""
+    saved = {row["name"]: final_seeds(directory, row["name"]) for row in manifest["rows"]}
+    seeds = {seed for name in plan.entries for seed in saved[name]} - set(plan.seeds)
+    parts = [format_numbered("seed", seeds)] if seeds else []
+    if rows := [name for name in saved if saved[name] and name not in plan.entries]:
+        parts.append(f"the row{'s' * (len(rows) > 1)} {'; '.join(rows)}")
+    return " and ".join(parts)
 
 
 def mismatch_error(directory: Path, what: str, remedy: str = "") -> ValueError:

@@ -14,21 +14,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..experiments.experiment import Experiment
-from ..experiments.overrides import replaced
-from ..experiments.runs import Metrics, Run, load_run_of
-from ..experiments.serialization import to_config
-from ..grid.cell_names import final_folder
-from ..grid.manifest import GROWN_KEY, changed_settings, with_evaluation_of
-from ..grid.storage import read_result, write_result
-from ..grid.tasks import Outcome, Task, TrialTask
-from ..problems import Problem
-from ..util.errors import failure_of
-from ..util.labels import file_name, optimizer_class
-from .results import Trial
+from ...experiments.experiment import Experiment
+from ...experiments.overrides import replaced
+from ...experiments.runs import Metrics, Run, load_run_of
+from ...experiments.serialization import to_config
+from ...grid.cell_names import final_folder, first_folder
+from ...grid.manifest import GROWN_KEY, changed_settings, with_evaluation_of
+from ...grid.storage import read_result, write_result
+from ...grid.tasks import Outcome, Task, TrialTask
+from ...problems import Problem
+from ...util.errors import failure_of
+from ...util.labels import file_name, optimizer_class
+from ..ranking.results import Trial
+from ..rows.settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
+from ..rows.target import Target
 from .seeds import TuningSeeds
-from .settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
-from .target import Target
 
 TRIALS_FOLDER = "trials"
 _NEVER = 1 << 61
@@ -45,6 +45,8 @@ class Plan:
     goal: Target
     timed: bool
     """Whether to tune for the time to the target instead of the final metric."""
+    extend: int | None
+    """The argument `extend`, which the directory keeps for calls that omit it."""
     directory: Path | None
     saved: Mapping[str, Any]
     """The manifest from before this call. It is empty if there was none."""
@@ -87,7 +89,7 @@ class Plan:
 
     def final(self, label: str, rate: float, seed: int, settings: Settings = ()) -> FinalRun:
         """Return the task of a final run, which is evaluated on the test set."""
-        folder = self.directory and self.directory / file_name(run_label(label, seed, self.seeds))
+        folder = self.directory and first_folder(self.directory, label, seed, self.seeds)
         if self.directory and self.has_grown:  # Folders are renamed only when the call finishes.
             folder = final_folder(self.directory, label, seed)
         return FinalRun(
@@ -197,6 +199,9 @@ class TuningRun(_RequiresMetric, TrialTask[Trial]):
 class FinalRun(_RequiresMetric, Task[Run | str]):
     """Produces a run directory, or the message of the error that prevented the run."""
 
+    replaces: bool = False
+    """Whether the folder has a run with other settings. It is kept if this one raises."""
+
     def load(self, folder: Path) -> Run | None:
         assert self.experiment is not None
         try:
@@ -213,6 +218,6 @@ class FinalRun(_RequiresMetric, Task[Run | str]):
         # A pool's process cannot return device memory, and a loaded run is on the CPU too.
         run.vector = run.vector.cpu()
         run.buffers = {name: buffer.cpu() for name, buffer in run.buffers.items()}
-        if folder is not None:
+        if folder is not None and not (self.replaces and failure_of(run.error).is_exception):
             run.save(folder)
         return run

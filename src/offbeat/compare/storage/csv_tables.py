@@ -15,15 +15,17 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..grid.cell_names import COMPARISON_MANIFEST as MANIFEST
-from ..grid.cell_names import current_runs
-from ..grid.manifest import Settings, read_flat
-from ..textio.csv_output import unescape
-from ..textio.tables import read_table
-from ..util.labels import file_name
-from .recording import with_record
-from .results import Entry, Trial
-from .target import DEFAULT_TARGET, Target
+from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
+from ...grid.cell_names import current_runs
+from ...grid.manifest import Settings, read_flat
+from ...textio.csv_output import unescape
+from ...textio.tables import read_table
+from ...util.errors import failure_of
+from ...util.labels import file_name
+from ..ranking.results import Entry, Trial
+from ..rows.build_provenance import with_record
+from ..rows.provenance import Request
+from ..rows.target import DEFAULT_TARGET, Target
 
 
 def entries_from_tables(folder: Path) -> dict[str, Entry]:
@@ -35,15 +37,22 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     rows = _read_rows(folder / "comparison.csv")
     if not rows:
         return {}
-    goal = _read_target(folder)
-    trials = _read_trials(folder, goal or Target.parse("accuracy"))
+    goal = _read_target(folder) or Target.parse("accuracy")
+    trials = _read_trials(folder, goal)
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
     manifest: Settings = {}
     with suppress(ValueError):  # There is no valid manifest.
         manifest = read_flat(folder / MANIFEST)
     # Whether a row tries several rates unless its scheduler overrides them.
     is_searched = "default_rates" in manifest and manifest.get("trials") != 1
-    timed_for = goal if manifest.get("tune_for") == "time" else None
+    seeds = manifest.get("seeds")
+    request = Request(
+        metric=goal.metric,
+        timed_for=goal.describe("validation") if manifest.get("tune_for") == "time" else "",
+        is_race=manifest.get("tune") == "race",
+        first_seed=seeds[0] if seeds and isinstance(seeds, list) else None,
+        evaluator=manifest.get("experiment.evaluator", ""),
+    )
     # Earlier releases sorted the manifest's methods. comparison.csv has the failures last.
     listed = manifest.get("methods") if "rows" in manifest else [trial.label for trial in trials]
     order = list(dict.fromkeys([*(listed or ()), *map(_entry_name, rows)]))
@@ -66,7 +75,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
             error=errors.get(name) or None,
             varying={k: lowercase_row.get(k.lower(), "") for k in varied} | _tuned_settings(row),
         )
-        entry = with_record(entry, order.index(name), timed_for)
+        entry = with_record(entry, order.index(name), request)
         # A run's folder name includes its seed only if the comparison had several.
         for text in (name, f"{name} seed {seed}") if seed else (name,):
             entries.setdefault(file_name(text), entry)
@@ -91,6 +100,14 @@ def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entr
         if entries and by_resolved_path.keys() >= set(current_runs(folder)):
             without_runs += [e for e in entries.values() if e.rate is None and e.error]
     return by_run, without_runs
+
+
+def has_result(folder: Path) -> bool:
+    """Return whether a comparison's table has a final run that did not raise."""
+    with suppress(ValueError):  # The table is damaged.
+        runs = (row for row in _read_rows(folder / "comparison.csv") if row.get("seed"))
+        return not all(failure_of(row.get("error")).is_exception for row in runs)
+    return False
 
 
 def target_from_tables(runs: Iterable[Path]) -> Target | None:

@@ -10,6 +10,24 @@ Values = dict[str, str]
 
 
 @dataclass(frozen=True, kw_only=True)
+class Request:
+    """What the call of a comparison asked for. Readers may rank its runs by another target.
+
+    Args:
+        metric: the metric that its trials were scored on.
+        timed_for: the target in words, if the time to it selected the learning rates.
+        first_seed: the seed that was listed first, if the runs may be in another order.
+        evaluator: the gradient backend, if the runs were saved with the one that "auto" selected.
+    """
+
+    metric: str = ""
+    timed_for: str = ""
+    is_race: bool = False
+    first_seed: int | None = None
+    evaluator: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Record:
     """The facts that a row's runs do not show. It is empty for loose runs.
 
@@ -36,3 +54,4 @@ class Record:
     is_searched: bool = False
     errors: Sequence[str] = ()
     notes: Sequence[str] = ()
+    request: Request = Request()
