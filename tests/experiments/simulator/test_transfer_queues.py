@@ -102,7 +102,6 @@ SITES = {
     "links", [{}, SITES, {"outages": (Outage(isolated=(1,), at=0, until=0.004),)}]
 )
 def test_passing_over_busy_peers_changes_no_event(script, monkeypatch, links):
-    monkeypatch.setattr(transfer_queues, "UNFILTERED", 1)
     rows = sent_by(script, all_to_all(8), workers=8, bandwidth=1e6, **links)
     monkeypatch.setattr(transfer_queues, "UNFILTERED", sys.maxsize)
     assert (
