@@ -33,7 +33,7 @@ class ChocoSGD(Method):
     Each worker sends Q(x_i - xhat_i) to its neighbors, so they all store the same copy xhat_i. As
     x_i converges, the differences and the compression error vanish. Gossip preserves the sum of all
     x_i for any Q. A worker that joined late would lack the public copies, so all workers must be
-    present for the whole run.
+    present for the whole run. A simulation holds one such copy for each edge and direction.
 
     `Identity` with gamma = 1 gives x <- W (x - lr * g(x)), which is SGP on the same topology. It
     gossips after the step, whereas D-PSGD computes x <- W x - lr * g(x).

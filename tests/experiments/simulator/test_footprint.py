@@ -10,9 +10,10 @@ import torch
 from offbeat.experiments.simulator import footprint
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.methods import AllReduceSGD, AsyncSGD, FedAvg
+from offbeat.methods import DPSGD, AllReduceSGD, AsyncSGD, ChocoSGD, FedAvg
 from offbeat.system import capacity
 from offbeat.testing import Quadratic, small_experiment
+from offbeat.topology import Complete, Ring
 
 
 def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkeypatch):
@@ -35,6 +36,17 @@ def test_memory_estimate_includes_optimizer_state(monkeypatch):
     Simulation(plain)
     with pytest.raises(ValueError, match="needs at least"):
         Simulation(replace(plain, optimizer=partial(torch.optim.Adam, lr=0.1)))
+
+
+@pytest.mark.parametrize(("topology", "copies"), [(Ring(), 6 * 3), (Complete(), 6 * 6)])
+def test_memory_estimate_includes_the_public_copies_of_choco_sgd(monkeypatch, topology, copies):
+    plain = ExperimentSetup(small_experiment(DPSGD(topology=topology), workers=6))
+    choco = replace(plain.experiment, method=ChocoSGD(topology=topology))
+    needed = footprint.needed_bytes(plain, 1, False, 0) + copies * plain.initial.nbytes
+    assert footprint.needed_bytes(ExperimentSetup(choco), 1, False, 0) == needed
+    monkeypatch.setattr(footprint, "memory_available", lambda: needed - 1)
+    with pytest.raises(ValueError, match="use a sparser topology, since ChocoSGD"):
+        Simulation(choco)
 
 
 def exhaust_cpu():

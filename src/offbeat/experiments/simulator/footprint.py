@@ -5,12 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Generator
 from contextlib import contextmanager
+from typing import Any, cast
 
 import torch
 
+from ...core.method import Method
+from ...methods.capabilities import is_one_of
 from ...system.capacity import memory_available
 from ...tensors.flat_optimizer import ParameterOptimizer
 from ...tensors.vectors import LARGE
+from ...topology import neighbors
 from ...util.devices import is_out_of_memory
 from ...util.errors import RunError
 from ...util.notices import say
@@ -40,10 +44,13 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
     if needed <= available < needed_bytes(setup, replicas, on_demand, _MAX_STATES_PER_PARAMETER):
         needed = needed_bytes(setup, replicas, on_demand, _measure_states_per_parameter(setup))
     if needed > available:
+        advice = _ADVICE
+        if is_one_of(setup.experiment.method, ("ChocoSGD",)):
+            advice += ", or use a sparser topology, since ChocoSGD keeps a model for each neighbor"
         raise ValueError(
             f"simulating {len(setup.workers):,} workers with {setup.layout.size:,} parameters each "
             f"needs at least {needed / 1e9:,.2f} GB of memory, but {available / 1e9:,.2f} GB is "
-            f"available; {_ADVICE}"
+            f"available; {advice}"
         )
     if (workers := len(setup.workers)) >= _NOTICE_FROM and not on_demand:
         say(f"building {workers:,} workers may take minutes, and at least {needed / 1e9:.1f} GB")
@@ -68,8 +75,17 @@ def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states:
     outer_step_copies = 2 * active if method.outer_steps else 0
     copies += outer_step_copies + _COPIES_OUTSIDE_NODES
     copies += states * (1 if method.family == "parameter server" else active)
+    copies += _public_copies(method, len(setup.workers), int(active))
     vector_bytes = setup.initial.nbytes * replicas if setup.initial.is_cpu else 0
     return copies * vector_bytes + built * NODE_BYTES + active * TRAINING_BYTES
+
+
+def _public_copies(method: Method, workers: int, active: int) -> int:
+    """Count the estimates that the `active` workers keep of themselves and of each neighbor."""
+    if not is_one_of(method, ("ChocoSGD",)):
+        return 0
+    topology = cast(Any, method).topology
+    return sum(1 + len(neighbors(topology, workers, rank, 0).into) for rank in range(active))
 
 
 def _measure_states_per_parameter(setup: ExperimentSetup) -> float:
