@@ -152,7 +152,7 @@ def test_a_crash_loses_the_mass_of_the_node_and_of_its_messages_in_flight():
     assert 2 in simulation.departed
     assert any(source == 2 for source, _, _ in simulation.lost_messages)
     assert any(to == 2 for _, to, _ in simulation.lost_messages)
-    ids = [id(lost) for _, _, lost in simulation.lost_messages]
+    ids = [(to, id(lost)) for _, to, lost in simulation.lost_messages]
     assert len(ids) == len(set(ids))
     live = simulation.live()[-1]
     assert 0.5 < live < 4.9

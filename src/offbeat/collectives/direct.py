@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from ..core.node import Node
+from ..core.node import Node, simulated_post
 from ..core.suspensions import Group
 from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, mean_in_order, message_size
 from .exchange import exchange
@@ -17,7 +17,10 @@ async def direct_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 
 
     Each member sends (n-1) d elements, stores all n vectors and sums them in group order.
     """
-    chunks = await exchange(node, Chunk(x.detach().reshape(-1), *tag), group, tag)
+    own = Chunk(x.detach().reshape(-1), *tag)
+    if simulated_post(node) is not None:  # Real processes would only make one more copy.
+        own = node.freeze(own)
+    chunks = await exchange(node, own, group, tag)
     return mean_in_order([chunk.values for chunk in chunks]).view(x.shape)
 
 

@@ -1,8 +1,8 @@
-"""All-gather and all-to-all message exchange."""
+"""Messages to many nodes: gossip, all-gather and all-to-all."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from ..core.node import Node
@@ -10,6 +10,16 @@ from ..core.suspensions import Group
 from .algorithm import Tag
 
 M = TypeVar("M")
+
+
+def send_weighted(node: Node, message: object, weights: Mapping[int, float]) -> None:
+    """Send `weight * message` to each rank, in order. Ranks of equal weight share a frozen copy."""
+    copies: dict[float, object] = {}
+    for rank, weight in weights.items():
+        scale = float(weight)  # A user's topology may return NumPy scalars or tensors.
+        if scale not in copies:
+            copies[scale] = node.freeze(message, scale=scale)
+        node.send(rank, copies[scale])
 
 
 async def exchange(node: Node, own: M, group: Group, tag: Tag | None = None) -> list[M]:

@@ -53,6 +53,8 @@ _KIND = struct.Struct("<I")
 """The first entry of every header: the message type, as the CRC-32 of the class's name."""
 ATTACHMENT = "_attachment"
 """An attribute with bytes that the runtime carries with a message. Methods never see it."""
+SHARED_SIZE = "shared size"  # Checkpoints store this name, which no field can have.
+"""The attribute that marks a result of `Node.freeze` in a simulation. It holds the timed bytes."""
 
 Buffer: TypeAlias = bytearray | memoryview
 """A writable buffer, because a receiver may modify the tensors that view it."""
@@ -86,6 +88,7 @@ class Codec:
         self.fields = tuple(hints)
         self.tensors = tuple(name for name, hint in hints.items() if hint is Tensor)
         self.numbers = tuple(name for name, hint in hints.items() if hint is not Tensor)
+        self.floats = tuple(name for name, hint in hints.items() if hint is float)
         self.header = struct.Struct(
             "<I"
             + "".join(_SCALAR_FORMATS[hints[name]] for name in self.numbers)

@@ -26,6 +26,7 @@ from ..tensors.mixed_precision import MixedPrecisionOptimizer
 from ..tensors.parameters import COPIED, Dense, Layout
 from ..tensors.vectors import copy_into, mix, scaled
 from ..topology import Neighbors, Topology, neighbors
+from .messages import codec_of
 from .rng import RewindableRandom
 from .suspensions import Gradient, GradientRequest, Group, Receive, Reduction, Sleep, Started
 
@@ -310,9 +311,13 @@ class Node:
 
     def scaled(self, factor: float) -> Tensor:
         """Return `factor * parameters` as a new vector, in a zero-copy send buffer if large."""
-        is_large = self.parameters.nbytes > COPIED
-        out = self.runtime.buffer(self.parameters) if is_large else None
-        return scaled(self.parameters, factor, out)
+        return self._scaled_copy(factor, self.parameters)
+
+    def _scaled_copy(self, factor: float, x: Tensor) -> Tensor:
+        if not (x.is_floating_point() or x.is_complex()):
+            return x.clone()
+        out = self.runtime.buffer(x) if x.nbytes > COPIED else None
+        return scaled(x.detach() if x.requires_grad else x, factor, out)
 
     # Changing the parameters
 
@@ -468,6 +473,24 @@ class Node:
     def send(self, to: int, message: Any) -> None:
         """Send a message by value without blocking. Messages to departed nodes are dropped."""
         self.runtime.send(self, to, message)
+
+    def freeze(self, message: M, *, scale: float = 1.0) -> M:
+        """Return a read-only copy of a message, which all its receivers in a simulation share.
+
+        `send` delivers the result without another copy, so no node may modify its tensors. The
+        tensors of `message` itself may change.
+
+        Args:
+            message: an instance of a class declared with `@message`.
+            scale: multiplies the copy's floating-point tensors and `float` fields.
+        """
+        codec = codec_of(type(message))
+        frozen = codec.copy(message, partial(self._scaled_copy, scale))
+        for name in codec.floats:
+            vars(frozen)[name] *= scale
+        if (post := simulated_post(self)) is not None:
+            post.share(frozen, message)
+        return frozen
 
     def recv(
         self,
@@ -673,6 +696,17 @@ class Runtime(Protocol):
     def is_given(self, received: Tensor) -> bool: ...
     def concatenate(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor: ...
     def stepped(self, node: Node, staleness: int, mixes: int) -> None: ...
+
+
+class SimulatedPost(Protocol):
+    """Delivers the messages of a simulation, whose nodes all live in one process."""
+
+    def share(self, frozen: Any, original: Any) -> None: ...
+
+
+def simulated_post(node: Node) -> SimulatedPost | None:
+    """Return what delivers a simulated node's messages, or None in any other runtime."""
+    return getattr(node.runtime, "post", None)
 
 
 class Elastic(Protocol):

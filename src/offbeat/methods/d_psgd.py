@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
+from ..collectives.exchange import send_weighted
 from ..core.messages import message
 from ..core.method import Method
 from ..core.node import Node
@@ -58,8 +59,7 @@ class DPSGD(Method):
 
     async def step(self, node: Node) -> None:
         peers = node.peers(self.topology)
-        for peer, weight in peers.out.items():
-            node.send(peer, Weighted(node.scaled(weight)))
+        send_weighted(node, Weighted(node.parameters), peers.out)
         gradient = await node.gradient()
         # Receive all before mixing, so that an evaluation meanwhile never sees a partial sum.
         received = [await node.recv(Weighted, source=peer) for peer in peers.into]

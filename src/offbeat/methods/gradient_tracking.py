@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from ..collectives.exchange import send_weighted
 from ..core.invariants import Ledger
 from ..core.messages import message
 from ..core.node import Node
@@ -76,8 +77,7 @@ class GradientTracking(DPSGD):
             state.tracker = mark_missing(torch.empty_like(node.parameters))
             state.gradient = torch.zeros_like(node.parameters)
         peers = node.peers(self.topology)
-        for peer, weight in peers.out.items():
-            node.send(peer, WeightedPair(node.scaled(weight), weight * state.tracker))
+        send_weighted(node, WeightedPair(node.parameters, state.tracker), peers.out)
         # Scale y only after the gradient, so that a round that restarts sends the same y again.
         state.kept = peers.self_weight
         gradient = await node.gradient()

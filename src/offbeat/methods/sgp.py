@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from ..collectives.exchange import send_weighted
 from ..core.invariants import Ledger
 from ..core.messages import message
 from ..core.method import Holder, Method, ModelLost
@@ -107,9 +108,8 @@ class StochasticGradientPush(Method):
         node.apply(gradient, lr_scale=lr_scale)
         peers = node.peers(self.topology)
         is_drained = not all_present and push_sum.weight < MIN_SENDING_WEIGHT
-        for peer, weight in peers.out.items():
-            share = 0.0 if is_drained else weight
-            node.send(peer, Share(node.scaled(share), push_sum.weight * share))
+        shares = dict.fromkeys(peers.out, 0.0) if is_drained else peers.out
+        send_weighted(node, Share(node.parameters, push_sum.weight), shares)
         # `_mix` scales x and w by `kept` later, in the same pass that adds the first share.
         push_sum.kept = 1.0 if is_drained else peers.self_weight
         push_sum.owed += [(node.round, peer) for peer in peers.into]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ...cluster import Cluster
-from ...core.messages import Codec, codec_of
+from ...core.messages import SHARED_SIZE, Codec, codec_of
 from ...core.trace import DELIVERED, LOST, Trace
 from ...runtime.engine.clock import SECOND, VirtualClock
 from ...runtime.engine.scheduler import Scheduler
@@ -92,12 +92,20 @@ class Post:
         ]
         return begun + waiting + arrived
 
+    def share(self, frozen: Any, original: Any) -> None:
+        """Make `send` deliver `frozen` without copying it, and time it like its `original`."""
+        # A size from `TimedModel.declare` belongs to the original's tensors, so look it up now.
+        size = vars(original).get(SHARED_SIZE) or self.size_of(codec_of(type(original)), original)
+        vars(frozen)[SHARED_SIZE] = size
+
     def send(self, source: int, to: int, message: Any) -> None:
         if not 0 <= to < len(self.hosts):
             raise ValueError(f"there is no node {to}; nodes are 0 to {len(self.hosts) - 1}")
         codec = codec_of(type(message))
-        copy = codec.copy(message, self._clone)
-        size, here, there = self.size_of(codec, message), self.hosts[source], self.hosts[to]
+        copy, size = message, message.__dict__.get(SHARED_SIZE)
+        if size is None:
+            copy, size = codec.copy(message, self._clone), self.size_of(codec, message)
+        here, there = self.hosts[source], self.hosts[to]
         link = self._links.get((source, to))
         if link is None:
             link = self._links[source, to] = Link()

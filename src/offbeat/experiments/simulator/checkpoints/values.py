@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....core.messages import _BY_KIND, _BY_TYPE
+from ....core.messages import _BY_KIND, _BY_TYPE, SHARED_SIZE
 from ....core.suspensions import Gradient
 from ....encoding import EncodingError, decode, encode_spooled
 from ....tensors.parameters import ALIGNMENT, SparseVector
@@ -42,7 +42,9 @@ def copy_input(value: Any) -> Any:
     if kind is SparseVector:
         indices, values = copy_input(value.indices), copy_input(value.values)
         return SparseVector(size=value.size, indices=indices, values=values)
-    return _BY_TYPE[kind].copy(value, copy_input) if kind in _BY_TYPE else value
+    if kind in _BY_TYPE and SHARED_SIZE not in vars(value):  # No task changes a frozen message.
+        return _BY_TYPE[kind].copy(value, copy_input)
+    return value
 
 
 def _placement(x: Tensor) -> tuple[tuple[int, ...], int]:
