@@ -29,7 +29,7 @@ def written_by(*releases):
     return pytest.mark.parametrize("stored", releases, indirect=True)
 
 
-# In the formats that these tests share, 0.5.0 to 0.10.0 wrote the same as their neighbors.
+# In the formats that these tests share, 0.5.0 to 0.11.0 wrote the same as their neighbors.
 @pytest.fixture(autouse=True, params=[*RELEASES[1:4], RELEASES[-1]])
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
@@ -49,6 +49,10 @@ def use_these_libraries(name):
         if library != "offbeat":
             text = text.replace(f"{library}: {version}\n", f"{library}: {versions()[library]}\n")
     manifest.write_text(text)
+
+
+def finished(name):
+    return {(f.stat().st_ino, f.stat().st_mtime_ns) for f in Path(name).rglob("*.json")}
 
 
 def assert_same_table(path, old, rtol=0.01):
@@ -74,15 +78,29 @@ def test_grid_saved_by_a_release_reruns_only_its_missing_cell(name, lost, table)
 
 @written_by("0.2.0", "0.11.0")
 def test_a_comparison_saved_by_a_release_grows(monkeypatch):
-    def finished():
-        return {(f.stat().st_ino, f.stat().st_mtime_ns) for f in Path("comparison").rglob("*.json")}
-
     monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
     use_these_libraries("comparison")
-    before = finished()
+    before = finished("comparison")
     repeat("comparison", "comparison", "--num_seeds 2 --one_machine")
-    assert before < finished()
-    assert len(finished() - before) == 2 + (2 * 3 + 2)
+    assert before < finished("comparison")
+    assert len(finished("comparison") - before) == 2 + (2 * 3 + 2)
+
+
+@written_by("0.12.0")
+def test_a_grown_comparison_gets_back_its_omitted_seed_and_row_without_training(monkeypatch):
+    monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
+    use_these_libraries("grown")
+    before = finished("grown")
+    assert len(pd.read_csv("grown/comparison.csv")) == 2
+    repeat("grown", "grown", "--seeds 0,1,2 --one_machine")
+    assert len(pd.read_csv("grown/comparison.csv")) == 2 * 3
+    assert finished("grown") == before
+
+
+@written_by("0.12.0")
+def test_a_raced_comparison_repeats_a_lost_trial_and_keeps_its_grid(monkeypatch):
+    monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
+    test_grid_saved_by_a_release_reruns_only_its_missing_cell("raced", "trials/*", "grid.csv")
 
 
 @written_by("0.8.0", "0.9.0")
