@@ -11,12 +11,20 @@ from ..util.userfile import is_moved_reference, is_reference, map_strings, witho
 
 ABSENT = object()
 NOT_SET = "not set"
+SPLIT = "Split(...)"
+"""The setting that stands for any `Split`. Like a dataset, it is compared by its checksum."""
+_SPLIT_CLASS = re.compile(r"offbeat\.[\w.]+\.Split")
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _CLASS_PATH = re.compile(r"([\w<>]+\.)+_?[A-Z]\w*")
 
 
-def settings(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Flatten an experiment's config to `{"cluster.workers": 4, "optimizer": "SGD", ...}`."""
+    return flatten(without_printed_splits(config))
+
+
+def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Like `settings`, but keep every value as it was saved."""
     flat: dict[str, Any] = {}
     for key, value in config.items():
         path = f"{prefix}{key}"
@@ -24,9 +32,9 @@ def settings(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
             flat[path] = value
         elif "class_path" in value:
             flat[path] = value["class_path"]
-            flat |= settings(value.get("init_args") or {}, f"{path}.")
+            flat |= flatten(value.get("init_args") or {}, f"{path}.")
         elif value:
-            flat |= settings(value, f"{path}.")
+            flat |= flatten(value, f"{path}.")
         else:
             flat[path] = {}
     return flat
@@ -79,6 +87,17 @@ def without_addresses(value: object) -> str:
 def without_folders(config: Any) -> Any:
     """Return a config without the folders of the user's files, which differ between machines."""
     return map_strings(without_folder, config)
+
+
+def without_printed_splits(config: Any) -> Any:
+    """Return a config with `SPLIT` for each `Split` whose tensors a release up to 0.12 printed."""
+    if isinstance(config, list):
+        return [without_printed_splits(item) for item in config]
+    if not isinstance(config, dict):
+        return config
+    if _SPLIT_CLASS.fullmatch(str(config.get("class_path"))):
+        return SPLIT
+    return {key: without_printed_splits(value) for key, value in config.items()}
 
 
 def files_of(config: Any) -> Iterator[Path]:

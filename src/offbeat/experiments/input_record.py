@@ -4,6 +4,8 @@ Its "parts" have an entry for each part of an experiment that its settings do no
 They decide whether saved work is reused, and are computed only where it may be. A run's record also
 has "code", which decides whether runs are averaged. Releases up to 0.6 stored the result of
 `inputs_of` instead. In version 2, files had their base names, and a part's "state" could be empty.
+Up to release 0.12, a part's "settings" covered the printed tensors of any `Split`. Later records
+have "printed_splits": False.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ def code_change(before: InputRecord | None, after: InputRecord | None) -> str | 
 def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:
     """Return the record of all inputs of the experiments. This reads their data and runs them."""
     parts = [entry for entry, _ in _describe_parts(experiments, VERSION)]
-    return {"version": VERSION, "parts": parts}
+    return {"version": VERSION, "parts": parts, "printed_splits": False}
 
 
 def check_inputs(
@@ -84,13 +86,16 @@ def check_inputs(
         change = changed_inputs(saved, inputs_of(experiments))
         return record_inputs(experiments), change
     described = _describe_parts(experiments, saved["version"])
-    changes = (_find_change(saved["parts"], entry, part) for entry, part in described)
+    olds, unknown = saved["parts"], None
+    if saved.get("printed_splits", True):
+        olds, unknown = _with_current_keys(olds, described)
+    changes = (_find_change(olds, entry, part) for entry, part in described)
     # Replace the entry of a problem that could not be run then, but can be now.
     measured = {_key(entry) for entry, _ in described if entry["fingerprint"]}
     kept = [old for old in saved["parts"] if old["fingerprint"] or _key(old) not in measured]
     known = set(map(_key, kept))
     added = [entry for entry, _ in described if _key(entry) not in known]
-    return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), None)
+    return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), unknown)
 
 
 def without_unused(
@@ -120,6 +125,34 @@ def is_record(saved: Mapping[str, Any]) -> bool:
     if not all(isinstance(part, dict) and part.keys() >= _Part.__required_keys__ for part in parts):
         raise FormatError("the record of inputs is incomplete")
     return True
+
+
+def _with_current_keys(
+    saved: Sequence[_Part], described: Sequence[tuple[_Part, Any]]
+) -> tuple[list[_Part], str | None]:
+    """Repeat the saved entries of parts with a `Split` under the keys that those parts have now.
+
+    An entry belongs to a part if its tensors print the same or, since print options may differ, if
+    it has the part's checksum. Changed data matches neither, and looks like a new value of a sweep.
+    So also return a change, unless at least one value of the same field has an entry.
+    """
+    entries, with_splits, matched = list(saved), set[str](), set[str]()
+    for new, part in described:
+        name, printed = new["name"], _settings_checksum(part, print_splits=True)
+        if printed == new["settings"]:  # It has no `Split`.
+            continue
+        for old in (old for old in saved if old["name"] == name):
+            with_splits.add(name)
+            is_equal = name in old["state"] and old["state"][name] == new["state"].get(name)
+            if is_equal or old["settings"] in (printed, new["settings"]):
+                entries.append({**old, "settings": new["settings"]})
+                matched.add(name)
+    if unknown := with_splits - matched:
+        return entries, (
+            f"the data of its {min(unknown)} changed (if you only vary a setting of the "
+            f"{min(unknown)}, also list one of its saved values)"
+        )
+    return entries, None
 
 
 def _find_change(saved: Sequence[_Part], new: _Part, part: Any) -> str | None:
@@ -167,8 +200,8 @@ def _describe_parts(experiments: Iterable[Experiment], version: int) -> list[tup
     return list(described.values())
 
 
-def _settings_checksum(part: Any) -> int:
-    config = json.loads(json.dumps(without_folders(to_config(part)), default=str))
+def _settings_checksum(part: Any, *, print_splits: bool = False) -> int:
+    config = json.loads(json.dumps(without_folders(to_config(part, print_splits)), default=str))
     return crc(without_addresses(json.dumps(config, sort_keys=True)))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
 import inspect
@@ -13,7 +12,6 @@ from collections.abc import Mapping
 from enum import Enum
 from pathlib import PurePath
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -26,29 +24,28 @@ from ..problems.tasks.user_data import UserData
 from ..util.fields import Default, is_overridden
 from ..util.labels import optimizer_class
 from ..util.userfile import is_importable_by_name, reference
+from .config_diff import SPLIT
 from .experiment import Budget, Experiment
-
-_SPLITS = WeakKeyDictionary[Split, dict[str, Any]]()
-"""Serialized splits. They are immutable, slow to print and shared by all cells of a grid."""
 
 
 class Unwritable(ValueError):
     """The value cannot be represented in a config file."""
 
 
-def to_config(value: Any) -> Any:
+def to_config(value: Any, print_splits: bool = False) -> Any:
     """Convert an experiment, or a part of one, to plain data for YAML.
 
     Values that YAML cannot represent become their `repr`. For a lambda this includes its address,
-    so different lambdas compare as different.
+    so different lambdas compare as different. A `Split` is data, and becomes a placeholder. With
+    `print_splits`, it has the `repr` of its tensors, as in the files of releases up to 0.12.
     """
     try:
-        return _serialize(value)
+        return _serialize(value, print_splits)
     except Unwritable:
         return repr(value)
 
 
-def _serialize(value: Any) -> Any:
+def _serialize(value: Any, print_splits: bool) -> Any:
     """Implement `to_config`, without the fallback to `repr`.
 
     Raises:
@@ -57,27 +54,26 @@ def _serialize(value: Any) -> Any:
     if isinstance(value, Problem) and value.made_by is not None:
         return value.made_by  # The config entry of the function or object that supplied it.
     if isinstance(value, Experiment | Budget | Cluster):
-        return _serialize_fields(value)
+        return _serialize_fields(value, print_splits)
     if isinstance(value, functools.partial) or (
         isinstance(value, type) and issubclass(value, Optimizer)
     ):
-        cls = optimizer_class(value)
-        return {"class_path": reference(cls), "init_args": to_config(_bound_arguments(value))}
-    if type(value) is Split:
-        if value not in _SPLITS:
-            _SPLITS[value] = {"class_path": reference(Split), "init_args": _serialize_fields(value)}
-        return copy.deepcopy(_SPLITS[value])
+        arguments = to_config(_bound_arguments(value), print_splits)
+        return {"class_path": reference(optimizer_class(value)), "init_args": arguments}
+    if type(value) is Split and not print_splits:
+        return SPLIT
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        fields = _serialize_fields(value, print_splits)
         # Only a subclass needs its `class_path`. Otherwise the field's type implies it.
         if type(value).__bases__ == (object,):
-            return _serialize_fields(value)
-        return {"class_path": reference(type(value)), "init_args": _serialize_fields(value)}
+            return fields
+        return {"class_path": reference(type(value)), "init_args": fields}
     if isinstance(value, Mapping):
-        return {serialize_key(key): to_config(item) for key, item in value.items()}
+        return {serialize_key(key): to_config(item, print_splits) for key, item in value.items()}
     if isinstance(value, set | frozenset):
         value = sort_set(value)
     if isinstance(value, list | tuple):
-        return [to_config(item) for item in value]
+        return [to_config(item, print_splits) for item in value]
     return serialize_scalar(value)
 
 
@@ -144,7 +140,7 @@ def _bound_arguments(value: Any) -> dict[str, Any]:
     return {**_bound_arguments(value.func), **positional, **value.keywords}
 
 
-def _serialize_fields(value: Any) -> dict[str, Any]:
+def _serialize_fields(value: Any, print_splits: bool) -> dict[str, Any]:
     """Serialize a dataclass's fields. An unwritable field is omitted if it has its default."""
     result: dict[str, Any] = {}
     for field in dataclasses.fields(value):
@@ -160,7 +156,7 @@ def _serialize_fields(value: Any) -> dict[str, Any]:
         if isinstance(field_value, Default) or is_version:
             continue
         try:
-            result[field.name] = _serialize(field_value)
+            result[field.name] = _serialize(field_value, print_splits)
         except Unwritable:
             if not _is_default(field_value, field):
                 result[field.name] = repr(field_value)

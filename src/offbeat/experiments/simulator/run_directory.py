@@ -23,7 +23,12 @@ from ..locks import lock_run_directory
 from ..parsing.config_file import read_settings
 from ..runs import Metrics, MetricsFile, Run, load_run
 from ..serialization import to_config
-from ..training.checkpoint import CheckpointError, checkpoints, require_same
+from ..training.checkpoint import (
+    CheckpointError,
+    checkpoints,
+    require_same,
+    require_same_printed_splits,
+)
 from ..training.experiment_setup import Progress
 from .checkpoints import Checkpointing
 from .simulation import Simulation
@@ -164,6 +169,8 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
             saved["evaluator"] = "auto"  # The run saved the backend that "auto" selected.
         experiment = experiment.with_data_version(saved.get("data_version"))
         require_same(saved, experiment, "saved run", directory)
+        if not has_checksums(run.inputs):
+            require_same_printed_splits(saved, experiment, directory)
         _require_same_inputs(directory, run, experiment)
         run.experiment = experiment
     return run

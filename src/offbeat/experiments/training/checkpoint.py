@@ -32,9 +32,11 @@ from ...util.labels import optimizer_class
 from ..config_diff import (
     differing_beyond_addresses,
     differing_settings,
+    flatten,
     format_setting,
     is_within,
     settings,
+    without_printed_splits,
 )
 from ..experiment import Experiment
 from ..runs import Metrics, versions
@@ -143,6 +145,8 @@ class Checkpoint:
         """
         fixed = _FIXED_SETTINGS if self.history is None else None
         require_same(self.experiment, experiment, "checkpoint", self.path, fixed)
+        if not self.inputs:
+            require_same_printed_splits(self.experiment, experiment, self.path)
 
 
 def require_same(
@@ -169,6 +173,20 @@ def require_same(
                 f"{format_setting(previous, name)} in the {kind} and "
                 f"{format_setting(current, name)} in this run"
             )
+
+
+def require_same_printed_splits(
+    saved: Mapping[str, Any], experiment: Experiment, path: Path | None
+) -> None:
+    """Compare the tensors that releases up to 0.12 printed, for work saved without checksums."""
+    if without_printed_splits(saved["problem"]) == saved["problem"]:
+        return
+    problems = saved["problem"], to_config(experiment.problem, print_splits=True)
+    if names := differing_beyond_addresses(*(flatten({"problem": each}) for each in problems)):
+        raise CheckpointError(
+            f"{path} is from before the data in {names[0]} or PyTorch's print options changed; "
+            "undo the change, or choose another directory"
+        )
 
 
 def next_pause(statuses: Sequence[Status], method: Method) -> int | dict[int, int] | None:
