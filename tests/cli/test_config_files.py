@@ -116,6 +116,23 @@ def test_config_file_keys_appear_in_the_printed_config(call, line, text, expecte
 def test_invalid_configs_print_a_single_error(call, line, text, message):
     [error] = call(line, text, code=2).splitlines()
     assert message in error
+
+
+def test_topologies_refuses_a_graph_that_does_not_fit_in_memory(call, monkeypatch):
+    def error(options):
+        [line] = call(f"topologies {options}", "", code=2).splitlines()
+        return line
+
+    def exhaust(*arguments, **keywords):
+        raise MemoryError
+
+    monkeypatch.setattr("offbeat.cli.commands.topologies.memory_available", lambda: 1e8)
+    assert "3,998,000 edges need at least 0.32 GB" in error("Complete --workers 2000")
+    assert "0.30 GB of memory, but 0.10 GB" in error("Complete --workers 1000 --draw a.png")
+    monkeypatch.setattr("offbeat.report.graphs.draw_topologies", exhaust)
+    assert "--draw ran out of memory; lower --workers from 16" in error("Ring --draw a.png")
+    monkeypatch.setattr("offbeat.cli.commands.topologies.properties", exhaust)
+    assert "Ring ran out of memory; lower --workers from 16" in error("Ring")
     assert os.listdir() == ["c.yaml"]
 
 

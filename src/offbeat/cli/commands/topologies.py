@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ...report.topologies import Properties, notes, properties, topologies_table
+from ...system.capacity import memory_available
 from ...topology import TOPOLOGIES, Topology
 from ..errors import UsageError, one_line
 from ..output import console
@@ -19,6 +20,8 @@ DEFAULT_SIZE = 2410
 MAX_WORKERS = 16_384
 """The limit of `--workers`, because computing the diameter takes quadratic time."""
 MAX_EDGES = 4096**2
+TABLE_EDGE_BYTES, DRAWN_EDGE_BYTES = 80, 300
+"""Low estimates of the memory per edge without and with `--draw` (measured: 110 and 410)."""
 IMAGE_SUFFIXES = (".png", ".svg")
 
 
@@ -58,7 +61,8 @@ def topologies(options: Sequence[str]) -> int:
     if parsed.round is not None and path is None:
         raise UsageError("--round requires --draw PATH")
     chosen = {text: build_from_spec(text, Topology) for text in parsed.names or _default_names()}
-    by_label, reasons = _properties_of(chosen, workers)
+    edge_bytes = TABLE_EDGE_BYTES if path is None else DRAWN_EDGE_BYTES
+    by_label, reasons = _properties_of(chosen, workers, edge_bytes)
     out = console(least=118)
     message_bytes: int = 4 * parsed.parameters if parsed.bytes is None else parsed.bytes
     drawable = {label: chosen[label] for label in by_label if by_label[label] is not None}
@@ -67,6 +71,8 @@ def topologies(options: Sequence[str]) -> int:
 
         try:
             draw_topologies(drawable, workers, path, round=parsed.round)
+        except MemoryError:
+            raise UsageError(f"--draw ran out of memory; lower --workers from {workers}") from None
         except OSError as error:
             raise UsageError(f"cannot write to --draw {path}: {error.strerror or error}") from error
     out.print(topologies_table(by_label, workers, message_bytes))
@@ -78,19 +84,21 @@ def topologies(options: Sequence[str]) -> int:
 
 
 def _properties_of(
-    chosen: dict[str, Topology], workers: int
+    chosen: dict[str, Topology], workers: int, edge_bytes: int
 ) -> tuple[dict[str, Properties | None], list[str]]:
     """Return each topology's properties, or None if it is invalid, and why each is invalid.
 
     Raises:
-        UsageError: If no topology is valid for this number of workers.
+        UsageError: If no topology is valid for this number of workers, or memory runs out.
     """
     by_label: dict[str, Properties | None] = {}
     reasons: list[str] = []
     for label, topology in chosen.items():
         try:
-            _require_few_edges(topology, workers)
+            _require_few_edges(topology, workers, edge_bytes)
             by_label[label] = properties(topology, workers)
+        except MemoryError:
+            raise UsageError(f"{label} ran out of memory; lower --workers from {workers}") from None
         except ValueError as error:
             by_label[label] = None
             reasons.append(f"{label}: {one_line(error)}")
@@ -99,15 +107,22 @@ def _properties_of(
     return by_label, reasons
 
 
-def _require_few_edges(topology: Topology, workers: int) -> None:
-    """Raise ValueError if the graph has over `MAX_EDGES` edges, estimated without building it."""
-    if workers * workers > MAX_EDGES:  # Otherwise even the complete graph is small enough.
+def _require_few_edges(topology: Topology, workers: int, edge_bytes: int) -> None:
+    """Raise ValueError if the graph has too many edges, estimated without building it."""
+    available = memory_available()
+    limit = min(MAX_EDGES, available / edge_bytes)
+    if workers * workers > limit:  # Otherwise even the complete graph is small enough.
         topology.require_size(workers)
         # Take the smaller degree of the first and last worker, because one may be a star's hub.
         degree = min(len(topology.out_neighbors(rank, workers, 0)) for rank in (0, workers - 1))
         edges = workers * degree
         if edges > MAX_EDGES:
             raise ValueError(f"{edges:,} edges exceed the limit of {MAX_EDGES:,}; lower --workers")
+        if edges > limit:
+            raise ValueError(
+                f"{edges:,} edges need at least {edges * edge_bytes / 1e9:.2f} GB of memory, but "
+                f"{available / 1e9:.2f} GB is available; lower --workers"
+            )
 
 
 def _default_names() -> list[str]:
