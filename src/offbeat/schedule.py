@@ -239,7 +239,7 @@ class TorchSchedule(Schedule):
             kind = type(self.factory).__name__
             raise ValueError(f"schedule: factory is an instance of {kind}; {SCHEDULER_ADVICE}")
         if self.every not in ("epoch", "step"):
-            raise ValueError(f"schedule: every is {self.every!r}; choose epoch or step")
+            raise ValueError(f"schedule: every is {self.every!r:.200}; choose epoch or step")
 
     def factor(self, samples: int) -> float:
         raise ValueError(

@@ -46,7 +46,7 @@ def sensitivity(
         probes: the number of random vectors that estimate the values by layer.
     """
     if by not in (None, "coordinate", "layer"):
-        raise ValueError(f"by must be 'coordinate' or 'layer', not {by!r}")
+        raise ValueError(f"by must be 'coordinate' or 'layer', not {by!r:.200}")
     require_at_least(1, probes=probes)
     with objective(model, loss_function, batches, seed) as f:
         scaling = _inverse_scales(f)  # The diagonal of D.

@@ -120,7 +120,7 @@ class Settings:
                 f"measures must list some of {', '.join(MEASURES)}; got {self.measures}"
             )
         if self.split not in get_args(SplitName):
-            raise ValueError(f"split must be train, validation or test, not {self.split!r}")
+            raise ValueError(f"split must be train, validation or test, not {self.split!r:.200}")
         require_at_least(0, seed=self.seed)
         require_at_least(1, eigenvalues=self.eigenvalues, p=float(self.p))
         require_at_least(2, samples=self.samples, directions=self.directions, probes=self.probes)
@@ -130,7 +130,7 @@ class Settings:
         try:
             torch.zeros(1, device=self.device).item()
         except (AssertionError, ImportError, RuntimeError) as error:
-            raise ValueError(f"device {self.device!r} is not available; use cpu") from error
+            raise ValueError(f"device {self.device!r:.200} is not available; use cpu") from error
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

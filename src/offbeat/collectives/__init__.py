@@ -70,6 +70,6 @@ def cost(algorithm: str, nodes: int, size: float, latency: float, bandwidth: flo
     """
     if algorithm not in ALGORITHMS:
         raise ValueError(
-            f"unknown all-reduce algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
+            f"unknown all-reduce algorithm {algorithm!r:.200}; choose from {', '.join(ALGORITHMS)}"
         )
     return ALGORITHMS[algorithm].seconds(nodes, size, latency, bandwidth)

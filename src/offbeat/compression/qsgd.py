@@ -57,7 +57,7 @@ class QSGD(Compressor):
 
     def __post_init__(self) -> None:
         if self.bits not in BIT_WIDTHS[1:]:
-            raise ValueError(f"bits is {self.bits}; it must be 2, 4 or 8")
+            raise ValueError(f"bits is {self.bits!s:.200}; it must be 2, 4 or 8")
         if self.bucket < 1:
             raise ValueError(f"bucket is {self.bucket}; it must be at least 1")
 

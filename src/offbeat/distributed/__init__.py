@@ -129,7 +129,7 @@ def distribute(
         TrainingFinished: With `min_workers`, if the other ranks have already finished.
     """
     if log is not None and out is None:
-        raise ValueError(f"log is {log!r}, but out is not set; pass a directory for the logs")
+        raise ValueError(f"log is {log!r:.200}, but out is not set; pass a directory for the logs")
     if isinstance(optimizer, Sequence):
         optimizer = Combined(
             o.inner if isinstance(o, DistributedOptimizer) else o for o in optimizer

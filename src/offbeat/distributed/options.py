@@ -64,7 +64,9 @@ class Options:
             )
         if (ranks := self.ranks_per_worker) is not None:
             if type(ranks) is not int or ranks < 1:
-                raise ValueError(f"ranks_per_worker is {ranks!r}; it must be a positive integer")
+                raise ValueError(
+                    f"ranks_per_worker is {ranks!r:.200}; it must be a positive integer"
+                )
             if self.mesh is not None:
                 raise ValueError("ranks_per_worker and mesh both define the workers; pass only one")
         if self.offload_outer:

@@ -40,7 +40,7 @@ class Output:
 
     def __post_init__(self) -> None:
         if self.log is not None and self.log not in LOG_CHOICES:
-            raise ValueError(f"log is {self.log!r}; choose from {', '.join(LOG_CHOICES)}")
+            raise ValueError(f"log is {self.log!r:.200}; choose from {', '.join(LOG_CHOICES)}")
         for name, pattern in self.metrics.items():
             if not name.isidentifier() or name in _RESERVED_NAMES:
                 raise ValueError(f"a metric cannot be called {name!r}; use a name like val_loss")

@@ -233,7 +233,7 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
     values["optimizer"] = _optimizer_partial(parsed.optimizer)
     problem = parsed.problem
     if not isinstance(values["problem"], Problem):
-        mismatch = f"{class_name(problem.class_path)} returned {values['problem']!r}"
+        mismatch = f"{class_name(problem.class_path)} returned {values['problem']!r:.200}"
         raise ValueError(f"problem: {mismatch}, which is not a Problem")
     path = problem.class_path if isinstance(problem, Namespace) else None
     if path is None or not isinstance(pkgutil.resolve_name(path), type):
@@ -382,7 +382,7 @@ def _read_section(key: str, path: Path) -> Any:
 
 def _require_mapping(key: str, value: Any) -> Config:
     if not isinstance(value, dict):
-        raise ValueError(f"{key} must be a mapping of its settings, not {value!r}")
+        raise ValueError(f"{key} must be a mapping of its settings, not {value!r:.200}")
     return value
 
 

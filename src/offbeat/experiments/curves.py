@@ -181,7 +181,7 @@ def not_recorded(name: str, available: Collection[str]) -> ValueError:
     advice = advice_on_missing(name, available)
     if entry := _TRACK_ENTRIES.get(name):
         advice = f'train with track=["{entry}"] (--track {entry}), or {advice}'
-    return ValueError(f"{name!r} was not recorded; {advice}")
+    return ValueError(f"{name!r:.200} was not recorded; {advice}")
 
 
 def curve_chart(

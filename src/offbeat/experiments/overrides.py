@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from ..util.arguments import shortened
 from ..util.labels import label
 
 
@@ -48,9 +49,11 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         current: dict[str, Any] = dict(part.keywords)
         _require_arguments(part, direct)
     else:
-        raise ValueError(f"{label(part)} has no setting {next(iter(changes))!r}")
+        raise ValueError(f"{shortened(label(part))} has no setting {next(iter(changes))!r}")
     if isinstance(text := direct.get("optimizer"), str):
-        raise ValueError(f"optimizer is the text {text!r}; pass a class, such as torch.optim.SGD")
+        raise ValueError(
+            f"optimizer is the text {text!r:.200}; pass a class, such as torch.optim.SGD"
+        )
     for field, field_changes in nested.items():
         direct[field] = replaced(direct.get(field, current.get(field)), field_changes)
     if isinstance(part, functools.partial):

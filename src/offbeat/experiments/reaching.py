@@ -34,7 +34,7 @@ def time_to_target(
             then finish, which can move the metric back across the target.
     """
     if hold < 1:
-        raise ValueError(f"hold is {hold!r}; it must be at least 1")
+        raise ValueError(f"hold is {hold!r:.200}; it must be at least 1")
     # Treat the stop as the end of the run, so that later scores cannot undo a target met before it.
     end = len(scores) if stopped is None else stopped
     held = sustained_scores(scores[:end], hold) + sustained_scores(scores[end:], hold)

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ..util.arguments import quoted
 from ..util.userfile import import_path, is_reference
 from .metrics import Metrics
 
@@ -56,7 +57,7 @@ def _resolve(entry: object) -> Tracked:
                 function = pkgutil.resolve_name(name)
     if not callable(function):
         raise ValueError(
-            f"cannot track {entry!r}; choose {', '.join(TRACKED_NAMES)} or a function, such as "
-            "my_file.py:name"
+            f"cannot track {quoted(entry)}; choose {', '.join(TRACKED_NAMES)} or a function, "
+            "such as my_file.py:name"
         )
     return function

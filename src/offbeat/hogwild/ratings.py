@@ -111,5 +111,5 @@ def _indices(table: Table, column: int) -> NDArray[np.int64]:
         invalid = ids == ""
     if invalid.any():
         k = int(invalid.argmax())
-        raise table.error(k, f"{table.text(column)[k]!r} is not a valid user or item ID")
+        raise table.error(k, f"{table.text(column)[k]!r:.200} is not a valid user or item ID")
     return np.unique(ids, return_inverse=True)[1]

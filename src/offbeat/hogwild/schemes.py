@@ -124,7 +124,7 @@ class Settings:
             )
         require_at_least(0, seed=self.seed)
         if self.adds not in get_args(Adds):
-            raise ValueError(f"adds is {self.adds!r}; it must be plain or atomic")
+            raise ValueError(f"adds is {self.adds!r:.200}; it must be plain or atomic")
         if self.watch and self.scheme in UNWATCHED:
             raise ValueError(
                 f"watch is not supported with {self.scheme}, which uses several model replicas"

@@ -134,7 +134,7 @@ def method_class(name: str) -> type[Method]:
     """
     methods: dict[str, type[Method]] = __getattr__("METHODS")
     if (method_type := methods.get(class_name_of(name))) is None:
-        raise ValueError(f"unknown method {name}; choose from {', '.join(methods)}")
+        raise ValueError(f"unknown method {name:.200}; choose from {', '.join(methods)}")
     return method_type
 
 

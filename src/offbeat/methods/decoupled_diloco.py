@@ -169,7 +169,7 @@ class DecoupledDiLoCo(ServerMethod):
             ("merging", self.merging in ("radial", "mean"), "radial or mean"),
         ):
             if not valid:
-                raise ValueError(f"{name} is {getattr(self, name)}; it must be {rule}")
+                raise ValueError(f"{name} is {getattr(self, name)!s:.200}; it must be {rule}")
         check_outer_settings(self.outer_lr, self.outer_momentum)
 
     @property

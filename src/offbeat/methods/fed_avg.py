@@ -125,7 +125,9 @@ class FedAvg(ServerMethod):
             raise ValueError("local_steps is None; pass an integer, or set local_epochs")
         require_at_least(1, local_steps=self.local_steps, local_epochs=self.local_epochs)
         if self.outer_optimizer not in ("sgd", "adam"):
-            raise ValueError(f"outer_optimizer is {self.outer_optimizer!r}; choose sgd or adam")
+            raise ValueError(
+                f"outer_optimizer is {self.outer_optimizer!r:.200}; choose sgd or adam"
+            )
         check_outer_settings(
             1.0 if self.outer_lr is None else self.outer_lr, self.outer_momentum or 0.0
         )

@@ -224,5 +224,7 @@ class Delayed(Wrapper):
 def _require_steps(delay: Any) -> int:
     """Return a Python or NumPy integer of at least 0 as an int."""
     if not isinstance(delay, Integral) or delay < 0:
-        raise ValueError(f"Delayed: delay is {delay!r}; it must be a number of steps, at least 0")
+        raise ValueError(
+            f"Delayed: delay is {delay!r:.200}; it must be a number of steps, at least 0"
+        )
     return int(delay)

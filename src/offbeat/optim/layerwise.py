@@ -144,7 +144,7 @@ class Layerwise(Optimizer, ABC):
                 raise ValueError(f"{name}: {subject} {value}; expected at least 0 and less than 1")
         if group["adapt"] not in get_args(Adapt):
             allowed = ", ".join(get_args(Adapt))
-            raise ValueError(f"{name}: adapt is {group['adapt']!r}; expected one of {allowed}")
+            raise ValueError(f"{name}: adapt is {group['adapt']!r:.200}; expected one of {allowed}")
         bounds = group.get("norm_bounds")
         if bounds is not None and not 0 <= bounds[0] <= bounds[1]:
             raise ValueError(f"{name}: norm_bounds are {bounds}; expected 0 <= lower <= upper")

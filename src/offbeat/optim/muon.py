@@ -79,7 +79,7 @@ def _split_hidden_matrices(
     try:
         pattern = re.compile(exclude)
     except re.error as error:
-        raise ValueError(f"exclude {exclude!r} is not a regular expression: {error}") from None
+        raise ValueError(f"exclude {exclude!r:.200} is not a regular expression: {error}") from None
     hidden = [trainable.pop(name) for name in matrices if not pattern.search(name)]
     if not hidden:
         raise ValueError("the model has no hidden matrix for Muon; change `exclude` or use AdamW")

@@ -39,7 +39,7 @@ def model_settings(model: str | Path) -> dict[str, Any]:
         elif settings["model_type"] in transformers.CONFIG_MAPPING:
             config = transformers.AutoConfig.for_model(**settings)
         else:
-            raise ValueError(f"unknown model_type {settings['model_type']!r}")
+            raise ValueError(f"unknown model_type {settings['model_type']!r:.200}")
         # Multimodal models may give their dtype only in the config of their language model.
         dtype = config.dtype or config.get_text_config(decoder=True).dtype or "float32"
         with torch.device("meta"):

@@ -173,7 +173,7 @@ def plan(
     if problem is None and target is not None:
         raise ValueError("target requires a problem to train")
     if task not in (None, "pretraining", "other"):
-        raise ValueError(f"task is {task!r}; it must be 'pretraining' or 'other'")
+        raise ValueError(f"task is {task!r:.200}; it must be 'pretraining' or 'other'")
     goal = Target.parse("loss" if target is None else target)
     cluster = load_cluster(cluster or Cluster())
     require_instance("cluster", cluster, Cluster, "Cluster(workers=4)")

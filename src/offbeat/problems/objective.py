@@ -43,8 +43,8 @@ class Objective(Problem):
     def __post_init__(self) -> None:
         if self.batch_size != 1:
             raise ValueError(
-                f"batch_size is {self.batch_size}, but a gradient of an Objective is one sample; "
-                "for the effect of a batch, divide noise by the square root of its size"
+                f"batch_size is {self.batch_size!s:.200}, but a gradient of an Objective is one "
+                "sample; for the effect of a batch, divide noise by the square root of its size"
             )
         if not 0 <= self.noise < math.inf:
             raise ValueError(f"noise must be finite and not negative, not {self.noise}")

@@ -23,6 +23,7 @@ from offbeat.problems.partition import group_numbers
 from offbeat.problems.preloading import preloaded
 from offbeat.problems.problem import Accumulator, Data, Problem, have_equal_fields
 from offbeat.problems.samples import Samples, Split
+from offbeat.util.arguments import quoted
 from offbeat.util.errors import user_code_location
 from offbeat.util.fields import (
     OMIT_DEFAULT,
@@ -145,7 +146,7 @@ class Supervised(Problem):
         penalty = overridable_argument(self, "penalty")
         if penalty is not None and not callable(penalty):
             raise ValueError(
-                f"penalty is {penalty!r}; pass a function of the model, such as "
+                f"penalty is {quoted(penalty)}; pass a function of the model, such as "
                 "`lambda model: 1e-4 * model.weight.square().sum()`"
             )
         # A value that a subclass assigns to `penalty` later is its own, and is not applied.

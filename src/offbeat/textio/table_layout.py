@@ -70,7 +70,7 @@ def _resolve_delimiter(text: str, delimiter: str | None, extended: bool) -> tupl
         delimiter = "\t"
     delimiter = delimiter or _detect_delimiter(text, extended)
     if len(delimiter) != 1 or delimiter in '"\r\n':
-        raise DataError(f"the delimiter must be one character such as ';', not {delimiter!r}")
+        raise DataError(f"the delimiter must be one character such as ';', not {delimiter!r:.200}")
     return text, delimiter
 
 

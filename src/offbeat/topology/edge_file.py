@@ -121,7 +121,7 @@ def _named_edges(table: Table, columns: list[int]) -> tuple[Edges, list[str]]:
     edges = list(zip(sources, targets, strict=True))
     for row, edge in enumerate(edges):
         if not all(edge):
-            raise table.error(row, f"expected two nodes, got only {''.join(edge)!r}")
+            raise table.error(row, f"expected two nodes, got only {''.join(edge)!r:.200}")
     # Pad numbers, so that node2 sorts before node10.
     names = sorted(
         dict.fromkeys(sources + targets),

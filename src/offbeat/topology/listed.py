@@ -194,7 +194,7 @@ class WeightedGraph(Listed):
     def __post_init__(self) -> None:
         if isinstance(self.weights, str | Path):
             raise ValueError(
-                f"weights is {str(self.weights)!r}, but WeightedGraph needs a matrix; "
+                f"weights is {str(self.weights)!r:.200}, but WeightedGraph needs a matrix; "
                 "load the file first with np.loadtxt(path), adding delimiter=',' for a CSV file"
             )
         rows = tuple(tuple(float(weight) for weight in row) for row in self.weights)

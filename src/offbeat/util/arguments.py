@@ -6,6 +6,19 @@ from typing import Any
 
 _MAX_REPR_LENGTH = 60
 """The maximum length of a value's repr in an error message."""
+_MAX_TEXT_LENGTH = 200
+"""The same where the value must be shown. If a short one is expected, `{value!r:.200}` suffices."""
+
+
+def shortened(text: str) -> str:
+    """Return a value's text for an error message: on one line, and without its middle if long."""
+    text, half = " ".join(map(str.strip, text.splitlines())), _MAX_TEXT_LENGTH // 2
+    return text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:half]} ... {text[-half:]}"
+
+
+def quoted(value: object) -> str:
+    """Return the `shortened` repr of a value, which may be any object of the user's."""
+    return shortened(repr(value))
 
 
 def require_instance(name: str, value: Any, kind: type, example: str) -> None:

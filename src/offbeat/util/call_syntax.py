@@ -42,7 +42,9 @@ def call_to_config(text: str) -> dict[str, Any]:
     try:
         spec = _to_config(ast.parse(f"{dotted}{bracket}{settings}", mode="eval").body)
     except (SyntaxError, ValueError):
-        raise ValueError(f"cannot parse {text!r}; expected Name or Name(setting=value)") from None
+        raise ValueError(
+            f"cannot parse {text!r:.200}; expected Name or Name(setting=value)"
+        ) from None
     return {"class_path": spec} if isinstance(spec, str) else spec
 
 

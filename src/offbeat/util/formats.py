@@ -40,7 +40,7 @@ def pop_format_version(
     """Remove the version from a mapping that was read, and raise `error` if it is unsupported."""
     version: object = saved.pop(FORMAT_KEY, 1) if isinstance(saved, dict) else 1
     if type(version) is not int or version < 1:
-        raise error(f"{source} has format version {version!r}; expected a positive integer")
+        raise error(f"{source} has format version {version!r:.200}; expected a positive integer")
     if version > FORMATS[kind]:
         raise error(newer_format_message(source, version, FORMATS[kind]))
 

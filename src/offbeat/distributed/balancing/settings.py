@@ -31,7 +31,9 @@ class Balance:
             name = self.name("max_batch_size")
             raise ValueError(f"{name} is {self.max_batch_size}; it must be positive")
         if self.loss not in (None, *LOSS_REDUCTIONS):
-            raise ValueError(f"{self.name('loss')} is {self.loss!r}; it must be 'mean' or 'sum'")
+            raise ValueError(
+                f"{self.name('loss')} is {self.loss!r:.200}; it must be 'mean' or 'sum'"
+            )
 
     def name(self, setting: str = "") -> str:
         """Return the flag or argument name of a setting, or by default of the feature itself."""

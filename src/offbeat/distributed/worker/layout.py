@@ -22,6 +22,7 @@ from ...core.method import Method
 from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...runtime.rendezvous.torchrun import launched_rank_and_size, store_for_attempt, waiting_for
 from ...tensors.flat_optimizer import ELEMENTWISE_OPTIMIZERS
+from ...util.arguments import quoted
 from ...util.notices import say
 from ..model.inner_optimizer import unpack_combined
 from ..options import Options
@@ -147,8 +148,8 @@ def shard_group(
 
         if not isinstance(across, DeviceMesh) or across.ndim != 1:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(
-                f"mesh is {across!r}; pass the one-dimensional DeviceMesh across workers, such as "
-                'mesh["worker"]'
+                f"mesh is {quoted(across)}; pass the one-dimensional DeviceMesh across workers, "
+                'such as mesh["worker"]'
             )
         peers = _mesh_ranks(across)
         if set(peers) & set(worker_ranks) != {job.rank}:

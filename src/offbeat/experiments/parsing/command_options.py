@@ -136,7 +136,7 @@ def _values(action: argparse.Action, value: Any) -> list[Any]:
         return []
     if action.nargs == 0:  # The option is a flag.
         if not isinstance(value, bool):
-            raise ValueError(f"{action.dest} must be true or false, not {value!r}")
+            raise ValueError(f"{action.dest} must be true or false, not {value!r:.200}")
         return [True] if value else []
     if isinstance(action.default, list):  # The option is repeatable.
         if isinstance(value, dict):  # `over: {seed: [0, 1]}` means `--over seed=0,1`.

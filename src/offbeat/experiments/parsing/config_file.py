@@ -14,6 +14,7 @@ import yaml
 
 from ...textio import yaml12
 from ...textio.text import read_text
+from ...util.arguments import quoted
 from ...util.call_syntax import setting_name
 from ...util.formats import pop_format_version
 from ...util.notices import say_once
@@ -162,7 +163,7 @@ def _gather_init_args(value: Any, name: str) -> Any:
         raise ValueError(f"{name} names no class; set {name}.class_path to the name of one")
     arguments = result.get("init_args") or {}
     if not isinstance(arguments, dict):
-        raise ValueError(f"{name}.init_args must be a mapping of settings, not {arguments!r}")
+        raise ValueError(f"{name}.init_args must be a mapping of settings, not {quoted(arguments)}")
     for key in [key for key in result if key not in _CLASS_KEYS]:
         if key in arguments:
             raise ValueError(f"{name}.{key} is set twice; remove one of them")

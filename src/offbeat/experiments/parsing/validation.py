@@ -166,7 +166,7 @@ def _as_list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
     if get_origin(hint) is not tuple or ... in hints:  # All items have the same type.
         hints = hints[:1] * len(items)
     if len(items) != len(hints):
-        raise SettingError(f"{name} must have {len(hints)} values, not {value!r}")
+        raise SettingError(f"{name} must have {len(hints)} values, not {value!r:.200}")
     return [
         validate_setting(item, item_hint, name)
         for item, item_hint in zip(items, hints, strict=True)
@@ -302,7 +302,7 @@ def _type_error(value: Any, hint: Any, name: str) -> SettingError:
         else words.get(get_origin(member) or member, getattr(member, "__name__", str(member)))
         for member in _union_members(hint)
     ]
-    return SettingError(f"{name} must be {' or '.join(expected)}, not {str(value)!r}")
+    return SettingError(f"{name} must be {' or '.join(expected)}, not {str(value)!r:.200}")
 
 
 def _unknown_setting(factory: Any, known: list[str], path: str) -> UnknownSettingError:

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ...util.arguments import quoted
 from ...util.errors import Failure, failure_of, user_code_location
 from ...util.notices import say
 from ..config_diff import differing_beyond_addresses, settings
@@ -46,7 +47,9 @@ def open_checkpointing(
     `every` is the interval in seconds. Yields None if there is nothing to save or to resume.
     """
     if not isinstance(resume, bool):
-        raise ValueError(f"resume is {resume!r}; pass resume=True and directory={resume!r}")
+        raise ValueError(
+            f"resume is {quoted(resume)}; pass resume=True and directory={quoted(resume)}"
+        )
     if every is None and not resume:
         yield None
         return

@@ -27,6 +27,7 @@ import yaml
 from ...core.method import Method
 from ...runtime.engine.status import Status
 from ...textio import yaml12
+from ...util.arguments import shortened
 from ...util.files import Content, crc32, restore_interrupted, write_directory
 from ...util.labels import optimizer_class
 from ..config_diff import (
@@ -170,8 +171,8 @@ def require_same(
         if fixed is None or any(is_within(name, field) for field in fixed):
             raise CheckpointError(
                 f"the {kind} {path} is from a different experiment: {name} is "
-                f"{format_setting(previous, name)} in the {kind} and "
-                f"{format_setting(current, name)} in this run"
+                f"{shortened(format_setting(previous, name))} in the {kind} and "
+                f"{shortened(format_setting(current, name))} in this run"
             )
 
 

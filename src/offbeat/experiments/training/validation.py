@@ -39,7 +39,7 @@ def require_device(device: str) -> None:
         torch.empty(0, device=device)
     except (RuntimeError, AssertionError, ImportError) as error:
         reason = str(error).splitlines()[0].partition(". ")[0]
-        raise ValueError(f"device {device!r} cannot be used: {reason}") from error
+        raise ValueError(f"device {device!r:.200} cannot be used: {reason:.500}") from error
     if torch.device(device).type == "meta":
         raise ValueError("device 'meta' cannot be used: its tensors have no data")
 

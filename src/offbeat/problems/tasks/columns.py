@@ -248,7 +248,7 @@ class Target:
             for k in np.flatnonzero(np.array(indices) < 0).tolist():
                 value = values.tolist()[k]
                 if not (isinstance(value, str) and value.rstrip(".") in labels):
-                    message = f"class {value!r} does not occur in the training file"
+                    message = f"class {value!r:.200} does not occur in the training file"
                     raise table.error(rows[np.argmax(codes == k)], message)
                 note(f"{table.source}: reading class {value!r} as {value.rstrip('.')!r}")
                 indices[k] = labels[value.rstrip(".")]

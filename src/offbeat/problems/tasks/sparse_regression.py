@@ -59,7 +59,7 @@ class SparseRegression(Problem):
         require_at_least(1, dimension=self.dimension, samples=self.samples, nonzero=self.nonzero)
         require_at_least(0, seed=self.seed)
         if self.network not in ("diagonal", "linear"):
-            raise ValueError(f"network must be diagonal or linear, not {self.network!r}")
+            raise ValueError(f"network must be diagonal or linear, not {self.network!r:.200}")
         if self.nonzero > self.dimension:
             raise ValueError(
                 f"nonzero must be at most dimension ({self.dimension}), not {self.nonzero}"

@@ -129,7 +129,9 @@ class CSV(UserData, Problem):
         require_at_least(1, hidden=self.hidden)
         require_at_least(2, max_categories=self.max_categories)
         if self.task not in get_args(Task):
-            raise ValueError(f"task must be one of {', '.join(get_args(Task))}, not {self.task!r}")
+            raise ValueError(
+                f"task must be one of {', '.join(get_args(Task))}, not {self.task!r:.200}"
+            )
         for name in ("features", "ignore", "categorical", "missing"):
             value = getattr(self, name)
             if name == "missing" and isinstance(value, str) and not value:

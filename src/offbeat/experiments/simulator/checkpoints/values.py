@@ -23,6 +23,7 @@ from ....core.messages import _BY_KIND, _BY_TYPE, SHARED_SIZE
 from ....core.suspensions import Gradient
 from ....encoding import EncodingError, decode, encode_spooled
 from ....tensors.parameters import ALIGNMENT, SparseVector
+from ....util.arguments import quoted
 from ....util.files import Content
 from .schema import CLASSES, FIELDS, fields_of, set_fields, stored_name
 
@@ -83,7 +84,9 @@ def dumps(value: Any, refer: Callable[[Any], Reference | None] = lambda _: None)
         if isinstance(item, type) and item in names:
             return "class", names[item]
         if isinstance(item, type | FunctionType | BuiltinFunctionType | MethodType):
-            raise EncodingError(f"the simulator's state includes {item!r}, which cannot be saved")
+            raise EncodingError(
+                f"the simulator's state includes {quoted(item)}, which cannot be saved"
+            )
         return None
 
     class Pickler(pickle.Pickler):
