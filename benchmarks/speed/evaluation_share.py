@@ -3,7 +3,9 @@
     python -m benchmarks.speed.evaluation_share --data-dir mnist
 
 One run has eight workers and the default budget. The other has one worker, and stops at a training
-loss. The loop computes as many gradients, and never evaluates. Each round uses another seed.
+loss. The loop computes as many gradients, and never evaluates. The run that stops is also compared
+with the same loop when it checks the training loss after every fifth step, on as many samples as
+the run does. Each round uses another seed.
 """
 
 from __future__ import annotations
@@ -22,10 +24,12 @@ from torch.utils.data import TensorDataset
 import offbeat
 from benchmarks.common import mnist, options
 from offbeat import Budget, Cluster
+from offbeat.experiments.training.evaluation import MAX_TRAIN_SAMPLES
 from offbeat.methods import SGD, AllReduceSGD
 from offbeat.problems import Supervised
 
 BATCH_SIZE, WIDTH = 32, 16
+CHECK_EVERY, CHECK_BATCH_SIZE = 5, 64
 OPTIMIZER = functools.partial(torch.optim.SGD, lr=0.05)
 CASES = {
     "default": (AllReduceSGD(), 8, None),
@@ -48,14 +52,25 @@ class Residual(nn.Module):
         return self.out(F.avg_pool2d(F.relu(x + inner), 2).flatten(1))
 
 
-def loop_seconds(train: TensorDataset, samples: int) -> float:
+@torch.no_grad()
+def training_loss(model: nn.Module, train: TensorDataset) -> float:
+    inputs, targets = train[:MAX_TRAIN_SAMPLES]
+    model.eval()
+    outputs = torch.cat([model(batch) for batch in inputs.split(CHECK_BATCH_SIZE)])
+    model.train()
+    return F.cross_entropy(outputs, targets).item()
+
+
+def loop_seconds(train: TensorDataset, samples: int, *, checks: bool = False) -> float:
     model = Residual()
     optimizer, began = OPTIMIZER(model.parameters()), time.process_time()
-    for _ in range(samples // BATCH_SIZE):
+    for step in range(1, samples // BATCH_SIZE + 1):
         inputs, targets = train[torch.randint(len(train), (BATCH_SIZE,))]
         optimizer.zero_grad()
         F.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
+        if checks and step % CHECK_EVERY == 0:
+            training_loss(model, train)
     return time.process_time() - began
 
 
@@ -76,16 +91,20 @@ def main(arguments: Sequence[str] | None = None) -> None:
     simulate = functools.partial(offbeat.simulate, problem=problem, optimizer=OPTIMIZER)
     simulate(SGD(), cluster=Cluster(workers=1), budget=Budget(samples=BATCH_SIZE))  # Warm up.
     figures: dict[str, list[float]] = {name: [] for name in CASES}
-    print("| Run | Time relative to the loop |")
+    against_checks = figures["train_loss, against a loop that checks"] = []
     for name, (method, workers, full_budget) in CASES.items():
         budget = Budget(samples=workers * BATCH_SIZE) if asked.quick else full_budget
-        ratios = figures[name]
         for seed in range(1 if asked.quick else asked.rounds):
             began = time.process_time()
             run = simulate(method, cluster=Cluster(workers=workers), budget=budget, seed=seed)
             seconds = time.process_time() - began
             assert run.error is None
-            ratios.append(seconds / loop_seconds(train, run.metrics[-1].samples))
+            samples = run.metrics[-1].samples
+            figures[name].append(seconds / loop_seconds(train, samples))
+            if name == "train_loss":
+                against_checks.append(seconds / loop_seconds(train, samples, checks=True))
+    print("| Run | Time relative to the loop |")
+    for name, ratios in figures.items():
         spread = f"{min(ratios):.1f} to {max(ratios):.1f}"
         print(f"| {name} | {statistics.median(ratios):.1f} ({spread}) |", flush=True)
     options.write(figures, asked.out)
