@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ...util.arguments import quoted
 from ...util.errors import Failure, failure_of, user_code_location
 from ...util.notices import say
 from ..config_diff import differing_beyond_addresses, settings
@@ -23,7 +24,12 @@ from ..locks import lock_run_directory
 from ..parsing.config_file import read_settings
 from ..runs import Metrics, MetricsFile, Run, load_run
 from ..serialization import to_config
-from ..training.checkpoint import CheckpointError, checkpoints, require_same
+from ..training.checkpoint import (
+    CheckpointError,
+    checkpoints,
+    require_same,
+    require_same_printed_splits,
+)
 from ..training.experiment_setup import Progress
 from .checkpoints import Checkpointing
 from .simulation import Simulation
@@ -41,7 +47,9 @@ def open_checkpointing(
     `every` is the interval in seconds. Yields None if there is nothing to save or to resume.
     """
     if not isinstance(resume, bool):
-        raise ValueError(f"resume is {resume!r}; pass resume=True and directory={resume!r}")
+        raise ValueError(
+            f"resume is {quoted(resume)}; pass resume=True and directory={quoted(resume)}"
+        )
     if every is None and not resume:
         yield None
         return
@@ -169,6 +177,8 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
             saved["evaluator"] = "auto"  # The run saved the backend that "auto" selected.
         experiment = experiment.with_data_version(saved.get("data_version"))
         require_same(saved, experiment, "saved run", directory)
+        if not has_checksums(run.inputs):
+            require_same_printed_splits(saved, experiment, directory)
         _require_same_inputs(directory, run, experiment)
         run.experiment = experiment
     return run
