@@ -143,7 +143,7 @@ class EarlyStopping:
         for task in tasks:
             if task.experiment is None:
                 continue
-            config = to_config(task.experiment) | {"seed": None}
+            config = to_config(task.experiment, print_splits=True) | {"seed": None}
             optimizer = repr(config.pop("optimizer"))
             # Candidates are rivals if they have the same `contest`.
             contest = task.search, repr(config), optimizer_class(task.experiment.optimizer)

@@ -15,7 +15,7 @@ from typing import Any
 from ..experiments.experiment import Experiment
 from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
-from ..grid.cell_names import cell_name, distinct_names
+from ..grid.cell_names import PRINTED_SPLIT, cell_name, distinct_names
 from ..grid.value_names import value_names
 
 MAX_CELLS = 100_000
@@ -95,7 +95,8 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
     """
     by_config: dict[str, Cell] = {}
     for cell in cells:
-        text = json.dumps(cell.config, sort_keys=True, default=str)
+        splits = [text for text in cell.values.values() if PRINTED_SPLIT in text]
+        text = json.dumps([cell.config, splits], sort_keys=True, default=str)
         twin = by_config.setdefault(text, cell)
         if twin is not cell:
             raise ValueError(f"{_label(twin)} and {_label(cell)} are the same experiment")
