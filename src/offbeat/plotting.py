@@ -79,7 +79,9 @@ def plot(
     if ax is not None and not hasattr(ax, "plot"):
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
     if kind not in (None, "heatmap", "timeline", "tuning"):
-        raise ValueError(f"kind is {kind!r}; choose heatmap, timeline or tuning, or leave it out")
+        raise ValueError(
+            f"kind is {kind!r:.200}; choose heatmap, timeline or tuning, or leave it out"
+        )
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
     if kind == "timeline":

@@ -15,6 +15,8 @@ from offbeat.util.arguments import quoted
 
 LONG = list(range(5000))
 CALLS = {
+    "pass a list or dict": lambda: offbeat.compare_methods(LONG),
+    "map each slow worker": lambda: offbeat.Cluster(slow=LONG),
     "or a function": lambda: offbeat.simulate(AsyncSGD(), track=[LONG]),
     "pass resume=True": lambda: offbeat.simulate(AsyncSGD(), resume=LONG),
     "choose sgd or adam": lambda: FedAvg(outer_optimizer=LONG).validate(2),

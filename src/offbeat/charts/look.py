@@ -27,9 +27,9 @@ class Look:
     def __post_init__(self) -> None:
         for name, scale in (("xscale", self.xscale), ("yscale", self.yscale)):
             if scale not in (None, "linear", "log"):
-                raise ValueError(f"{name} is {scale!r}; choose linear or log")
+                raise ValueError(f"{name} is {scale!r:.200}; choose linear or log")
         if self.size and not (len(self.size) == 2 and all(1 <= side <= 40 for side in self.size)):
-            raise ValueError(f"size is {self.size!r}; expected two numbers of 1 to 40 inches")
+            raise ValueError(f"size is {self.size!r:.200}; expected two numbers of 1 to 40 inches")
 
     def apply(self, chart: Chart) -> Chart:
         """Return the chart with these overrides."""

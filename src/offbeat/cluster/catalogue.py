@@ -73,7 +73,7 @@ def _read_preset(name: str) -> Config:
     if name not in names:
         close = difflib.get_close_matches(name.lower(), names, n=3, cutoff=0.5)
         hint = f"did you mean {' or '.join(close)}?" if close else f"choose from {', '.join(names)}"
-        raise ValueError(f"unknown cluster {name}; {hint}")
+        raise ValueError(f"unknown cluster {name!s:.200}; {hint}")
     return yaml.safe_load(_folder().joinpath(f"{name}.yaml").read_text(encoding="utf-8"))
 
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from ..textio.tables import read_table
 from ..textio.text import DataError
+from ..util.arguments import quoted
 from .checks import require_positive, require_seconds
 from .units import Quantity, convert_fields, parse_seconds
 
@@ -48,8 +49,8 @@ def require_distribution(compute: object) -> None:
         raise ValueError(f"cluster.compute is {reprlib.repr(compute)}; {TIME_PER_WORKER}")
     if isinstance(compute, int | float | str):
         raise ValueError(
-            f"cluster.compute is {compute!r}; pass a distribution of times, such as "
-            f"offbeat.cluster.Lognormal(seconds={compute!r})"
+            f"cluster.compute is {quoted(compute)}; pass a distribution of times, such as "
+            f"offbeat.cluster.Lognormal(seconds={quoted(compute)})"
         )
 
 

@@ -14,6 +14,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from ..util.arguments import quoted
 from ..util.fields import OMIT_DEFAULT
 from .checks import require_bandwidth, require_positive, require_seconds
 from .compute import TIME_PER_WORKER, ComputeTime, Lognormal, require_distribution
@@ -150,15 +151,16 @@ class Cluster:
             )
         if self.all_reduce not in ALL_REDUCES:
             raise ValueError(
-                f"cluster.all_reduce is {self.all_reduce!r}; choose from {', '.join(ALL_REDUCES)}"
+                f"cluster.all_reduce is {self.all_reduce!r:.200}; choose from "
+                f"{', '.join(ALL_REDUCES)}"
             )
         if self.network not in (None, *get_args(NetworkKind)):
             choices = ", ".join(get_args(NetworkKind))
-            raise ValueError(f"cluster.network is {self.network!r}; choose from {choices}")
+            raise ValueError(f"cluster.network is {self.network!r:.200}; choose from {choices}")
         if not hasattr(self.slow, "items"):
             raise ValueError(
-                f"cluster.slow is {self.slow!r}; map each slow worker's rank to its factor, as in "
-                "slow={0: 4.0}"
+                f"cluster.slow is {quoted(self.slow)}; map each slow worker's rank to its factor, "
+                "as in slow={0: 4.0}"
             )
         for rank, factor in self.slow.items():
             self._require_worker("slow", rank)
@@ -183,7 +185,7 @@ class Cluster:
             raise ValueError(f"cluster.parameters is {self.parameters}; it must be from 1 to 10T")
         if self.dtype not in (None, *get_args(DType)):
             choices = ", ".join(map(repr, get_args(DType)))
-            raise ValueError(f"cluster.dtype is {self.dtype!r}; choose from {choices}")
+            raise ValueError(f"cluster.dtype is {self.dtype!r:.200}; choose from {choices}")
         for shape in self.shapes:
             if min(shape, default=0) < 0:
                 raise ValueError(f"cluster.shapes contains {shape}; sizes must not be negative")

@@ -40,7 +40,7 @@ class Fault:
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
             raise ValueError(
-                f"fault of node {self.rank}: unknown kind {self.kind!r}; choose from crash, "
+                f"fault of node {self.rank}: unknown kind {self.kind!r:.200}; choose from crash, "
                 "leave, join, slow"
             )
         convert_fields(

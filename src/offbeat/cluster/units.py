@@ -88,7 +88,7 @@ def _parse(value: float | str, what: str, units: Units, expected: str) -> float:
         return math.inf
     match = _QUANTITY.fullmatch(value.strip())
     if match is None:
-        raise ValueError(f"{what} is {value!r}; expected {expected}")
+        raise ValueError(f"{what} is {value!r:.200}; expected {expected}")
     number, unit = match.groups()
     if unit is None:
         return float(number)
@@ -99,8 +99,10 @@ def _parse(value: float | str, what: str, units: Units, expected: str) -> float:
         return float(Decimal(number) * units[unit])
     if meanings := _possible_units(unit, units):
         choices = " or ".join(f"{number}{meaning}" for meaning in meanings)
-        raise ValueError(f"{what} is {value!r}; the unit {unit!r} is ambiguous, so write {choices}")
-    raise ValueError(f"{what} is {value!r}; unknown unit {unit!r}, expected {expected}")
+        raise ValueError(
+            f"{what} is {value!r:.200}; the unit {unit!r} is ambiguous, so write {choices}"
+        )
+    raise ValueError(f"{what} is {value!r:.200}; unknown unit {unit!r}, expected {expected}")
 
 
 def _standard_bandwidth(unit: str) -> str:

@@ -28,6 +28,7 @@ from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
 from ..grid.value_names import value_names
 from ..problems import Problem
+from ..util.arguments import shortened
 from ..util.errors import Failure
 from ..util.labels import label
 from ..util.notices import say
@@ -254,8 +255,8 @@ def _named_methods(methods: Any) -> Mapping[str, Method]:
         isinstance(method, Method) for method in listed
     ):
         raise ValueError(
-            f"compare_methods: methods is {label(methods)}; pass a list or dict of instances, such "
-            "as [AsyncSGD(), LocalSGD()]"
+            f"compare_methods: methods is {shortened(label(methods))}; pass a list or dict of "
+            "instances, such as [AsyncSGD(), LocalSGD()]"
         )
     named = methods if is_named else dict(zip(value_names(listed), listed, strict=True))
     if len(named) < len(listed):
@@ -379,13 +380,13 @@ def check_goals(target: float | str | None, seconds: float | None) -> Target:
 
 def _check_objective(goal: Target, tune: str, tune_for: str, early_stopping: bool) -> None:
     if tune not in ("grid", "race", "optuna", "none"):
-        raise ValueError(f"tune is {tune!r}; choose from grid, race, optuna, none")
+        raise ValueError(f"tune is {tune!r:.200}; choose from grid, race, optuna, none")
     if tune == "race" and tune_for == "time":
         raise ValueError("cannot tune for time when tune is race; use grid or optuna")
     if tune == "race" and early_stopping:
         raise ValueError("cannot use early_stopping when tune is race; remove one of them")
     if tune_for not in ("final", "time"):
-        raise ValueError(f"tune_for is {tune_for!r}; choose from final, time")
+        raise ValueError(f"tune_for is {tune_for!r:.200}; choose from final, time")
     if tune_for == "time" and tune == "none":
         raise ValueError("cannot tune for time when tune is none; use grid or optuna")
     if tune_for == "time" and math.isnan(goal.value):
@@ -409,7 +410,7 @@ def _check_arguments(seeds: Sequence[int], trials: int) -> None:
     if not seeds:
         raise ValueError("seeds is empty; provide at least one seed")
     if len(set(seeds)) < len(seeds):
-        raise ValueError(f"seeds are {', '.join(map(str, seeds))}; they must be distinct")
+        raise ValueError(f"seeds are {', '.join(map(str, seeds)):.200}; they must be distinct")
     if trials < 1:
         raise ValueError(f"trials is {trials}; it must be at least 1")
 

@@ -16,6 +16,7 @@ from ..experiments.naming import COMPUTATION_SETTINGS, group_runs
 from ..experiments.runs import Run, load_run
 from ..experiments.saved import held_experiment
 from ..grid.manifest import affected_setting
+from ..util.arguments import shortened
 from .methods import check_goals
 from .ranking.results import UNFINISHED, Comparison, Entry, common_seconds, incomplete
 from .rows.one_machine import is_one_machine, needs_several_workers
@@ -101,7 +102,7 @@ def _compare(
     setting_names = set[str]().union(*(saved.flat for saved in loaded))
     for field in varying:
         if not any(is_within(name, field) for name in setting_names):
-            raise ValueError(f"--varying {field}: these runs have no such setting")
+            raise ValueError(f"--varying {field!s:.200}: these runs have no such setting")
     # Settings that a comparison or sweep varied or tuned may differ too.
     saved_varying = [name for entry in given.stored.values() for name in entry.varying]
     unlisted = unexpected_differences([saved.run for saved in loaded], [*varying, *saved_varying])
@@ -189,7 +190,8 @@ def _require_alike(loaded: Sequence[_SavedRun], found: Mapping[str, list[int]]) 
     differences: dict[str, str] = {}
     for name, indices in found.items():
         places = (
-            f"{format_or_default(loaded[k].flat, name)} in {loaded[k].where}" for k in indices
+            f"{shortened(format_or_default(loaded[k].flat, name))} in {loaded[k].where}"
+            for k in indices
         )
         differences[name] = f"{name} is {' and '.join(places)}"
     if differences:

@@ -140,7 +140,9 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
     if not (1 <= workers <= MAX_WORKERS and 0 <= recorded["servers"] <= MAX_WORKERS):
         raise ValueError(f"it has {workers} workers and {recorded['servers']} servers")
     if config["evaluate_on"] not in ("validation", "test", SCRIPT_SPLIT):
-        raise ValueError(f"evaluate_on must be validation or test, not {config['evaluate_on']!r}")
+        raise ValueError(
+            f"evaluate_on must be validation or test, not {config['evaluate_on']!r:.200}"
+        )
     return Description(
         config=config,
         workers=workers,

@@ -76,7 +76,7 @@ def host_and_port(address: str) -> tuple[str, int]:
     except ValueError:
         pass
     raise ValueError(
-        f"the Ray address is {address!r}; expected auto, local, or the head node's HOST:PORT, "
+        f"the Ray address is {address!r:.200}; expected auto, local, or the head node's HOST:PORT, "
         "such as head:6379"
     )
 

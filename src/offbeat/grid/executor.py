@@ -19,6 +19,7 @@ from ..experiments.inputs import paths_of
 from ..experiments.simulator.speed_advice import advise_on_speed
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
+from ..util.arguments import quoted
 from ..util.file_cache import checksum
 from ..util.progress import Counter
 from .backends import Backend, Ray, Submit, local_pool, run_here
@@ -41,7 +42,7 @@ class Execution:
             raise ValueError(f"jobs is {self.jobs}; it must be at least 1")
         if not isinstance(self.backend, Ray) and self.backend not in ("local", "ray"):
             raise ValueError(
-                f"backend is {self.backend!r}; use 'local', 'ray' or offbeat.grid.Ray(...)"
+                f"backend is {quoted(self.backend)}; use 'local', 'ray' or offbeat.grid.Ray(...)"
             )
         if self.jobs > 1:
             # Without a `__main__` guard, each pool process reruns the user's script. Stop it here,

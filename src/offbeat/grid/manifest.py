@@ -38,6 +38,7 @@ from ..experiments.runs import versions
 from ..problems.tasks.user_data import DataVersion
 from ..textio import yaml12
 from ..textio.text import read_text
+from ..util.arguments import shortened
 from ..util.files import hold, write_text
 from ..util.formats import format_entry, pop_format_version
 from ..util.notices import say
@@ -156,7 +157,7 @@ def with_saved_data_version(experiment: Experiment, path: Path) -> Experiment:
     saved = read_flat(path)
     version = saved.get("data_version") or saved.get("experiment.data_version")
     if version not in (None, *get_args(DataVersion)):
-        raise ValueError(f"{path} has the unknown data_version {version!r}; upgrade offbeat")
+        raise ValueError(f"{path} has the unknown data_version {version!r:.200}; upgrade offbeat")
     return experiment.with_data_version(version)
 
 
@@ -248,8 +249,8 @@ def _flatten_as_saved(config: Settings) -> Settings:
 
 
 def _describe_change(saved: Settings, requested: Settings, name: str) -> str:
-    before = f"{name.removeprefix('experiment.')} was {format_or_default(saved, name)}"
-    return f"{before} and is now {format_or_default(requested, name)}"
+    before = f"{name.removeprefix('experiment.')} was {shortened(format_or_default(saved, name))}"
+    return f"{before} and is now {shortened(format_or_default(requested, name))}"
 
 
 def _first_of(changes: Sequence[str]) -> str:

@@ -85,9 +85,9 @@ def export_results(
     if isinstance(results, list | tuple) and len(results) == 1 and not isinstance(results, Rows):
         results = results[0]  # It may be the directory of a study or an analysis.
     if format not in get_args(Format):
-        raise ValueError(f"format is {format!r}; choose from {', '.join(get_args(Format))}")
+        raise ValueError(f"format is {format!r:.200}; choose from {', '.join(get_args(Format))}")
     if kind not in (None, "heatmap", "tuning"):
-        raise ValueError(f"kind is {kind!r}; choose heatmap or tuning, or leave it out")
+        raise ValueError(f"kind is {kind!r:.200}; choose heatmap or tuning, or leave it out")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     metrics = [metrics] if isinstance(metrics, str) else metrics
     columns = [columns] if isinstance(columns, str) else columns

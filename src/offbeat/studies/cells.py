@@ -194,7 +194,7 @@ class Planner:
             return None
         source, order = self.study.part_of(selector), list(self.study.parts)
         if order.index(source) >= order.index(name):
-            raise StudyError(f"reuse must name an earlier part, got {source!r}")
+            raise StudyError(f"reuse must name an earlier part, got {source!r:.200}")
         return source, select_one(self.study, selector, point)
 
 
@@ -222,5 +222,5 @@ def mapping_in(layer: Settings, key: str) -> Settings:
     """Return the `tune`, `reuse` or `let` entry of some settings."""
     value = layer.get(key, {})
     if not isinstance(value, dict):
-        raise StudyError(f"{key} must be a mapping, got {value!r}")
+        raise StudyError(f"{key} must be a mapping, got {value!r:.200}")
     return {str(name): item for name, item in value.items()}

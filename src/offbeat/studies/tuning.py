@@ -13,6 +13,7 @@ from typing import Any
 
 from ..grid import search as tuner
 from ..grid.search import FIRST_TUNING_SEED, Range, Score
+from ..util.arguments import quoted
 from .cells import Planner, mapping_in
 from .grid import allowed_values, points
 from .schema import Point, Settings, StudyError, Tuning, unknown
@@ -121,4 +122,4 @@ def _parse_space(name: str, values: Any, tuning: Tuning) -> list[Any] | Range:
                 raise StudyError(f"the range of {name} needs low < high, and low > 0 with log")
             return Range(low, high, bool(rest.get("log")))
         case _:
-            raise StudyError(f"tune {name} over a list or {{low, high, log}}, not {values!r}")
+            raise StudyError(f"tune {name} over a list or {{low, high, log}}, not {quoted(values)}")

@@ -17,6 +17,7 @@ from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
 from ..grid.cell_names import PRINTED_SPLIT, cell_name, distinct_names
 from ..grid.value_names import value_names
+from ..util.arguments import quoted, shortened
 
 MAX_CELLS = 100_000
 
@@ -47,7 +48,7 @@ def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell
     """
     for name, values in over.items():
         if isinstance(values, str) or not hasattr(values, "__len__"):
-            raise ValueError(f"the values of {name} are {values!r}; pass a list")
+            raise ValueError(f"the values of {name} are {quoted(values)}; pass a list")
     check_size(over)
     labels = {name: value_names(values) for name, values in over.items()}
     check_swept_values(labels, "over")
@@ -84,7 +85,7 @@ def check_swept_values(labels: Mapping[str, Sequence[str]], option: str = "--ove
             raise ValueError(f"{option} {name} has no values")
         duplicate = next((value for value, count in Counter(values).items() if count > 1), None)
         if duplicate is not None:
-            raise ValueError(f"{option} {name} lists {duplicate} twice")
+            raise ValueError(f"{option} {name} lists {shortened(duplicate)} twice")
 
 
 def check_cells(cells: Sequence[Cell]) -> list[Cell]:
@@ -99,7 +100,9 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
         text = json.dumps([cell.config, splits], sort_keys=True, default=str)
         twin = by_config.setdefault(text, cell)
         if twin is not cell:
-            raise ValueError(f"{_label(twin)} and {_label(cell)} are the same experiment")
+            raise ValueError(
+                f"{shortened(_label(twin))} and {shortened(_label(cell))} are the same experiment"
+            )
     named = zip(cells, distinct_names(cell.name for cell in cells), strict=True)
     return [
         cell if name == cell.name else dataclasses.replace(cell, name=name) for cell, name in named

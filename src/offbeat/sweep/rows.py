@@ -320,7 +320,7 @@ class Rows(list[Row]):
             ValueError: if a metric was not recorded, or the sweep has no such `kind` of chart.
         """
         if kind not in (None, "heatmap"):
-            raise ValueError(f"kind is {kind!r}; choose heatmap, or leave it out")
+            raise ValueError(f"kind is {kind!r:.200}; choose heatmap, or leave it out")
         for axis, name in {"x": x, "y": y}.items():
             if name is not None:
                 _require_setting(axis, name, self._shown[0].values)
@@ -456,7 +456,7 @@ class Rows(list[Row]):
                 f"this sweep has {', '.join(numeric) or 'none'}"
             )
         if x == y:
-            raise ValueError(f"x and y are both {x!r}; name two different settings")
+            raise ValueError(f"x and y are both {x!r:.200}; name two different settings")
         pivots = pivot(measuring(self._shown, metric), x, y)
         heights = positions_of(y, pivots[0].column_values)
         panels = [

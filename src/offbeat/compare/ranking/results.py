@@ -17,6 +17,7 @@ from ...experiments.naming import settings_of
 from ...experiments.notes import merged_notes, notes_beyond_caveats
 from ...experiments.runs import Run
 from ...experiments.saved import LazyExperiment
+from ...util.arguments import quoted
 from ...util.notices import say
 from ..rows.entries import Entry as Entry
 from ..rows.entries import Trial as Trial
@@ -294,7 +295,9 @@ class Comparison:
             (name,) = runs
         if not isinstance(name, str) or name not in runs:
             choices = ", ".join(map(repr, runs))
-            raise ValueError(f"tuned_experiment: name is {name!r}; choose a row from {choices}")
+            raise ValueError(
+                f"tuned_experiment: name is {quoted(name)}; choose a row from {choices}"
+            )
         for note in self._unfinished:
             say(note)
         record = next(entry._record for entry in self.entries if runs[name][0] in entry.runs)

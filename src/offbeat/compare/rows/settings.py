@@ -183,7 +183,7 @@ def replace_nested(value: Any, path: str, new: Any) -> Any:
 def with_batch_size(problem: Problem, size: Any) -> Problem:
     """Return the problem with another batch size, or raise ValueError."""
     if not isinstance(size, int | np.integer):
-        raise ValueError(f"{BATCH_SIZE} is {size!r}; list whole numbers")
+        raise ValueError(f"{BATCH_SIZE} is {size!r:.200}; list whole numbers")
     if (config := problem.made_by) is None:
         return replaced(problem, {"batch_size": int(size)})
     # A saved run names the function that made its problem, so that must be given the size.

@@ -23,6 +23,7 @@ from ...experiments.metrics import advice_on_missing, higher_is_better
 from ...experiments.outcome import TARGET_STOPS
 from ...experiments.reaching import sustained_scores, time_to_target
 from ...experiments.runs import Metrics, Run
+from ...util.arguments import quoted
 
 Mode = Literal["min", "max"]
 
@@ -96,7 +97,7 @@ class Target:
             value = math.nan
         if not metric or (relation and not math.isfinite(value)):
             raise ValueError(
-                f"target is {given!r}; expected an accuracy such as 0.9, or a metric and a "
+                f"target is {quoted(given)}; expected an accuracy such as 0.9, or a metric and a "
                 "finite value such as loss=0.3 or 'f1>=0.8'"
             )
         usual_mode = METRIC_MODES.get(metric)
@@ -105,13 +106,13 @@ class Target:
             mode = "max"
         if mode is None:
             raise ValueError(
-                f"target is {given!r}; cannot tell whether higher or lower {metric} is better: "
-                f"use '{metric}>=VALUE' or '{metric}<=VALUE'"
+                f"target is {quoted(given)}; cannot tell whether higher or lower {metric} is "
+                f"better: use '{metric}>=VALUE' or '{metric}<=VALUE'"
             )
         if usual_mode is not None and mode != usual_mode:
             better = "lower" if usual_mode == "min" else "higher"
             raise ValueError(
-                f"target is {given!r}, but {better} {metric} is better; use {metric}={number}"
+                f"target is {quoted(given)}, but {better} {metric} is better; use {metric}={number}"
             )
         if relation and metric in PERCENT_METRICS and not 0 < value <= 1:
             raise ValueError(f"target is {value:g}; an accuracy must be above 0 and at most 1")
@@ -186,7 +187,7 @@ class Target:
         # Also look in `extra`: a custom metric, such as precision, may be NaN before training.
         if self.metric not in names and not any(self.metric in row.extra for row in rows):
             raise MissingMetric(
-                f"the target metric {self.metric!r} is not recorded for this problem; "
+                f"the target metric {self.metric!r:.200} is not recorded for this problem; "
                 f"{advice_on_missing(self.metric, names)}"
             )
 

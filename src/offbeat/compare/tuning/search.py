@@ -152,7 +152,7 @@ def rate_search(
     if tune == "grid":
         return RateSearch(label=label, space={**others, "rate": list(rates)}, extend=extend)
     if tune != "optuna":
-        raise ValueError(f"tune is {tune!r}; choose from grid, optuna, none")
+        raise ValueError(f"tune is {tune!r:.200}; choose from grid, optuna, none")
     return RateSearch(
         label=label,
         space={"rate": Range(float(min(rates)), float(max(rates)), log=True), **others},

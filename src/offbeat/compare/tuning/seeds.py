@@ -7,6 +7,7 @@ from numbers import Integral
 from typing import NamedTuple
 
 from ...grid.manifest import Settings
+from ...util.arguments import quoted
 from .search import tuning_seeds
 
 
@@ -33,8 +34,8 @@ def choose_seeds(
         are_valid = all(isinstance(seed, Integral) and seed >= 0 for seed in listed)
         if not (listed and are_valid) or len(set(listed)) < len(listed):
             raise ValueError(
-                f"tuning_seeds is {given!r}; list distinct whole numbers that are not negative, "
-                "such as 1000, 1001 and 1002"
+                f"tuning_seeds is {quoted(given)}; list distinct whole numbers that are not "
+                "negative, such as 1000, 1001 and 1002"
             )
         chosen = chosen._replace(trials=list(map(int, listed)))
     if shared := set(seeds) & set(chosen.trials):

@@ -62,7 +62,7 @@ class Pairing:
         }
         if of not in list(self._varied):
             raise self._error(
-                f"{of!r} {'was tuned' if of in list(tuned) else 'names no varied setting'}"
+                f"{of!r:.200} {'was tuned' if of in list(tuned) else 'names no varied setting'}"
             )
         self.reference = self._find_reference(reference)
         # The indices of the variants, by the names and then the values of their conditions.

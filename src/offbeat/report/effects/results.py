@@ -161,7 +161,7 @@ class Effects:
     def _chart(self, metrics: Sequence[str]) -> Chart:
         if unknown := [name for name in metrics if name not in self._lines]:
             known = ", ".join(self._lines)
-            raise ValueError(f"this effect is on {known}; pass on={unknown[0]!r} to effect")
+            raise ValueError(f"this effect is on {known}; pass on={unknown[0]!r:.200} to effect")
         return Chart(
             kind="interval",
             x="",

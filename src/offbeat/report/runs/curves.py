@@ -72,7 +72,9 @@ def _final_chart(ranking: Ranking, names: Sequence[str], x: str | None) -> Chart
     """Return a panel for each column of the table: against a numeric setting, or else as bars."""
     table = ranking.table
     if unknown := [name for name in names if name not in table.columns]:
-        raise ValueError(f"unknown column {unknown[0]!r}; choose from {', '.join(table.columns)}")
+        raise ValueError(
+            f"unknown column {unknown[0]!r:.200}; choose from {', '.join(table.columns)}"
+        )
     recorded = recorded_columns(row for run in table.runs for row in run.metrics)
     if "accuracy" in names and "accuracy" not in recorded:  # Every table has this column.
         raise not_recorded("accuracy", recorded)

@@ -91,7 +91,7 @@ def rankings(
     baseline = baseline and aliases.get(baseline, baseline)
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))
-        raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
+        raise ValueError(f"unknown baseline {baseline!r:.200}; choose from {choices}")
     unfinished = unfinished_of(sources, named)
     return [
         _rank_problem(

@@ -52,7 +52,7 @@ def reject_other_axes(**arguments: object) -> None:
     for name, value in arguments.items():
         if value is not None:
             raise ValueError(
-                f"{name} is {value!r}, but the tuning figure shows the score that selected, "
+                f"{name} is {value!r:.200}, but the tuning figure shows the score that selected, "
                 f"against the learning rate; remove {name}"
             )
 

@@ -123,5 +123,5 @@ def _parse_value(name: str, value: Any, default: Any) -> Any:
     except (TypeError, ValueError):
         number = math.nan
     if not math.isfinite(number):
-        raise StudyError(f"{name} is {value!r}; it must be a number, such as {default}")
+        raise StudyError(f"{name} is {value!r:.200}; it must be a number, such as {default}")
     return int(number) if number.is_integer() and isinstance(default, int) else number

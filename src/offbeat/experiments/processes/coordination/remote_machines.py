@@ -199,10 +199,10 @@ class RemoteMachines:
         differences = differing_settings(self._settings, theirs)
         if differences:
             name = differences[0]
+            there, here = (format_setting(flat, name) for flat in (self._settings, theirs))
             return (
-                f"the experiments differ: {name} is {format_setting(self._settings, name)} at the "
-                f"coordinator and {format_setting(theirs, name)} here; use the same options on "
-                "every machine"
+                f"the experiments differ: {name} is {there:.200} at the coordinator and "
+                f"{here:.200} here; use the same options on every machine"
             )
         for package, version in versions().items():
             other = offer.versions.get(package)
