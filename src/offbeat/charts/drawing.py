@@ -29,6 +29,8 @@ PARTIAL_LEGEND = "hollow: mean of the other seeds"
 SEED_LEGEND = "thin line: one seed"
 _NO_VALUE_COLOR = "#dddddd"
 _CHARACTERS_PER_INCH = 16
+_SLANTED_CHARS = 40
+"""The longest line of a slanted tick label. A longer one could leave no room for the axes."""
 _SYMBOL_ROW_INCHES = 0.07
 _MIN_LEGEND_ENTRY_INCHES = 0.6
 _EXISTING_AXES_CHARS = 44
@@ -42,7 +44,7 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
     """Return a figure with one pair of axes per panel and a common legend."""
     panels, columns = _arrange_panels(chart)
     rows = math.ceil(len(panels) / columns)
-    is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_many_categories(chart))
+    is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_wide_categories(chart))
     gap_rows = max(sum(series.has_gaps for series in panel.series) for panel in panels)
     is_crowded = is_crowded or gap_rows > 4
     default_width = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
@@ -115,7 +117,7 @@ def draw_on(axes: Axes, chart: Chart) -> None:
 def _arrange_panels(chart: Chart) -> tuple[list[Panel], int]:
     """Return the panels in reading order, and the number of columns."""
     panels = chart.panels
-    if _has_many_categories(chart):
+    if _has_wide_categories(chart):
         return panels, 1
     # If there are two equal groups, such as measured and published, show them side by side.
     first_group = [panel for panel in panels if panel.group == panels[0].group]
@@ -129,9 +131,11 @@ def _arrange_panels(chart: Chart) -> tuple[list[Panel], int]:
     return panels, 3 if is_triple else min(2, len(panels))
 
 
-def _has_many_categories(chart: Chart) -> bool:
+def _has_wide_categories(chart: Chart) -> bool:
     most = 3 if chart.kind == "interval" else 9  # The names of conditions are long.
-    return any(chart.is_categorical(p) and len(p.positions) > most for p in chart.panels)
+    categories = [panel.positions for panel in chart.panels if chart.is_categorical(panel)]
+    is_long = any(len(position_text(x)) > _SLANTED_CHARS for each in categories for x in each)
+    return is_long or any(len(each) > most for each in categories)
 
 
 def _wrap(text: str, width: int) -> str:
@@ -183,9 +187,9 @@ def _set_category_ticks(axes: Axes, values: list[Any], x_chars: int) -> None:
     wrapped = [_wrap(text, max(1, x_chars // max(1, len(labels)))) for text in labels]
     longest = max((len(line) for text in wrapped for line in text.split("\n")), default=0)
     slanted: Any = {"rotation": 35, "ha": "right"} if longest * len(labels) > x_chars else {}
-    axes.set_xticks(
-        range(len(labels)), list(map(escape_label, labels)) if slanted else wrapped, **slanted
-    )
+    if slanted:
+        wrapped = [_wrap(text, _SLANTED_CHARS) for text in labels]
+    axes.set_xticks(range(len(labels)), wrapped, **slanted)
 
 
 def _draw_panel(
