@@ -1,5 +1,6 @@
 """Cells that differ only in a `Split` have equal settings, but never share a run."""
 
+import pytest
 import torch
 
 import offbeat
@@ -7,7 +8,7 @@ from offbeat.methods import SGD
 from offbeat.problems import Split, Supervised
 
 
-def test_swept_splits_keep_their_own_runs_in_any_order(tmp_path):
+def test_swept_splits_never_take_each_others_runs(tmp_path):
     # The printed inputs are equal, and longer than a folder's name.
     zeros, nines = (Split(torch.zeros(40, 4), torch.full((40, 1), y)) for y in (0.0, 9.0))
     problem = Supervised(
@@ -26,4 +27,6 @@ def test_swept_splits_keep_their_own_runs_in_any_order(tmp_path):
 
     low, high = losses(zeros, nines)
     assert low < high
-    assert losses(nines, zeros) == [high, low]
+    with pytest.raises(ValueError, match="it has another Split"):
+        losses(nines, zeros)
+    assert losses(zeros, nines) == [low, high]

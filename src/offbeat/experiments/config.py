@@ -274,8 +274,9 @@ def load_cluster(given: Cluster | Path | str) -> Cluster:
 
 UNSAVED_DATA = (
     "its problem was built in Python from tensors that were not saved; in Python, pass the result "
-    "of the call instead of its directory or use `model.load_state_dict(run.state_dict)`, and on "
-    "the command line, train with `--problem my_file.py:my_function`"
+    "of the call instead of its directory (repeating a sweep or comparison loads its runs without "
+    "training) or use `model.load_state_dict(run.state_dict)`, and on the command line, train "
+    "with `--problem my_file.py:my_function`"
 )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import re
-import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,8 +17,6 @@ MANIFEST = "sweep.yaml"
 COMPARISON_MANIFEST = "comparison.yaml"
 MAX_NAME_LENGTH = 150
 """The maximum length of a cell's directory name. File systems allow 255 characters."""
-PRINTED_SPLIT = "Split(inputs="
-"""Marks a swept value that holds data. Such cells can differ although their settings are equal."""
 
 
 def cell_name(values: Mapping[str, str]) -> str:
@@ -27,8 +24,7 @@ def cell_name(values: Mapping[str, str]) -> str:
     text = ",".join(f"{name}={value}" for name, value in values.items())
     # Replace unsafe characters by "-", and then drop any "-" that ends a value.
     safe = re.sub(r"[^\w.=,+-]+", "-", text)
-    name = re.sub(r"-+(?=,|$)", "", safe).strip("-.")[:MAX_NAME_LENGTH]
-    return f"{name}-{zlib.crc32(text.encode()):08x}" if PRINTED_SPLIT in text else name
+    return re.sub(r"-+(?=,|$)", "", safe).strip("-.")[:MAX_NAME_LENGTH]
 
 
 def distinct_names(names: Iterable[str]) -> list[str]:

@@ -7,15 +7,17 @@ import functools
 import itertools
 import json
 import math
+import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ..experiments.config_diff import without_addresses
 from ..experiments.experiment import Experiment
 from ..experiments.overrides import replaced
 from ..experiments.serialization import to_config
-from ..grid.cell_names import PRINTED_SPLIT, cell_name, distinct_names
+from ..grid.cell_names import cell_name, distinct_names
 from ..grid.value_names import value_names
 from ..util.arguments import quoted, shortened
 
@@ -38,6 +40,12 @@ class Cell:
     def config(self) -> dict[str, Any]:
         """The experiment's configuration."""
         return to_config(self.experiment)
+
+
+def swept_splits(values: Mapping[str, str]) -> list[int]:
+    """Return a checksum of each swept value with a `Split`, whose settings are always equal."""
+    texts = (without_addresses(text) for text in values.values() if "Split(inputs=" in text)
+    return [zlib.crc32(text.encode()) for text in texts]
 
 
 def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell]:
@@ -96,8 +104,7 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
     """
     by_config: dict[str, Cell] = {}
     for cell in cells:
-        splits = [text for text in cell.values.values() if PRINTED_SPLIT in text]
-        text = json.dumps([cell.config, splits], sort_keys=True, default=str)
+        text = json.dumps([cell.config, swept_splits(cell.values)], sort_keys=True, default=str)
         twin = by_config.setdefault(text, cell)
         if twin is not cell:
             raise ValueError(

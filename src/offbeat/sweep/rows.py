@@ -394,12 +394,12 @@ class Rows(list[Row]):
             else self.tables(name, name)[name]
             for name in self._main_metrics
         )
-        caption = last.note or self._caption(self._groups.values(), self._main_metrics)
-        last = replace(last, note=self._with_training(caption))
+        caption = self._caption(self._groups.values(), self._main_metrics)
+        last = replace(last, note=last.note or self._with_training(caption))
         return [*(replace(table, note="") for table in others), last]
 
     def _with_training(self, caption: str) -> str:
-        """Add the optimizer, batch size and schedule, which a document states only once."""
+        """Add the optimizer, batch size and schedule, which only the captions of tables have."""
         return f"{self.setup} {self._training}".strip() + caption.removeprefix(self.setup)
 
     def _title(self, metric: str) -> str:
@@ -419,7 +419,7 @@ class Rows(list[Row]):
                 for row in grid.row_values
             ]
             title = ", ".join(filter(None, [self._title(metric), fixed_text(grid)]))
-            caption = self._caption(grid.groups.values(), [metric])
+            caption = self._with_training(self._caption(grid.groups.values(), [metric]))
             table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
             tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables

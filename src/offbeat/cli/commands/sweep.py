@@ -23,7 +23,7 @@ from ...grid.cell_names import MANIFEST
 from ...grid.storage import CELLS_FOLDER
 from ...report.columns import Column, fit_tables
 from ...sweep import Cell, Row, pivot, run_cells, stable_rates
-from ...sweep.directory import is_done, needs_retry
+from ...sweep.directory import is_done, needs_retry, omitted_cells_note
 from ...sweep.execute import with_data_version_of
 from ...sweep.pivot import format_groups, markdown_table, measuring, shows_times, tabulated_metric
 from ...sweep.results import SEED, as_shown, swept_values
@@ -95,7 +95,7 @@ def sweep(options: Sequence[str]) -> int:
         say(note)
     notes = [rows._with_training(rows.setup)]
     notes += [*_default_rate_note(cells, arguments), *filter(None, [rows.shortfall])]
-    notes += _test_data_warning(cells) + _other_cells_note(cells, directory)
+    notes += _test_data_warning(cells) + omitted_cells_note(directory, cells)
     notes += rows.failures
     if failed := sum(needs_retry(directory / CELLS_FOLDER / row.cell) for row in rows):
         cause = "failed unexpectedly" if parsed.real else "raised an exception"
@@ -264,14 +264,6 @@ def _test_data_warning(cells: Sequence[Cell]) -> list[str]:
         f"selecting the best {' and '.join(tuned)} from this table tunes on test data: select "
         "with --evaluate_on validation, then test the selected values"
     ]
-
-
-def _other_cells_note(cells: Sequence[Cell], directory: Path) -> list[str]:
-    """Return a note if the directory also has the cells of other values."""
-    saved = {folder.name for folder in directory.glob(f"{CELLS_FOLDER}/[!.]*/")}
-    count = len(saved - {cell.name for cell in cells})
-    text = f"the tables omit {count} of the {len(saved)} saved cells; list their values to add them"
-    return [text] if count else []
 
 
 def _as_markdown(label_columns: Sequence[Column], columns: Sequence[Column]) -> str:
