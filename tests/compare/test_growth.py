@@ -462,3 +462,18 @@ def test_an_earlier_release_with_addresses_in_its_rows_can_be_finished(monkeypat
         compare(**options, progress=interrupt_after(0))
     as_in_earlier_releases()
     assert list(compare(**options).runs) == ["AsyncSGD"]
+
+
+def test_tuned_experiment_takes_the_bare_name_of_a_varied_function():
+    data, losses = TensorDataset(torch.ones(20, 2), torch.ones(20, 2)), torch.nn.functional
+    problem = offbeat.problems.Supervised(
+        model_factory=partial(torch.nn.Linear, 2, 2),
+        train=data,
+        test=data,
+        loss_function=losses.mse_loss,
+        batch_size=4,
+    )
+    varying = {"problem.loss_function": [losses.mse_loss, losses.l1_loss]}
+    result = compare(problem=problem, varying=varying, rates=[0.1], directory=None)
+    tuned = result.tuned_experiment("AsyncSGD, loss function l1_loss")
+    assert tuned.problem.loss_function is losses.l1_loss

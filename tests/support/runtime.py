@@ -79,6 +79,7 @@ _NAMES = {
         "elastic",
         "lifecycle",
         "membership",
+        "processes",
     ],
     "experiments.processes.coordination.checkpointing": ["Checkpointer", "MAX_PAUSES"],
     "experiments.processes.coordination.coordinator": ["Coordinator", "HEARTBEAT_TIMEOUT"],

@@ -1,5 +1,7 @@
 """Sweeps whose cells run as real processes."""
 
+import multiprocessing
+import sys
 from dataclasses import replace
 from functools import partial
 
@@ -11,9 +13,10 @@ from offbeat import Budget, Cluster
 from offbeat.api import simulate_experiment
 from offbeat.cli import main
 from offbeat.cluster import Fault, Outage
-from offbeat.experiments.processes.coordination import processes
 from offbeat.methods import AsyncSGD
+from offbeat.system.forks import MISSING_GUARD_CODE
 from tests.support.directories import contents
+from tests.support.runtime import processes
 
 sweep = partial(offbeat.run_sweep, AsyncSGD(), budget=Budget(samples=160), real=True)
 
@@ -73,11 +76,12 @@ def test_run_warns_before_it_replaces_an_equal_run(tmp_path, capsys):
     [
         ("no worker is left", (), False),
         ("no worker is left", (Fault(kind="crash", rank=1, at=9.0),), True),
+        ("process 1: NameError: oops", (Fault(kind="crash", rank=1, at=9.0),), False),
         ("diverged: the loss is nan", (), True),
     ],
 )
 def test_only_an_accidental_failure_runs_again(error, faults, is_kept, endings, tmp_path):
-    endings += [{}, {"error": error, "stop": "error"}, {}]
+    endings += [{}, {"error": error, "stop": "error", "traceback": "net.py"}, {}]
     for _ in range(2):
         rows = sweep({"seed": [0, 1]}, tmp_path, cluster=Cluster(workers=2, faults=faults))
     assert (rows[1].error, endings) == ((error, [{}]) if is_kept else (None, []))
@@ -137,6 +141,19 @@ def test_ignored_settings_are_named_once(over, options, notice, endings, capsys)
     endings += [{}, {}]
     sweep(over, **options)
     assert capsys.readouterr().err.count(notice or "differ") == bool(notice)
+
+
+def test_a_fault_given_as_a_dict_names_its_class():
+    with pytest.raises(ValueError, match=r"pass objects such as offbeat\.cluster\.Fault"):
+        Cluster(faults=[{"kind": "crash", "rank": 1, "at": 0.2}])
+
+
+def test_a_worker_that_meets_a_locked_directory_reports_the_missing_guard(tmp_path, monkeypatch):
+    monkeypatch.setattr("offbeat.grid.manifest.hold", lambda file: False)
+    monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
+    monkeypatch.setattr("os._exit", sys.exit)
+    with pytest.raises(SystemExit, match=str(MISSING_GUARD_CODE)):
+        sweep({"seed": [0]}, tmp_path, real=False)
 
 
 def test_a_list_of_compute_times_on_the_command_line(capsys):

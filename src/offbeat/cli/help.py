@@ -139,7 +139,7 @@ COMMANDS = {
         },
     ),
     "sweep": CommandHelp(
-        summary="Simulate every combination of the given settings.",
+        summary="Simulate or run every combination of settings.",
         synopsis="--over FIELD=VALUES --out DIR [OPTIONS]",
         examples=(
             "--method AsyncSGD --over cluster.workers=2,8 --out runs/scaling",

@@ -36,6 +36,7 @@ from ..experiments.inputs import (
 )
 from ..experiments.runs import versions
 from ..problems.tasks.user_data import DataVersion
+from ..system.forks import exit_if_importing_main
 from ..textio import yaml12
 from ..textio.text import read_text
 from ..util.arguments import shortened
@@ -97,6 +98,7 @@ def lock_manifest(
 
         def lock() -> None:
             if not hold(locks.enter_context(path.open("r+b")).fileno()):
+                exit_if_importing_main()  # Then the cause is a script without a `__main__` guard.
                 raise ValueError(f"another process is running the {path.stem} in {path.parent}")
 
         def save() -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from ..cluster import Cluster
 from ..experiments.experiment import Experiment
 from ..experiments.naming import _INJECTED_SETTINGS, _REAL_SETTINGS
+from ..experiments.runs import Run
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..grid.backends import Backend
 from ..grid.tasks import Outcome
@@ -17,7 +18,7 @@ from ..system.forks import exit_if_importing_main
 from ..system.interrupts import set_sigterm_callback
 from ..system.platforms import require_linux
 from ..tensors.parameters import trained_parameters
-from ..util.errors import user_code_location
+from ..util.errors import Failure, failure_of, user_code_location
 from ..util.notices import say
 from .cells import Cell
 
@@ -72,6 +73,15 @@ def say_ignored_settings(cells: Sequence[Cell]) -> bool:
             "machine's own links and processors; simulate the sweep to see the effect"
         )
     return bool(times)
+
+
+def failed_by_accident(run: Run) -> bool:
+    """Return whether a run has an error that is neither divergence nor due to a listed fault."""
+    if not run.error or failure_of(run.error) is Failure.DIVERGED:
+        return False
+    # A fault can make a method raise, but not the user's model or data. Those name their process.
+    is_users_error = bool(run.traceback) and run.error.startswith("process ")
+    return is_users_error or not run.experiment.cluster.faults
 
 
 def train(experiment: Experiment, folder: Path | None) -> Outcome:

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from offbeat import Budget, Cluster, Experiment
-from offbeat.experiments.simulator import evaluation_schedule, simulation
+from offbeat.experiments.simulator import evaluation_schedule
 from offbeat.experiments.simulator.checkpoints import Checkpointing
 from offbeat.experiments.simulator.loss_checks import MAX_DIPS, CostlyLossChecks, LossChecks
 from offbeat.experiments.simulator.simulation import Simulation
@@ -53,7 +53,7 @@ def resumed(begun, continued, directory):
 @pytest.fixture
 def costly(monkeypatch):
     monkeypatch.setattr(evaluation_schedule, "SMALL_WORK", 0)
-    monkeypatch.setattr(simulation, "CHEAP_WORK", 0)
+    monkeypatch.setattr("offbeat.experiments.simulator.loss_checks.CHEAP_WORK", 0)
     monkeypatch.setattr(evaluation, "SMALL_ACTIVATION_BYTES", 0)
 
 
@@ -183,7 +183,7 @@ def test_a_biased_rough_loss_is_corrected_and_only_the_exact_one_ends_a_run():
 @pytest.fixture
 def rough(monkeypatch):
     """Return an experiment with rough checks, on data that is sorted by class."""
-    monkeypatch.setattr(simulation, "CHEAP_WORK", 0)
+    monkeypatch.setattr("offbeat.experiments.simulator.loss_checks.CHEAP_WORK", 0)
     inputs = torch.randn(1200, 4, generator=torch.Generator().manual_seed(0))
     labels, order = inputs[:, :3].argmax(1).sort()
     data = Split(inputs[order], labels)

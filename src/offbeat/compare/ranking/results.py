@@ -293,6 +293,9 @@ class Comparison:
             raise ValueError("tuned_experiment: no row has a final run; see comparison.remarks")
         if name is None and len(self.entries) == 1:
             (name,) = runs
+        if isinstance(name, str) and name not in runs:  # A notice may name a row by its `key`.
+            own = [run for entry in self.entries if entry.key == name for run in entry.runs]
+            name = next((key for key in runs if runs[key][0] in own), name)
         if not isinstance(name, str) or name not in runs:
             choices = ", ".join(map(repr, runs))
             raise ValueError(
