@@ -21,10 +21,17 @@ from offbeat.problems import Digits
 from tests.support import runtime
 from tests.support.leaks import folders_of
 
-ARITHMETIC_VARIANTS = ("DelayAdaptiveSGD", "RingmasterSGD", "SoftsyncSGD", "DelayCompensatedSGD")
-"""Methods that run the same roles as RennalaSGD or AdaptiveDelayCompensatedSGD.
+ARITHMETIC_VARIANTS = (
+    "DelayAdaptiveSGD",
+    "RingmasterSGD",
+    "SoftsyncSGD",
+    "DelayCompensatedSGD",
+    "FedProx",
+    "PostLocalSGD",
+)
+"""Methods with the same roles as RennalaSGD, AdaptiveDelayCompensatedSGD, FedAvg or LocalSGD.
 
-Only their coefficients differ, so the tests of transports and kills skip them.
+Only their coefficients or periods differ, so the tests of transports and kills skip them.
 """
 
 
