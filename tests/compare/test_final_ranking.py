@@ -242,5 +242,7 @@ def test_a_sweep_shows_its_titles_its_figure_and_its_training_settings(tmp_path)
         assert (page.count('<figure class="sweep">'), page.count(settings)) == (figures, 1)
     files = export_results(tmp_path / "sweep", "document", tmp_path / "paper")
     assert tmp_path / "paper/sweep-seconds.pdf" in files
-    text = "".join(file.read_text() for file in files if file.suffix == ".tex")
-    assert (text.count(settings), text.count("One seed is too few")) == (1, 1)
+    texts = {file.stem: file.read_text() for file in files if file.suffix == ".tex"}
+    counts = {name: text.count(settings) for name, text in texts.items()}
+    assert counts == {"main": 1, "sweep": 1, "sweep-seconds": 1}
+    assert "".join(texts.values()).count("One seed is too few") == 1
