@@ -1,5 +1,7 @@
 """Cells that differ only in a `Split` have equal settings, but never share a run."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
@@ -30,3 +32,14 @@ def test_swept_splits_never_take_each_others_runs(tmp_path):
     with pytest.raises(ValueError, match="it has another Split"):
         losses(nines, zeros)
     assert losses(zeros, nines) == [low, high]
+
+    fives = Split(torch.zeros(40, 4), torch.full((40, 1), 5.0))
+    *saved, middle = losses(zeros, nines, fives)
+    assert saved == [low, high]
+    assert low < middle < high
+    assert losses(zeros, nines, fives) == [low, high, middle]
+
+    # A new Split does not hide a change to the data of the saved cells.
+    problem = replace(problem, test=nines)
+    with pytest.raises(ValueError, match="data of its problem changed"):
+        losses(zeros, nines, fives, Split(torch.ones(40, 4), torch.ones(40, 1)))

@@ -98,6 +98,20 @@ def check_inputs(
     return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), unknown)
 
 
+def add_new_data(
+    record: InputRecord, experiments: Iterable[Experiment]
+) -> tuple[InputRecord, str | None]:
+    """Like `check_inputs`, but a problem is a new one even if a saved one has equal settings."""
+    described = _describe_parts(experiments, record["version"])
+    olds = record["parts"]
+    changes = (
+        (_shared_change if entry["name"] == "problem" else _find_change)(olds, entry, part)
+        for entry, part in described
+    )
+    added = [entry for entry, _ in described if entry not in olds]
+    return record | {"parts": [*olds, *added]}, next(filter(None, changes), None)
+
+
 def without_unused(
     record: InputRecord, earlier: InputRecord, experiments: Iterable[Experiment]
 ) -> InputRecord:
@@ -160,6 +174,11 @@ def _find_change(saved: Sequence[_Part], new: _Part, part: Any) -> str | None:
     if olds := [old for old in saved if _key(old) == _key(new)]:
         changes = [_part_change(old, new) for old in olds]
         return changes[0] if all(changes) else None  # Lambdas have equal settings; one must match.
+    return _shared_change(saved, new, part)
+
+
+def _shared_change(saved: Sequence[_Part], new: _Part, part: Any) -> str | None:
+    """Name what has changed in the code that a new part shares with the saved ones."""
     own = {new["name"], *(os.path.basename(os.path.normpath(path)) for path in paths_of(part))}
     shared = {name: value for name, value in new["state"].items() if name not in own}
     return next(filter(None, (_common_change(old["state"], shared) for old in saved)), None)

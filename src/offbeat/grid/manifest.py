@@ -26,7 +26,13 @@ from ..experiments.config_diff import (
 )
 from ..experiments.description import _canonical, format_or_default
 from ..experiments.experiment import Experiment
-from ..experiments.input_record import InputRecord, check_inputs, is_record, record_inputs
+from ..experiments.input_record import (
+    InputRecord,
+    add_new_data,
+    check_inputs,
+    is_record,
+    record_inputs,
+)
 from ..experiments.inputs import (
     Inputs,
     changed_inputs,
@@ -69,6 +75,8 @@ class Growth(NamedTuple):
     is_superset: bool
     changes: Settings
     """The entries to write into the saved manifest."""
+    new_data: Sequence[Experiment] = ()
+    """The experiments with a new `Split`, which their settings do not show."""
 
 
 def affected_setting(name: str) -> str:
@@ -202,7 +210,12 @@ def _require_same(
         )
     advice = "choose another directory"
     if is_record(document.get("inputs") or {}):
-        inputs, change = check_inputs(document["inputs"], experiments)
+        new_data = growth.new_data if growth else ()
+        new_ids = set(map(id, new_data))
+        others = [each for each in experiments if id(each) not in new_ids]
+        inputs, change = check_inputs(document["inputs"], others)
+        if new_data and not change:
+            inputs, change = add_new_data(inputs, new_data)
     else:
         change = _change_of_checksums(
             directory, document, growth.earlier if growth else experiments
