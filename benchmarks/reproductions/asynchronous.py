@@ -63,7 +63,7 @@ def run(row: Row, folder: Path) -> dict[str, object]:
         problem,
         cluster=offbeat.Cluster(workers=WORKERS, compute=Exponential()),
         optimizer=partial(torch.optim.SGD, lr=float(row["lr"])),
-        budget=offbeat.Budget(samples=GRADIENTS * problem.batch_size),
+        budget=offbeat.Budget(samples=GRADIENTS * problem.batch_size, counts="begun"),
         partition=Everything(),
     )
     if result.error:

@@ -14,6 +14,7 @@ import torch
 from jsonargparse import ArgumentParser
 from torch.utils.data import Subset, TensorDataset
 
+from ..experiments.budget_rule import say_rule_of_files
 from ..experiments.building import default_parts
 from ..experiments.config import DEFAULTS, build, resolve
 from ..experiments.experiment import Experiment
@@ -100,6 +101,7 @@ def build_cells(
             chosen = tuple(v for name, v in values.items() if name.startswith(PROBLEM_FIELDS))
             known = {"problem": problems[chosen]} if chosen in problems else {}
             experiment = build(parser, parsed, **given | known)
+            say_rule_of_files(experiment, arguments.files)
             problems[chosen] = experiment.problem
             _share_equal_data(experiment.problem, next(iter(problems.values())))
             built |= dict.fromkeys(missing, experiment)

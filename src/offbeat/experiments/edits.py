@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
 
-from .config_diff import settings, without_addresses, without_folders
+from .config_diff import COUNTS_SETTING, settings, without_addresses, without_folders
 from .description import default_of
 from .input_record import InputRecord, code_change
 from .outcome import History
@@ -38,7 +38,9 @@ def edit_notes(runs: Sequence[History], has_versions: bool) -> list[str]:
     return [f"Runs with equal settings are separate versions, since {reason}."] * has_versions
 
 
-def comparable_settings(runs: Sequence[History]) -> list[dict[str, Any]]:
+def comparable_settings(
+    runs: Sequence[History], tuned: Collection[str] = ()
+) -> list[dict[str, Any]]:
     """Return each run's mode and settings, with one spelling for all copies of the same code.
 
     A file's directory differs in a copy of the project, and each lambda has its own address. A
@@ -59,7 +61,19 @@ def comparable_settings(runs: Sequence[History]) -> list[dict[str, Any]]:
         for flat in flats:
             if saved and name not in flat and (default := default_of(flat, name)) in saved:
                 flat[name] = saved[saved.index(default)]
+    _ignore_rule_unless_compared(flats, tuned)
     return flats
+
+
+def _ignore_rule_unless_compared(flats: Sequence[dict[str, Any]], tuned: Collection[str]) -> None:
+    """Keep `budget.counts` only if two runs differ in nothing else, except in `tuned` settings."""
+    rules: dict[str, set[str | None]] = {}
+    for flat in flats:
+        others = {n: v for n, v in flat.items() if n not in (COUNTS_SETTING, *tuned)}
+        rules.setdefault(repr(sorted(others.items())), set()).add(flat.get(COUNTS_SETTING))
+    if all(len(found) == 1 for found in rules.values()):
+        for flat in flats:
+            flat[COUNTS_SETTING] = None
 
 
 def _are_versions(one: History, other: History) -> bool:

@@ -78,7 +78,7 @@ def group_runs(
         by_problem: whether each problem is shown separately, so that names need not mention it.
     """
     labels = labels or [run.description.label for run in runs]
-    flats = comparable_settings(runs)
+    flats = comparable_settings(runs, tuned)
 
     def alike(indices: Iterable[int], free: Collection[str]) -> list[list[int]]:
         by_settings: dict[str, list[int]] = {}

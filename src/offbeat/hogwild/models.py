@@ -121,6 +121,7 @@ def count_collisions(
         raise ValueError(f"the learning rate is {lr:g}; it must be positive and finite")
     optimizer = functools.partial(torch.optim.SGD, lr=lr)
     budget = budget or Budget(samples=DEFAULT_SAMPLES)
+    budget = replace(budget, counts=budget.counts or "begun")  # Every update is counted.
     result = ModelCollisions(lr=lr)
     # Start with the most workers, for which the data or the memory may not suffice.
     for cluster in reversed([Cluster(workers=count) for count in counts]):

@@ -67,6 +67,10 @@ class DispatchedAsyncSGD(ServerMethod):
     sample is used twice in an epoch, regardless of worker speeds. The unfinished minibatch of a
     departed worker is reassigned. A single worker sees the same minibatches as serial SGD.
 
+    Every assigned minibatch is finished, whatever `budget.counts` is. With unequal workers, a run
+    that uses up its samples therefore ends with several stale gradients, which can lower its final
+    accuracy. Stop at a target or a time, or decay the learning rate, to avoid that.
+
     Roles: worker, server. Messages: Result, Work.
     Reference: Li et al., "Scaling Distributed Machine Learning with the Parameter Server",
     OSDI 2014.

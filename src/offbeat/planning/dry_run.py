@@ -164,7 +164,7 @@ class DryRun(Simulation):
                 problem=Placeholder(layers=layers, width=width, samples=cluster.workers),
                 cluster=cluster,
                 optimizer=functools.partial(torch.optim.SGD, lr=_LR),
-                budget=Budget(samples=gradients * cluster.workers),
+                budget=Budget(samples=gradients * cluster.workers, counts="begun"),
                 seed=seed,
                 evaluate_every=1 << 62,  # Never.
                 evaluator="serial",

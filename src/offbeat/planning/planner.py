@@ -217,11 +217,12 @@ def plan(
             rows = [replace(row, loss=estimate(row.deployment.method)) for row in rows]
         notes, target_text = list(assumptions(cluster, rows)), None
         if problem is not None:
+            budget = budget or Budget(samples=DEFAULT_SAMPLES)
             experiment = functools.partial(
                 Experiment,
                 problem=problem,
                 optimizer=optimizer,
-                budget=budget or Budget(samples=DEFAULT_SAMPLES),
+                budget=replace(budget, counts=budget.counts or "begun"),
                 schedule=schedule or Constant(),
                 partition=partition or IID(),
                 seed=seed,

@@ -18,6 +18,7 @@ from ..compare.ranking.effects import MIN_SEEDS, Values, estimate
 from ..grid.executor import Execution
 from ..util.progress import count_runs
 from .adapting.parts import with_parts
+from .budget_rule import rule_of
 from .cells import Planner, mapping_in
 from .execute import run_part
 from .formatting import number, setup_caption, summarize
@@ -120,10 +121,11 @@ def run_entry(
     data = Measurements(entry_only.model_copy(update={"parts": parts}))
     _restore_saved(saved, planner, data)
     searches = list(saved.searches)
+    rule = rule_of(study, Path(directory), default=rule_of(study, saved.directory))
     total_runs = sum(sum(run_counts[name]) for name in entry_only.selected)
     with (
         count_runs(progress or False, study.name, total_runs) as advance,
-        open_store(Path(directory), Execution(**execution), advance) as store,
+        open_store(Path(directory), Execution(**execution), advance, rule) as store,
     ):
         for name in entry_only.selected:
             with locate_errors(study, f"parts.{name}"):

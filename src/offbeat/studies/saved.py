@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
+from ..experiments.config_diff import COUNTS_SETTING
 from ..experiments.runs import versions
 from ..grid.search import Score
 from ..textio.csv_output import read_rows, write_rows
@@ -160,7 +161,11 @@ def _read_manifest(path: Path) -> Manifest:
 def _design(study: Study) -> str:
     """Return a digest of a study without its text, claims and figures, which users may edit."""
     prose = {"measures": {"__all__": {"label", "unit"}}}
-    content = study.model_dump(
+    without_rule = {
+        field: {k: v for k, v in getattr(study, field).items() if k != COUNTS_SETTING}
+        for field in ("settings", "overrides")
+    }
+    content = study.model_copy(update=without_rule).model_dump(
         include={"seeds", "first_seed", "settings", "measures", "parts", "overrides", "variables"},
         exclude={**prose, "parts": {"__all__": {**prose, "title": True}}},
         exclude_defaults=True,

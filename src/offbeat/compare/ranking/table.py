@@ -9,6 +9,7 @@ from functools import cached_property
 
 from ...charts.model import EMPTY_CELL, Table
 from ...charts.summary import Summary, format_alike
+from ...experiments.budget_rule import mixed_rule_notes
 from ...experiments.curves import (
     EPOCHS_NOTE,
     PROGRESS_COLUMNS,
@@ -295,7 +296,7 @@ class ResultsTable:
                 f"The target has no effect, since the problem has no {metric_label(target.metric)}"
                 f"; methods are compared on {metric_label(self.measure)}"
             )
-        return notes
+        return notes + mixed_rule_notes(self.runs)
 
     def _complete_entries(self) -> list[tuple[str, Entry]]:
         """Return the entries without an error, each with a name that identifies its row."""

@@ -28,7 +28,9 @@ def with_stable_learning_rate(experiment: Experiment) -> Experiment:
         return experiment
     samples = min(experiment.sample_budget or DEFAULT_SAMPLES, DEFAULT_SAMPLES)
     samples = max(samples, experiment.batch_size * experiment.cluster.workers)
-    budget = Budget(samples=samples, seconds=experiment.budget.seconds)
+    budget = Budget(
+        samples=samples, seconds=experiment.budget.seconds, counts=experiment.budget.counts
+    )
     trial = replace(experiment, budget=budget, evaluate_every=samples)
     if _loss_ratio(trial) <= _FAILED_RATIO:
         return experiment

@@ -61,7 +61,9 @@ def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states:
     method, gradients = setup.experiment.method, setup.experiment.gradients
     # Workers that are `built` hold a model. `active` ones also compute gradients at the same time.
     built = len(setup.workers)
-    active = min(method.active_workers(built), gradients)
+    active = method.active_workers(built)
+    if not setup.experiment.drops_gradients:
+        active = min(active, gradients)
     if on_demand:
         # A worker is built when it is first sampled, and then stays in memory. After k draws
         # from n workers, about n * (1 - exp(-k / n)) distinct ones have been built.

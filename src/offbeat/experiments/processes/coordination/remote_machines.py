@@ -17,7 +17,13 @@ from ....methods.elastic import min_workers_of
 from ....transport.wire.tls import TLS
 from ....util.errors import RunError
 from ....util.notices import say
-from ...config_diff import differing_settings, format_setting, settings, without_folders
+from ...config_diff import (
+    COUNTS_SETTING,
+    differing_settings,
+    format_setting,
+    settings,
+    without_folders,
+)
 from ...experiment import Experiment
 from ...runs import versions
 from ...serialization import to_config
@@ -197,6 +203,7 @@ class RemoteMachines:
         """Return the reason to reject this offer, or None to accept it."""
         theirs = settings(without_folders(offer.experiment))
         differences = differing_settings(self._settings, theirs)
+        differences = [name for name in differences if name != COUNTS_SETTING]  # `Start` has it.
         if differences:
             name = differences[0]
             there, here = (format_setting(flat, name) for flat in (self._settings, theirs))
