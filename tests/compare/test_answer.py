@@ -116,3 +116,16 @@ def test_the_interval_covers_the_true_speedup_nine_times_in_ten(compared):
         lower, upper = ByTime(table).speedup_interval(table.baseline)
         covered.append(lower <= 2 <= upper)
     assert np.mean(covered) == pytest.approx(0.9, abs=0.025)
+
+
+def test_a_rival_whose_budget_ended_first_has_not_lost(compared):
+    result = compared([None] * 3, [30] * 3)  # The runs that miss the target last 20 seconds.
+    assert result.answer.endswith(
+        "simulated seconds. The race is undecided for AllReduceSGD, whose budget ended first, "
+        "after 20.00 ± 0.00 simulated seconds; raise the budget or set only budget.seconds."
+    )
+    assert "fastest" not in repr(result)
+    assert compared([None] * 3, [10] * 3).answer.endswith("AllReduceSGD does not reach it.")
+    diverged = [replace(run, error="diverged", stop="error") for run in result.entries[0].runs]
+    lost = compare_runs([*diverged, *result.entries[1].runs], target="loss=1")
+    assert "AllReduceSGD does not reach it" in lost.answer

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from offbeat.cluster import Fault
+from offbeat.cluster import Cluster, Fault
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.runs import Metrics
@@ -349,3 +349,13 @@ def stop(members: Members, host: int) -> None:
     process = members.spawner._children[host].process
     assert process.pid is not None
     os.kill(process.pid, signal.SIGSTOP)
+
+
+def test_a_stragglers_unfinished_gradient_is_dropped(tmp_path: Path):
+    cluster = Cluster(workers=2, slow={0: 300})
+    run = run_processes(
+        replace(experiment(AsyncSGD(), samples=48, inject=True), cluster=cluster), tmp_path
+    )
+    assert run.trace.gradients["node"].tolist() == [1, 1, 1]
+    assert (run.stop, run.metrics[-1].steps, run.shortfall) == ("samples", 3, None)
+    assert_replays(run, tmp_path)
