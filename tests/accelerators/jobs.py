@@ -182,7 +182,7 @@ def four_ranks(out):
     for method, counts in (
         (methods.GradientTracking(), (3, 5, 4, 4)),
         (methods.SlowMo(inner=methods.StochasticGradientPush(), period=4), (3, 5, 4, 4)),
-        (methods.StochasticGradientPush(topology=RandomMatching()), (4, 4, 4, 4)),
+        (methods.StochasticGradientPush(topology=RandomMatching(), send_every=2), (4, 4, 4, 4)),
         (methods.DeMo(), (3, 5, 4, 4)),
         (methods.SparseLoCo(local_steps=2), (3, 5, 4, 4)),
         (

@@ -243,6 +243,22 @@ def freeze_a_neighbor(out, is_remote):
     torch.save(flat(model), out / f"final-{optimizer.rank}.pt")
 
 
+def outrun_a_frozen_neighbor(out):
+    model, plain = fresh(torch.optim.SGD)
+    with distribute(model, plain, method=ADPSGD(blocking=False), timeout=120) as optimizer:
+        assert not optimizer.host.limits_outbox, "a large offer would delay the next gradient"
+        with frozen(out, 1):
+            train(model, optimizer, 10 if optimizer.rank == 0 else 0)
+        optimizer.load_state_dict(optimizer.state_dict(exact=True))
+        train(model, optimizer, 2)
+    torch.save(flat(model), out / f"final-{optimizer.rank}.pt")
+
+
+def test_non_blocking_adpsgd_does_not_wait_for_a_frozen_rank(tmp_path):
+    assert_fine(run_ranks(outrun_a_frozen_neighbor, 2, tmp_path))
+    assert torch.equal(*(torch.load(tmp_path / f"final-{rank}.pt") for rank in range(2)))
+
+
 @pytest.mark.parametrize("is_remote", [False, True], ids=["local", "remote"])
 def test_adpsgd_continues_past_a_frozen_rank_and_replays(is_remote, tmp_path):
     assert_fine(run_ranks(freeze_a_neighbor, 2, tmp_path, is_remote))

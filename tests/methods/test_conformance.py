@@ -74,6 +74,8 @@ VARIANTS = {
     "post-local from the start": PostLocalSGD(switch=0, local_steps=4),
     "SlowMo over D-PSGD": SlowMo(inner=DPSGD(), period=5),
     "complete graph": ADPSGD(topology=Complete()),
+    "non-blocking": ADPSGD(blocking=False),
+    "push with local steps": StochasticGradientPush(overlap=2, send_every=3),
     "irregular digraph": StochasticGradientPush(
         topology=Graph(edges=((0, 1), (0, 2), (0, 3), (1, 2), (2, 3), (3, 0)), directed=True)
     ),

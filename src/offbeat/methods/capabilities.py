@@ -36,7 +36,7 @@ ALL_REDUCE_METHODS = (
 ALL_GATHER_METHODS = ("CompressedAllReduceSGD", "DeMo", "SparseLoCo")
 """These send the same message to every worker, and its size depends only on the model."""
 GOSSIP_MESSAGES = ("sgp.Share", "d_psgd.Weighted", "gradient_tracking.WeightedPair")
-"""Messages of (d,) tensors that a worker sends to each neighbor in every round."""
+"""Messages of (d,) tensors that a worker sends to all its neighbors at once."""
 DELAY_METHODS = ("DelayCompensatedSGD", "AdaptiveDelayCompensatedSGD", "DelayAdaptiveSGD")
 """These correct for staleness, so a run with `delay` gets the following note."""
 UNSEEN_DELAY = "can see the staleness of workers, not of delay; use about delay + 1 workers instead"
@@ -112,6 +112,11 @@ def can_offload(method: Method) -> bool:
     """Return whether the method accepts `offload_outer`."""
     bases = type(method).__mro__
     return any(is_built_in_type(base) and base.__name__ in OFFLOADING_METHODS for base in bases)
+
+
+def never_blocks(method: Method) -> bool:
+    """Return whether workers never wait, yet have only a few messages in flight per neighbor."""
+    return is_one_of(method, ("ADPSGD",)) and not getattr(method, "blocking", True)
 
 
 def untuned_note(method: Method) -> str | None:

@@ -1,7 +1,6 @@
 """Overlap SGP: a worker waits for a share only once it is tau rounds late, and no mass is lost."""
 
 import contextlib
-import functools
 from dataclasses import dataclass
 
 import pytest
@@ -9,13 +8,11 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Lognormal
 from offbeat.core.suspensions import PeerLost
-from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
-from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import SGD, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum, Share
-from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import capture, read_state, restore
 from offbeat.schedule import Cosine
 from offbeat.testing import (
@@ -29,7 +26,6 @@ from offbeat.testing import (
 from offbeat.topology import Graph, OnePeerExponential
 from offbeat.topology.mixing import mixing_matrix
 from tests.support.experiments import small_experiment
-from tests.support.runtime import run_processes
 from tests.support.theory import by_hand
 
 # Strongly connected, out-degrees 3, 1, 2, 1, 1: no weight stays at 1.
@@ -308,7 +304,7 @@ def test_slow_momentum_of_period_one_is_the_same_over_overlap_sgp_and_sgd():
     torch.testing.assert_close(one, other, rtol=0, atol=1e-10)
 
 
-# Checkpoints and real processes
+# Checkpoints
 
 
 class Held(Simulation):
@@ -339,17 +335,3 @@ def test_outstanding_shares_survive_capture_and_restore():
     unread = sum(message.weight for _, _, message in again.in_flight)
     assert [node.round for node in again.nodes] == [8] * 5
     assert weights(again.nodes).sum().item() + unread == pytest.approx(5, abs=1e-12)
-
-
-def test_overlap_sgp_runs_as_processes_and_replays_bitwise_identically(tmp_path):
-    experiment = Experiment(
-        method=push(2, OnePeerExponential()),
-        problem=Digits(),
-        cluster=Cluster(workers=2),
-        optimizer=functools.partial(torch.optim.SGD, lr=0.1, momentum=0.5),
-        budget=Budget(samples=800),
-    )
-    run = run_processes(experiment, tmp_path)
-    assert run.error is None
-    assert run.metrics[-1].loss < run.metrics[0].loss
-    assert torch.equal(replay_run(experiment, tmp_path / "journals").vector, run.vector)
