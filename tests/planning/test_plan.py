@@ -38,6 +38,22 @@ def test_generated_source_evaluates_to_the_value(value):
     assert eval(source, namespace) == value
 
 
+def test_a_plan_says_what_non_blocking_gossip_costs():
+    result = plan([m.ADPSGD(), m.ADPSGD(blocking=False)])
+    (note,) = (note for note in result.notes if "costs accuracy" in note)
+    assert note.startswith("ADPSGD(blocking=False): ")
+    assert result.rows[0].prediction.utilization == pytest.approx(1)
+
+
+def test_memory_and_suggested_overlap_of_push_sum_follow_its_sends():
+    push = m.StochasticGradientPush
+    one, other = plan([push(overlap=1), push(overlap=8, send_every=8)]).rows
+    assert one.memory_bytes == other.memory_bytes
+    cluster = replace(CLUSTER, bandwidth=4 * CLUSTER.parameters / 6.5)  # A send takes 6.5 steps.
+    (row,) = plan([push(send_every=8)], cluster=cluster, utilization=0.99).rows
+    assert [(each.setting, each.value) for each in row.suggestions] == [("overlap", 7)]
+
+
 def test_all_reduce_beats_gossip_only_if_it_overlaps_with_backward():
     cluster = replace(CLUSTER, workers=64, bandwidth="100Gbit/s", latency=0)
     methods = [m.AllReduceSGD(), m.StochasticGradientPush()]

@@ -44,6 +44,7 @@ class NeverWaits(Method):
         (m.StreamingDiLoCo(fragments=3), 1, RING_BYTES / 16),
         (m.StochasticGradientPush(), 1 + TRANSFER + LATENCY, SIZE),
         (m.StochasticGradientPush(overlap=2), TRANSFER, SIZE),
+        (m.StochasticGradientPush(send_every=5), 1 + (TRANSFER + LATENCY) / 5, SIZE / 5),
         (m.AsyncSGD(), N * TRANSFER, 2 * SIZE),
         (Periodic(), 1 + ring() / 37, RING_BYTES / 37),
         (NeverWaits(), TRANSFER, SIZE),

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from ..cluster import Cluster
 from ..methods import DESLOC
-from ..methods.capabilities import runs_in_script
+from ..methods.capabilities import never_blocks, runs_in_script
 from ..methods.elastic import min_workers_of
 from ..methods.outer_compression import OuterCompression
 from .clusters import has_jitter, last_fault_seconds, lowest_bandwidth
@@ -84,6 +84,8 @@ def _method_notes(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]
         yield f"planned with min_workers={min_workers}"
     if model_dtype(deployed) != model_dtype(cluster):
         yield f"parameters are averaged and sent in {deployed.dtype}, not {cluster.dtype}"
+    if never_blocks(method):
+        yield "workers average less often on slow links, which costs accuracy if the data is skewed"
     if isinstance(method, DESLOC):
         yield f"the optimizer is assumed to have the states {', '.join(assumed_states(method))}"
     if compresses(method) and not (cluster.compress_seconds or cluster.decompress_seconds):

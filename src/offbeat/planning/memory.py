@@ -134,7 +134,9 @@ def _temporary_copies(deployment: Deployment, node: Node) -> float:
     if isinstance(method, StreamingDiLoCo):
         copies = 6  # The pseudo-gradient, its mean, the outer step and the terms of the merge.
     elif method.outer_steps or method.family == DPSGD.family:
-        copies = 2 + largest_setting(method, "overlap")  # The outgoing and incoming vectors.
+        steps_per_send = largest_setting(method, "send_every") or 1
+        overlapped_sends = math.ceil(largest_setting(method, "overlap") / steps_per_send)
+        copies = 2 + overlapped_sends  # The outgoing and incoming vectors.
     else:
         copies = int(workers * deployment.gpus > 1)  # The mean, or the gradient buckets.
     if compresses(method):

@@ -14,6 +14,7 @@ from ..core.method import Method
 from .clusters import lowest_bandwidth, parameter_count, scale_bandwidth, without_faults
 from .cycles import merge_local_steps
 from .deployment import Deployment, is_baseline
+from .dry_run import largest_setting
 from .prediction import Prediction
 from .results import Suggestion
 
@@ -35,7 +36,8 @@ def suggest(
         limit = _local_steps_limit(method, cluster)
         suggestions.append(_suggest_setting(method, cluster, "local_steps", limit, target, predict))
     if _has_integer_field(method, "overlap"):
-        overlap = _suggest_setting(method, cluster, "overlap", MAX_OVERLAP, target, predict)
+        limit = max(MAX_OVERLAP, largest_setting(method, "send_every"))
+        overlap = _suggest_setting(method, cluster, "overlap", limit, target, predict)
         if overlap.reached and overlap.value > method.overlap:  # Report only a useful increase.
             suggestions.append(overlap)
     if is_baseline(method) and cluster.workers > 1 and math.isfinite(lowest_bandwidth(cluster)):
