@@ -12,7 +12,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from offbeat.core.method import Method
-from offbeat.methods import ADPSGD, AllReduceSGD, BackupSyncSGD
+from offbeat.methods import ADPSGD, AllReduceSGD, BackupSyncSGD, StochasticGradientPush
 from offbeat.runtime.engine.status import Status
 from offbeat.testing import small_experiment
 from offbeat.util.errors import RunError
@@ -77,6 +77,56 @@ def test_the_run_is_not_quiescent_until_a_departure_is_detected(replaced: bool):
     assert not members.is_quiescent()
     report(coordinator, stuck=True, departed={1})
     assert members.is_quiescent()
+
+
+def blocked_on_a_leaver(method: Method, sign: str) -> Coordinator:
+    """Return a run whose worker 0 waits for worker 1, which is leaving but has not exited."""
+    coordinator = mocked(method)
+    coordinator.state.began, coordinator.members.tokens.taken = time.monotonic_ns(), 0
+    coordinator.state.evaluations = Mock(busy=False, **{"begin_if_due.return_value": None})
+    coordinator.state.limit_reached = lambda: None
+    report(coordinator, stuck=True)
+    leaver = coordinator.members.all[1]
+    leaver.status = replace(IDLE, parked=True)
+    signs = {"awaits_join": True, "snapshots": [], "disconnected_at": float("inf")}
+    setattr(leaver, sign, signs[sign])
+    return coordinator
+
+
+@pytest.mark.parametrize("method", [StochasticGradientPush(), ADPSGD()])
+@pytest.mark.parametrize("sign", ["awaits_join", "snapshots", "disconnected_at"])
+def test_waiting_for_a_leaving_worker_does_not_end_the_run(method: Method, sign: str):
+    coordinator = blocked_on_a_leaver(method, sign)
+    members = coordinator.members
+
+    def exits():
+        yield from ({}, {})
+        members.all[1].disconnected_at = time.monotonic()
+        yield {1: "exited"}
+        report(coordinator, parked=True, departed={1})  # Worker 0 has used up the budget.
+        yield {}
+
+    members.spawner.ended.side_effect = exits()
+    coordinator._train()
+    assert coordinator.state.stop == "samples"
+    assert members.spawner.ended.call_count == 4
+
+
+@pytest.mark.parametrize("leaver_is", ["blocked", "gone", "hung"])
+def test_a_leaving_worker_does_not_hide_a_deadlock(leaver_is: str):
+    coordinator = blocked_on_a_leaver(StochasticGradientPush(), "awaits_join")
+    leaver = coordinator.members.all[1]
+    if leaver_is == "blocked":
+        report(coordinator, stuck=True)
+    elif leaver_is == "gone":
+        leaver.absence = "left"
+        report(coordinator, stuck=True, departed={1})
+    else:
+        leaver.snapshots = []
+        leaver.last_heartbeat -= 2 * membership.DEPARTURE_TIMEOUT
+    coordinator.members.spawner.ended.side_effect = [{}]  # A second poll fails.
+    with pytest.raises(RunError, match="deadlock"):
+        coordinator._train()
 
 
 def test_heartbeat_timeout_exempts_a_process_with_results_or_a_partial_message():

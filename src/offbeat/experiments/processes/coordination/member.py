@@ -94,6 +94,12 @@ class Member:
         return self.disconnected_at is not None or never_connected
 
     @property
+    def is_departing(self) -> bool:
+        """Whether the process has ended or is about to. One that must leave does so once parked."""
+        is_parked = self.status is not None and self.status.parked
+        return self.has_results or self.is_closed or (self.awaits_join and is_parked)
+
+    @property
     def failure(self) -> str | None:
         """The error that it reported, or how it exited once all its messages have been read."""
         return self.error or (self.exit_reason if self.is_closed else None)
