@@ -27,10 +27,21 @@ def check_settings(method: Any) -> None:
         if annotation in _OBJECTS:
             attribute, example = _OBJECTS[annotation]
             if isinstance(value, str | type) or (is_built_in and not hasattr(value, attribute)):
+                if annotation == "Topology" and not isinstance(value, str | type):
+                    example = _topology_example(value) or example
                 raise _error(name, value, f"a {annotation} instance, such as {name}={example}")
         if is_built_in and not (value is None and annotation.endswith(" | None")):
             checked = _checked(name, value, annotation.removesuffix(" | None"))
             object.__setattr__(method, name, checked)
+
+
+def _topology_example(value: Any) -> str | None:
+    """Return the call that makes a topology of a matrix, a list of edges or a networkx graph."""
+    if hasattr(value, "edges"):
+        return "Graph.from_networkx(graph)"
+    if isinstance(value, list | tuple) or hasattr(value, "shape"):
+        return "Ring(), WeightedGraph(weights=matrix) or Graph(edges=pairs)"
+    return None
 
 
 def _checked(name: str, value: Any, kind: str) -> Any:
@@ -53,6 +64,6 @@ def _is_number(value: Any) -> bool:
 
 def _error(name: str, value: Any, expected: str) -> ValueError:
     shown = value.__name__ if isinstance(value, type) else repr(value)
-    if len(shown) > 60 or shown.startswith("<"):
+    if len(shown) > 60 or shown.startswith("<") or "\n" in shown:
         shown = f"a {type(value).__name__}"
     return ValueError(f"{name} is {shown}; pass {expected}")

@@ -147,7 +147,10 @@ def __getattr__(name: str) -> Any:
     elif name.isidentifier() and importlib.util.find_spec(f".{name}", __name__):
         value = importlib.import_module(f".{name}", __name__)
     else:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        # The lookup imports every method, so skip it for probes such as `__wrapped__`.
+        meant = class_name_of(name) if name[:1].isupper() else name
+        hint = f"; the class is named {meant}" if meant in _MODULES else ""
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}")
     return globals().setdefault(name, value)
 
 

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from io import IOBase
 from pathlib import Path
 from typing import Any
 
@@ -192,7 +193,7 @@ class WeightedGraph(Listed):
     weights: Sequence[Sequence[float]]
 
     def __post_init__(self) -> None:
-        if isinstance(self.weights, str | Path):
+        if isinstance(self.weights, str | Path | IOBase):
             raise ValueError(
                 f"weights is {str(self.weights)!r:.200}, but WeightedGraph needs a matrix; "
                 "load the file first with np.loadtxt(path), adding delimiter=',' for a CSV file"

@@ -15,6 +15,13 @@ class _Reweighted(Topology):
 
     topology: Topology
 
+    def __post_init__(self) -> None:
+        if not hasattr(self.topology, "out_neighbors"):
+            raise ValueError(
+                f"topology is a {type(self.topology).__name__}; pass a Topology instance, such as "
+                "Ring(), Graph(edges=pairs) or WeightedGraph(weights=matrix)"
+            )
+
     def period(self, size: int) -> int | None:
         return self.topology.period(size)
 
@@ -75,6 +82,7 @@ class SelfWeight(_Reweighted):
     weight: float | Sequence[float] = 0.5
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if isinstance(self.weight, Sequence):
             object.__setattr__(self, "weight", tuple(float(weight) for weight in self.weight))
         weights = self.weight if isinstance(self.weight, Sequence) else (self.weight,)

@@ -158,6 +158,11 @@ def _as_list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
     hints = get_args(hint) or (Any,)
     if isinstance(value, _Dotted) and old:
         return [*old[:-1], validate_setting(value, hints[0], name, old[-1])]
+    if hint == Sequence[Sequence[float]] and isinstance(value, str) and "[" not in value:
+        raise SettingError(
+            f"{name} must be a matrix, such as [[0.5,0.5],[0.5,0.5]], not {value!r:.200}; "
+            "write out its rows, or load a file in Python with np.loadtxt(path)"
+        )
     items = [value] if type(value) in (int, float) else value
     if isinstance(value, str) and value not in _NULL:
         items = _parse_text(value if value.lstrip().startswith(("[", "{")) else f"[{value}]", name)
