@@ -129,7 +129,7 @@ def _chart(
     """Return the chart to draw: a ready-made one if the results have any, or else run curves."""
     if kind == "tuning":
         reject_other_axes(metrics=metrics, x=x, y=y, target=target)
-        return tuning_chart(_only_ranking(results, None, labels))
+        return tuning_chart(_only_ranking(results, None, labels), overlay=overlay)
     figure_names = ["+".join(metrics)] if metrics else None
     exhibits = exhibits_of(results, figure_names, kind, {"x": x, "target": target}, y)
     if exhibits is None:

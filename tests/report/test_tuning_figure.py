@@ -2,10 +2,12 @@
 
 import math
 from dataclasses import replace
+from functools import partial
 from statistics import fmean
 
 import pytest
 from matplotlib import pyplot
+from torch import optim
 
 import offbeat
 from offbeat.charts.drawing import draw
@@ -128,3 +130,27 @@ def test_exports_and_reports_include_it(result, directory, tmp_path):
     assert main(f"export {directory} --kind tuning --format svg --out {tmp_path}".split()) == 0
     assert [path.name for path in tmp_path.iterdir()] == ["tuning.svg"]
     assert "over 2 tuning seeds" in offbeat.write_report(result, tmp_path / "a.html").read_text()
+
+
+def test_an_undefined_metric_is_not_called_divergence(result):
+    undefined = {"value": math.nan}
+    row = {0.01: [undefined], 0.1: [{"value": 1}], 1: [undefined, undefined | {"loss": math.nan}]}
+    notes = [mark.note for mark in panels(with_trials(result, row))[0].series[0].marks]
+    assert notes == ["a seed's metric is undefined", "", "a seed diverged"]
+
+
+def test_each_varied_optimizer_has_a_panel_unless_the_axes_are_given():
+    varied = offbeat.compare_methods(
+        [AsyncSGD(), LocalSGD()],
+        LeastSquares(dimension=2, batch_size=4),
+        varying={"optimizer": [partial(optim.SGD, lr=1, momentum=0.9), optim.Adam]},
+        rates=[0.01, 0.1],
+        tuning_seeds=[7],
+        cluster=offbeat.Cluster(workers=2),
+        budget=offbeat.Budget(samples=8),
+        plain=True,
+    )
+    names = {panel.title: [line.name for line in panel.series] for panel in panels(varied)}
+    assert names == {title: ["AsyncSGD", "LocalSGD"] for title in ("SGD(momentum=0.9)", "Adam")}
+    offbeat.plot(varied, kind="tuning", ax=(axes := pyplot.Figure().add_subplot()))
+    assert "LocalSGD, Adam" in axes.get_legend_handles_labels()[1]

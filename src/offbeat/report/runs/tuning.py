@@ -6,6 +6,7 @@ A *point* is a list of trials that differ only in their seed.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import starmap
@@ -16,7 +17,7 @@ from ...compare.rows.entries import Entry, Trial
 from ...compare.rows.settings import settings_as_text
 from ...compare.tuning.search import trials_by_point
 from ...experiments.curves import PERCENT_METRICS, metric_label
-from ...experiments.naming import value_label
+from ...experiments.naming import LR_SETTING, value_label, without_replaced
 from ...util.errors import Failure, failure_of
 from ...util.labels import label
 from .curves import mark_unfinished
@@ -30,7 +31,7 @@ _LOG_RATIO = 10
 """The vertical axis is logarithmic if the means span this factor."""
 _FAILURES = {
     Failure.DIVERGED: ("a seed diverged", "x"),
-    Failure.NONE: ("a seed diverged", "x"),  # It ended with a metric that is not finite.
+    Failure.NONE: ("a seed diverged", "x"),  # It ended with a loss or metric that overflowed.
     Failure.STOPPED: ("stopped early", "|"),
 }
 
@@ -57,8 +58,10 @@ def reject_other_axes(**arguments: object) -> None:
             )
 
 
-def tuning_chart(ranking: Ranking) -> Chart:
+def tuning_chart(ranking: Ranking, *, overlay: bool = False) -> Chart:
     """Return a line for each row, or if other settings were tuned too, a panel for each row.
+
+    Unless `overlay`, each optimizer has its own panel, since their learning rates differ in scale.
 
     Raises:
         ValueError: if no row has trials.
@@ -71,11 +74,15 @@ def tuning_chart(ranking: Ranking) -> Chart:
     table = ranking.table
     rows = [entry for entry in table.entries if entry.trials]
     has_settings = any(row.trials[0].settings for row in rows)
+    by_optimizer = not (has_settings or overlay) and len(set(map(_optimizer_of, rows))) > 1
     lines: dict[_Score, dict[str, list[Series]]] = {}  # By score, then by the panel's title.
     for row in rows:
         # A row whose trials all failed has no score, and joins the first row.
         score = _score_of(rows[0] if all(map(_has_failed, row.trials)) else row)
         title, name = (row.label, "learning rate only") if has_settings else ("", row.label)
+        if by_optimizer:  # Without the optimizer in its name, a method has one style in all panels.
+            title = _optimizer_of(row)
+            name = re.sub(rf", {re.escape(title)}(?=, |$)", "", name)
         lines.setdefault(score, {}).setdefault(title, []).extend(_lines(row, score, name))
     counts = [len(point) for row in rows for point in trials_by_point(row.trials)]
     seeds = " to ".join(map(str, sorted({min(counts), max(counts)})))
@@ -90,6 +97,12 @@ def tuning_chart(ranking: Ranking) -> Chart:
         caption=" ".join(sentences),
     )
     return mark_unfinished(chart, ranking)
+
+
+def _optimizer_of(row: Entry) -> str:
+    """Return a row's optimizer without its learning rate, or "" if that was not varied."""
+    varied = row._record.varied
+    return without_replaced("optimizer", varied.get("optimizer", ""), [LR_SETTING, *varied])
 
 
 def _score_of(row: Entry) -> _Score:
@@ -109,6 +122,11 @@ def _has_failed(trial: Trial) -> bool:
     return not math.isfinite(trial.score[0])
 
 
+def _is_undefined(trial: Trial) -> bool:
+    """Return whether a trial trained normally, but its metric is NaN."""
+    return trial.error is None and math.isfinite(trial.loss) and math.isnan(trial.value or 0)
+
+
 def _lines(row: Entry, score: _Score, default_name: str) -> list[Series]:
     """Return a series for each combination of the settings that were tuned with the rate."""
     lines: dict[str, Series] = {}
@@ -126,10 +144,12 @@ def _lines(row: Entry, score: _Score, default_name: str) -> list[Series]:
 def _mark(point: Sequence[Trial], score: _Score) -> Mark:
     """Return a point's scores. It has none if a seed failed, since tuning then excludes it."""
     rate = float(point[0].rate)
-    if failures := [failure_of(trial.error) for trial in point if _has_failed(trial)]:
+    if failures := [failure_of(t.error) for t in point if _has_failed(t) and not _is_undefined(t)]:
         failure = max(failures, key=lambda kind: kind.is_exception)
         note, symbol = _FAILURES.get(failure, ("a seed failed", "*"))
         return Gap(rate, [math.nan], note, symbol=symbol)
+    if any(map(_is_undefined, point)):
+        return Gap(rate, [math.nan], "a seed's metric is undefined", symbol="d")
     values = [getattr(trial, score.field) for trial in point]
     if None in values:
         times = [math.nan if value is None else value for value in values]
