@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
-import textwrap
 from collections.abc import Iterable
 from typing import Any
 
@@ -19,6 +17,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.transforms import ScaledTranslation
 
+from .fitting import SpacedLabels, wrap
 from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, escape_label
 from .model import Chart, Gap, Mark, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
@@ -67,7 +66,7 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
             if chart.is_map:
                 image = _draw_map(axes, chart, panel, x_chars, symbols)
                 if index == len(panels):  # All panels share one color bar.
-                    label = _wrap(axis_label(chart.value, log=panel.has_log_y), y_chars * rows)
+                    label = wrap(axis_label(chart.value, log=panel.has_log_y), y_chars * rows)
                     bar = figure.colorbar(image, ax=figure.axes, label=label, aspect=25 * rows)
                     bar.ax.tick_params(which="both", labelsize=FONT_SIZE - 1)
                     if panel.has_log_y:
@@ -138,38 +137,32 @@ def _has_wide_categories(chart: Chart) -> bool:
     return is_long or any(len(each) > most for each in categories)
 
 
-def _wrap(text: str, width: int) -> str:
-    """Wrap a label, but not inside parentheses that fit on one line."""
-
-    def join(word: re.Match[str]) -> str:
-        return word[0].replace(" ", "\0") if len(word[0]) <= width + 2 else word[0]
-
-    joined = re.sub(r"[^\s()]*\([^()]*\)", join, text)
-    return escape_label(textwrap.fill(joined, width, break_long_words=False).replace("\0", " "))
-
-
 def _set_labels(axes: Axes, chart: Chart, panel: Panel, x_chars: int, y_chars: int) -> None:
     if panel.title:
-        axes.title.set_text(_wrap(panel.title, x_chars))
-    axes.set_xlabel(_wrap(axis_label(chart.x, log=chart.has_log_x(panel)), x_chars))
-    axes.set_ylabel(_wrap(axis_label(panel.y, log=panel.has_log_y and not chart.is_map), y_chars))
+        axes.title.set_text(wrap(panel.title, x_chars))
+    axes.set_xlabel(wrap(axis_label(chart.x, log=chart.has_log_x(panel)), x_chars))
+    axes.set_ylabel(wrap(axis_label(panel.y, log=panel.has_log_y and not chart.is_map), y_chars))
 
 
 def _add_legend(figure: Figure, handles: Handles, width: float) -> int:
     """Add a legend below the panels, and return its height in lines."""
-    labels = [_wrap(name, int(_CHARACTERS_PER_INCH * width) - 8) for name in handles]
-    if not labels:
+    if not handles:
         return 0
-    columns = min(len(labels), int(width / _MIN_LEGEND_ENTRY_INCHES))
+    chars = int(_CHARACTERS_PER_INCH * width) - 8
+    columns = min(len(handles), int(width / _MIN_LEGEND_ENTRY_INCHES))
     # Use the most columns that fit at every resolution, because font hinting changes text widths.
     renderers = [RendererAgg(1, 1, dpi) for dpi in (figure.dpi, SCREEN_DPI, PRINT_DPI)]
     while True:
+        labels = [wrap(name, chars) for name in handles]
         legend = figure.legend(handles.values(), labels, loc="outside lower center", ncols=columns)
         needed = max(legend.get_window_extent(each).width / each.dpi for each in renderers)
-        if columns == 1 or needed <= width:
+        if needed <= width or (columns == 1 and chars <= 12):
             break
         legend.remove()
-        columns -= 1
+        if columns > 1:
+            columns -= 1
+        else:
+            chars -= 4
     # Find the tallest column. Matplotlib fills each column before the next.
     line_counts = [label.count("\n") + 1 for label in labels]
     return max(map(sum, np.array_split(line_counts, columns)))
@@ -184,11 +177,11 @@ def _range_of_means(panels: Iterable[Panel]) -> tuple[float, float]:
 def _set_category_ticks(axes: Axes, values: list[Any], x_chars: int) -> None:
     """Label the x-axis with categories, slanted if they do not fit in `x_chars` characters."""
     labels = list(map(position_text, values))
-    wrapped = [_wrap(text, max(1, x_chars // max(1, len(labels)))) for text in labels]
+    wrapped = [wrap(text, max(1, x_chars // max(1, len(labels)))) for text in labels]
     longest = max((len(line) for text in wrapped for line in text.split("\n")), default=0)
     slanted: Any = {"rotation": 35, "ha": "right"} if longest * len(labels) > x_chars else {}
     if slanted:
-        wrapped = [_wrap(text, _SLANTED_CHARS) for text in labels]
+        wrapped = [wrap(text, _SLANTED_CHARS) for text in labels]
     axes.set_xticks(range(len(labels)), wrapped, **slanted)
 
 
@@ -220,7 +213,7 @@ def _draw_panel(
             symbols[PARTIAL_LEGEND] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
         if chart.kind == "paired":
             symbols[SEED_LEGEND] = Line2D([], [], color=GREY, linewidth=0.5)
-        handle.set_label(escape_label(name))
+        handle.set_label(wrap(name, _EXISTING_AXES_CHARS))
         # Tag one artist per series, which `draw_on` counts to find the styles in use.
         (handle[0] if isinstance(handle, tuple) else handle).set_gid("series")
         if name:
@@ -365,11 +358,13 @@ def _set_numeric_x(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> None
         axes.locator_params(axis="x", nbins=max(3, x_chars // 7))
         if max(filter(math.isfinite, positions), default=0) >= 1e4:
             axes.xaxis.set_major_formatter(ticker.EngFormatter(sep=""))
-    if chart.discrete and len(positions) <= 10:
+    if has_own_ticks := chart.discrete and len(positions) <= 10:
         axes.set_xticks(positions, list(map(position_text, positions)))
         axes.xaxis.set_minor_locator(ticker.NullLocator())
         if sum(len(position_text(x)) + 1 for x in positions) > x_chars:
             axes.tick_params(axis="x", labelrotation=45)
+    if has_own_ticks or chart.has_log_x(panel):  # These ticks can be arbitrarily close.
+        axes.xaxis.set_major_formatter(SpacedLabels(axes.xaxis.get_major_formatter()))
 
 
 def _set_log_ticks(axis: Any, low: float, high: float) -> None:
@@ -409,8 +404,8 @@ def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Han
         for event in series.events:  # Put a dot in the corner of the cell.
             axes.plot(columns.index(event.x) + 0.35, rows.index(series.name) + 0.33, **dot)
             symbols[event.note] = Line2D([], [], **dot)
-    _set_category_ticks(axes, columns, x_chars)
-    axes.set_yticks(range(len(rows)), [escape_label(position_text(row)) for row in rows])
+    _set_category_ticks(axes, columns, int(0.8 * x_chars))  # The color bar takes the rest.
+    axes.set_yticks(range(len(rows)), [wrap(position_text(row), _SLANTED_CHARS) for row in rows])
     axes.set_facecolor(_NO_VALUE_COLOR)
     edges = [np.arange(count + 1) - 0.5 for count in (len(columns), len(rows))]
     return axes.pcolormesh(*edges, values, norm=norm)

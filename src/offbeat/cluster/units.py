@@ -131,3 +131,9 @@ def _possible_units(unit: str, units: Units) -> list[str]:
 def format_seconds(seconds: float) -> str:
     """Return text such as "10 ms" or "1.50 s"."""
     return f"{seconds:.2f} s" if seconds > 0.999 else f"{1e3 * seconds:.3g} ms"
+
+
+def format_bandwidth(bytes_per_second: float, digits: int = 3) -> str:
+    """Return text such as "10 Mbit/s" or "2.5 Gbit/s"."""
+    unit = "Gbit/s" if bytes_per_second >= _BANDWIDTHS["Gbit/s"] else "Mbit/s"
+    return f"{bytes_per_second / float(_BANDWIDTHS[unit]):.{digits}g} {unit}"

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePath
 from statistics import fmean
 
-from ..cluster.units import format_seconds
+from ..cluster import Cluster
+from ..cluster.units import format_bandwidth, format_seconds
 from .config_diff import is_within, settings, without_folders
 from .description import Description, config_label, config_name
-from .naming import LR_SETTING, without_replaced
+from .naming import LR_SETTING, value_label, without_replaced
 
 _LIMITS = {
     "epochs": ("number of epochs", "{:,.10g} epochs"),
@@ -26,6 +27,34 @@ _LIMITS = {
 """For each limit of a budget, its name in words and the format of its value."""
 _GENERIC_NAME = re.compile(r"(make|build|create|get|load)?_?(problem|model)?")
 """Function names that say nothing about a problem, which is then named after its file."""
+_BANDWIDTH = re.compile(r"cluster\.((backbone\.)?bandwidth|access\.\d+\.(up|down))")
+_TIME = re.compile(r"cluster\.((backbone\.|access\.\d+\.)?latency|server_work|compute\.deviation)")
+"""The times whose names do not already say "seconds"."""
+
+
+def legend_label(setting: str, text: str) -> str:
+    """Like `value_label`, but with the unit of a bandwidth or time, as in "latency 50 ms"."""
+    if re.fullmatch(r"\d*\.?\d+(e[+-]?\d+)?", text):
+        number = float(text)
+        if _BANDWIDTH.fullmatch(setting):
+            text = format_bandwidth(number, digits=12)  # Rounding could merge two series.
+        elif _TIME.fullmatch(setting):
+            text = f"{number:.12g} s" if number >= 1 else f"{1e3 * number:.12g} ms"
+    return value_label(setting, text)
+
+
+def with_units(name: str, values: Mapping[str, str]) -> str:
+    """Return a group's name with the `legend_label` of each of its `values`."""
+    for setting, text in values.items():
+        plain, shown = value_label(setting, text), legend_label(setting, text)
+        if shown != plain:
+            name = re.sub(rf"(?<=, ){re.escape(plain)}(?=$|, | \()", shown, name)
+    return name
+
+
+def cluster_values(run: Description) -> dict[str, str]:
+    """Return the settings of a run's cluster as they appear in names."""
+    return {n: config_label(v) for n, v in settings({"cluster": run.config["cluster"]}).items()}
 
 
 def problem_name(about: Description) -> str:
@@ -140,8 +169,10 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
     if simulated:
         has_links = cluster.get("workers") != 1 or run.servers > 0
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float) and has_links:
-            unit, size = ("Gbit/s", 125e6) if bandwidth >= 125e6 else ("Mbit/s", 125e3)
-            parts.append(f"{bandwidth / size:.3g} {unit} links")  # From bytes per second.
+            parts.append(f"{format_bandwidth(bandwidth)} links")
+        latency = cluster.get("latency")
+        if isinstance(latency, int | float) and latency != Cluster.latency and has_links:
+            parts.append(f"{format_seconds(latency)} latency")
         extras = {
             "computes": "unequal compute times",
             "access": "unequal links",

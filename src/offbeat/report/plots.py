@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from ..charts.drawing import draw
-from ..charts.images import PAGE_WIDTH, STYLE, escape_label, save_figure
+from ..charts.fitting import wrap
+from ..charts.images import PAGE_WIDTH, STYLE, save_figure
 from ..charts.palette import VERMILION
 from ..compare import Comparison
 from ..experiments.curves import recorded_columns
@@ -80,7 +80,7 @@ def timeline_figure(runs: Mapping[str, Run], new: Callable[..., Figure] = Figure
         span = max(_window_length(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):
             draw_timeline(axes, run, span)
-            axes.set_title(escape_label(textwrap.fill(label, 90 // columns)))
+            axes.set_title(wrap(label, 90 // columns))
             axes.set_xlabel(f"{'simulated' if run.mode == 'simulated' else 'wall-clock'} time (ms)")
         for axes in panels.flat[len(runs) :]:
             axes.set_axis_off()

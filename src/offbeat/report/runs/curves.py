@@ -21,8 +21,7 @@ from ...experiments.curves import (
     not_recorded,
     recorded_columns,
 )
-from ...experiments.naming import value_label
-from ...experiments.setting_text import setup_text
+from ...experiments.setting_text import legend_label, setup_text, with_units
 from ...sweep import Row, Rows
 from ...sweep.results import row_fields, swept_values
 from .ranking import Ranking
@@ -184,7 +183,12 @@ def grid_rows(rows: Sequence[Row]) -> Rows | None:
     groups = {row.cell for row in rows}
     if len(points) != combinations or len(groups) != combinations:
         return None
-    names = [row.cell.removesuffix(f", {value_label(axis, row.values[axis])}") for row in rows]
+    names = [
+        with_units(row.cell, {axis: row.values[axis]}).removesuffix(
+            f", {legend_label(axis, row.values[axis])}"
+        )
+        for row in rows
+    ]
     # Use the names, which the user may have chosen, only if they give one series per line of the
     # grid. Otherwise the sweep labels its series by their settings.
     series_count = len(set(names))

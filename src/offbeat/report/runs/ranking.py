@@ -23,7 +23,7 @@ from ...compare.storage.csv_tables import saved_entries_of, target_from_tables
 from ...experiments.edits import edit_notes
 from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
-from ...experiments.setting_text import training_text
+from ...experiments.setting_text import training_text, with_units
 from .sources import NamedRun, Sources, named_runs, unfinished_of
 
 
@@ -81,13 +81,15 @@ def rankings(
     problems: dict[str, dict[str, list[NamedRun]]] = {}  # By problem, then by group name.
     for entry in named:
         problems.setdefault(entry.group.problem, {}).setdefault(entry.group.name, []).append(entry)
-    groups = list(dict.fromkeys(entry.group.name for entry in named))
+    groups = {entry.group.name: entry.group.values for entry in named}
     # Let `labels` and `baseline` use a method's label, such as "DPSGD" for a group named "Ring".
     aliases = {e.run.description.label: e.group.name for e in named}
+    aliases |= {with_units(name, values): name for name, values in groups.items()}
     aliases = {alias: group for alias, group in aliases.items() if alias not in groups}
     if isinstance(labels, Mapping):
         labels = {aliases.get(old, old): new for old, new in labels.items()}
-    new_names = resolve_labels(groups, labels)
+    new_names = resolve_labels(list(groups), labels)
+    new_names = {name: with_units(new, groups[name]) for name, new in new_names.items()}
     baseline = baseline and aliases.get(baseline, baseline)
     if baseline is not None and baseline not in (*new_names, *new_names.values()):
         choices = ", ".join(map(repr, new_names.values()))

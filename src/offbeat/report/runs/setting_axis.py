@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ...experiments.naming import value_label, without_replaced
+from ...experiments.naming import without_replaced
+from ...experiments.setting_text import legend_label
 from ...sweep import Row, Rows
 from .ranking import Ranking
 
@@ -28,7 +29,7 @@ def against_setting(ranking: Ranking, rows: Sequence[Row], setting: str) -> Rows
             positions[entry.label] = without_replaced(
                 setting, entry._record.varied[setting], entry._record.tuned
             )
-            line = ", ".join([method, *(value_label(name, varied[name]) for name in varied)])
+            line = ", ".join([method, *(legend_label(name, varied[name]) for name in varied)])
             members.setdefault(line, []).append(entry.label)
     # Prefer what the rows' names have in common, since the user may have chosen them.
     names = list(map(_common_parts, members.values()))
