@@ -144,6 +144,15 @@ def test_print_config_output_is_accepted_as_a_config_file(call):
     assert "seeds: 1,2" in call("compare --config c.yaml --print_config", printed)
 
 
+def test_the_printed_config_of_a_sweep_keeps_its_own_options(call):
+    swept = "optimizer=SGD(momentum=0.9),SGD"
+    line = f"sweep --real --method SGD --over {swept} --optimizer.lr 0.3 --out out --print_config"
+    config = yaml.safe_load(printed := call(line))
+    assert (config["real"], config["over"]) == (True, [swept, "optimizer.lr=0.3"])
+    assert settings(config)["optimizer.momentum"] == 0
+    assert call("sweep --config c.yaml --print_config", printed) == printed
+
+
 def test_optimizer_dict_kwargs_take_effect(tmp_path):
     path = tmp_path / "c.yaml"
     path.write_text("method: SGD\noptimizer: {class_path: SGD, dict_kwargs: {momentum: 0.5}}")

@@ -114,6 +114,20 @@ def build_cells(
     return check_cells(cells)
 
 
+def printed_arguments(given: Arguments, over: Mapping[str, Sequence[str]]) -> Arguments:
+    """Return the arguments for `--print_config`, whose output must give the same experiments."""
+    # Show one cell. Prefer `SGD` to `SGD(momentum=0.9)`, whose argument `SGD` would inherit.
+    first = {name: min(values, key=is_call) for name, values in over.items()}
+    # A swept class discards the settings in a file, so sweep those too, with one value.
+    within = tuple(f"{name}." for name in over)
+    fixed = {n: value for n, value in given.options if n.startswith(within) and n not in over}
+    owners = {name.rpartition(".")[0] for name in (*over, *fixed)}
+    # Within a class, even a call inherits arguments. Show one only if another setting needs it.
+    first = {n: v for n, v in first.items() if "." not in n or not is_call(v) or n in owners}
+    swept = [("over", f"{name}={value}") for name, value in fixed.items()]
+    return Arguments(given.files, [*with_overrides(given.options, first), *swept])
+
+
 def _share_equal_data(problem: Problem, first: Problem) -> None:
     """Free a problem's tensors that equal those of the first, as when only the model varies."""
     for ours, theirs in zip(_data_tensors(problem), _data_tensors(first), strict=False):

@@ -11,7 +11,8 @@ from itertools import starmap
 from ..charts.model import Mark, Panel, Series
 from ..experiments.curves import LOG_METRICS, PERCENT_METRICS
 from ..experiments.metrics import ceiling_of
-from ..experiments.naming import value_label, value_words
+from ..experiments.naming import value_words
+from ..experiments.setting_text import legend_label
 from .pivot import Pivot, failure_text
 from .results import Row, parse_numbers
 
@@ -38,11 +39,11 @@ def panels_of(rows: Sequence[Row], metric: str, label: str, pivots: Sequence[Piv
 
 
 def fixed_text(table: Pivot) -> str:
-    return ", ".join(starmap(value_label, table.fixed.items()))
+    return ", ".join(starmap(legend_label, table.fixed.items()))
 
 
 def column_label(table: Pivot, value: str) -> str:
-    return value_label(table.columns, value) if table.columns else ""
+    return legend_label(table.columns, value) if table.columns else ""
 
 
 def positions_of(setting: str, texts: Sequence[str]) -> list[float] | list[str]:

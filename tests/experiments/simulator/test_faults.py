@@ -82,6 +82,13 @@ def test_the_others_continue_when_a_worker_departs(method, kind):
     assert run.metrics[-1].loss < run.metrics[0].loss / 5
 
 
+@pytest.mark.parametrize(("name", "ranks"), [("AsyncSGD", [4]), ("DPSGD", [0, 1, 2, 3])])
+def test_a_run_that_crashes_ended_does_not_say_that_it_continued(name, ranks):
+    _, run = simulate(METHODS[name](), *(fault("crash", rank, at=0.05) for rank in ranks))
+    assert f"node {ranks[0]} departed" in run.notes
+    assert not any("continued" in note or "did not affect" in note for note in run.notes)
+
+
 @surviving
 def test_a_late_worker_begins_at_the_current_model(method):
     placed = {}
@@ -283,7 +290,7 @@ def test_run_ends_without_an_error_when_all_workers_crash():
     assert FAULT_KINDS.index("join") not in run.trace.faults["kind"]
     assert run.error is None
     assert len(run.trace.gradients) > 10
-    assert "node 3 departed; the remaining nodes continued" in run.notes
+    assert "node 3 departed" in run.notes
 
 
 def test_server_is_reported_as_deadlocked_after_all_workers_crash():
