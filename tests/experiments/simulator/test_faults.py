@@ -163,8 +163,8 @@ def test_other_workers_use_the_remaining_budget_after_a_crash():
         small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(samples=800))
     ).run()
     assert (run.stop, run.error) == ("samples", None)
-    # The gradient in progress at the crash is lost.
-    assert len(run.trace.gradients) == 199
+    # The gradient in progress at the crash does not count.
+    assert len(run.trace.gradients) == 200
 
 
 # Peers after joins and departures

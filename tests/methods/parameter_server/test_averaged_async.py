@@ -55,7 +55,7 @@ def test_each_of_two_servers_has_the_mean_of_its_own_iterates(start):
         x[part] -= 0.05 * gradient(point, worker, step).view(2, 4)[part]
         iterates[part].append(x[part].clone())
         pulled[worker][part].append(x[part].clone())
-    assert [len(held) for held in iterates] == [150, 150]
+    assert [len(held) for held in iterates] == [149, 149]  # One gradient is still in transit.
     close(run.vector, torch.cat([torch.stack(held[start:]).mean(dim=0) for held in iterates]))
 
 

@@ -13,7 +13,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ...cluster import Cluster
+from ...cluster import Access, Cluster
 from ...runtime.engine.clock import SECOND, nanoseconds
 
 
@@ -280,3 +280,15 @@ def network_of(cluster: Cluster, hosts: int) -> UniformNetwork | UnequalNetwork:
     if cluster.access or cluster.sites:
         return UnequalNetwork(hosts, cluster)
     return UniformNetwork(hosts, cluster.latency, cluster.bandwidth)
+
+
+def has_unequal_links(cluster: Cluster) -> bool:
+    """Return whether the workers differ in their access links or sites."""
+
+    def link(rank: int) -> tuple[object, ...]:
+        access = cluster.access.get(rank, Access())
+        latency = cluster.latency if access.latency is None else access.latency
+        bandwidths = access.up or cluster.bandwidth, access.down or cluster.bandwidth
+        return bandwidths, latency, cluster.site_of(rank)
+
+    return not cluster.uniform and len(set(map(link, range(cluster.workers)))) > 1
