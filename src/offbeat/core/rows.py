@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
+import threading
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -19,6 +21,8 @@ ROWS_PER_ARRAY = 4096
 """The number of rows that are packed into an array at a time."""
 MAX_BYTES = 8 << 20
 """The size in bytes above which packed rows move to the file."""
+SHARED_BYTES = 1 << 30
+"""The size at which a file takes no more loaded tables. It is freed only with the last of them."""
 
 
 class Rows:
@@ -26,6 +30,9 @@ class Rows:
 
     Only one thread at a time may append to it or read it.
     """
+
+    _offset = 0
+    """The position of the first row in the file, in bytes."""
 
     def __init__(self, columns: list[tuple[str, str]]) -> None:
         self.dtype = np.dtype(columns)
@@ -49,6 +56,17 @@ class Rows:
         self._pack()
         self._packed.append(table.astype(self.dtype))
         self._spill(MAX_BYTES)
+
+    def load(self, table: NDArray[np.void]) -> None:
+        """Replace all rows. Large tables share a file, since a report may load hundreds."""
+        self.clear()
+        self._packed = [table := table.astype(self.dtype)]
+        if table.nbytes > MAX_BYTES:
+            with suppress(OSError):
+                file = _shared_file()
+                file.append(table)
+                self._file, self._offset = file, file.size - table.nbytes
+                self._stored, self._packed = len(table), []
 
     def since(self, start: int) -> NDArray[np.void]:
         """Return the rows from index `start` on, without copying earlier ones."""
@@ -113,7 +131,10 @@ class Rows:
         """Move the packed rows to the file if they exceed `limit` bytes and the disk has room."""
         if sum(part.nbytes for part in self._packed) > limit:
             with suppress(OSError):
-                self._file = self._file or _File()
+                if self._file is None or self._file.is_shared:
+                    file = _File()
+                    file.append(self._map_file())
+                    self._file, self._offset = file, 0
                 while self._packed:
                     self._file.append(self._packed[0])
                     self._stored += len(self._packed.pop(0))
@@ -122,14 +143,14 @@ class Rows:
         """Memory-map the stored rows. Their pages are released when the array is freed."""
         if self._file is None or not self._stored:
             return np.empty(0, self.dtype)
-        return np.asarray(np.memmap(self._file.stream, self.dtype, "r", shape=self._stored))
+        return np.asarray(np.memmap(self._file.stream, self.dtype, "r", self._offset, self._stored))
 
 
 class _File:
-    """An anonymous file that is closed with its table."""
+    """An anonymous file that is closed with its last table."""
 
-    def __init__(self) -> None:
-        self.size = 0
+    def __init__(self, *, is_shared: bool = False) -> None:
+        self.size, self.is_shared = 0, is_shared
         with ExitStack() as stack:
             self.stream = stack.enter_context(tempfile.TemporaryFile(buffering=0))
             weakref.finalize(self, stack.pop_all().close)
@@ -140,3 +161,14 @@ class _File:
         while unwritten:  # An unbuffered write may be partial.
             unwritten = unwritten[self.stream.write(unwritten) :]
         self.size += rows.nbytes
+
+
+_SHARED_FILES = weakref.WeakValueDictionary[tuple[int, int], _File]()
+
+
+def _shared_file() -> _File:
+    """Return the file for this thread's loaded tables. A forked process gets its own."""
+    owner = os.getpid(), threading.get_ident()
+    if (file := _SHARED_FILES.get(owner)) is None or file.size >= SHARED_BYTES:
+        file = _SHARED_FILES[owner] = _File(is_shared=True)
+    return file
