@@ -1,45 +1,49 @@
-"""Cells that differ only in a `Split` have equal settings, but never share a run."""
+"""Data is named by its checksum, and a sweep grows only while its other data is unchanged."""
 
-from dataclasses import replace
+from dataclasses import dataclass
 
 import pytest
-import torch
+from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.methods import SGD
 from offbeat.problems import Split, Supervised
+from tests.support.lines import SMALL, line, regression
 
 
-def test_swept_splits_never_take_each_others_runs(tmp_path):
-    # The printed inputs are equal, and longer than a folder's name.
-    zeros, nines = (Split(torch.zeros(40, 4), torch.full((40, 1), y)) for y in (0.0, 9.0))
-    problem = Supervised(
-        model_factory=lambda: torch.nn.Linear(4, 1),
-        train=zeros,
-        test=zeros,
-        loss_function=torch.nn.functional.mse_loss,
-        batch_size=4,
-    )
-    settings = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=16)}
-
-    def losses(*splits):
-        over = {"problem.train": splits}
-        rows = offbeat.run_sweep(SGD(), problem, over, directory=tmp_path, **settings)
+@pytest.mark.parametrize("kind", [Split, TensorDataset])
+def test_swept_splits_never_take_each_others_runs(tmp_path, kind):
+    def losses(*slopes, test=1):
+        over = {"problem.train": [line(slope, kind) for slope in slopes]}
+        rows = offbeat.run_sweep(SGD(), regression(test=line(test, kind)), over, tmp_path, **SMALL)
         return [row.loss for row in rows]
 
-    low, high = losses(zeros, nines)
-    assert low < high
-    with pytest.raises(ValueError, match="it has another Split"):
-        losses(nines, zeros)
-    assert losses(zeros, nines) == [low, high]
-
-    fives = Split(torch.zeros(40, 4), torch.full((40, 1), 5.0))
-    *saved, middle = losses(zeros, nines, fives)
-    assert saved == [low, high]
+    low, high = losses(1, 30)
+    for slopes in ([1, 30, 15], [15]):
+        with pytest.raises(ValueError, match="data of its problem changed"):
+            losses(*slopes, test=2)
+    (middle,) = losses(15)
     assert low < middle < high
-    assert losses(zeros, nines, fives) == [low, high, middle]
+    assert losses(30, 15, 1) == [high, middle, low]
+    assert len(list(tmp_path.glob("cells/*"))) == 3
+    with pytest.raises(ValueError, match=rf"lists {kind.__name__}-\w{{8}} twice"):
+        losses(1, 1)
 
-    # A new Split does not hide a change to the data of the saved cells.
-    problem = replace(problem, test=nines)
-    with pytest.raises(ValueError, match="data of its problem changed"):
-        losses(zeros, nines, fives, Split(torch.ones(40, 4), torch.ones(40, 1)))
+
+@dataclass(frozen=True, kw_only=True)
+class Scaled(Supervised):
+    slope: int = 1
+
+    def __post_init__(self):
+        object.__setattr__(self, "train", Split(self.train.inputs, self.slope * self.train.targets))
+        super().__post_init__()
+
+
+@pytest.mark.parametrize(("name", "values"), [("slope", [2, 3]), ("validation", [0.1, 0.5])])
+def test_a_swept_setting_may_change_the_data(tmp_path, name, values):
+    problem = regression(Scaled if name == "slope" else Supervised)
+    (first,), (second,) = (
+        offbeat.run_sweep(SGD(), problem, {f"problem.{name}": [value]}, tmp_path, **SMALL)
+        for value in values
+    )
+    assert abs(first.loss - second.loss) > 0

@@ -3,39 +3,88 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from .config_diff import COUNTS_SETTING, settings, without_addresses, without_folders
+from .config_diff import (
+    COUNTS_SETTING,
+    differing_settings,
+    is_within,
+    settings,
+    without_addresses,
+    without_folders,
+)
 from .description import default_of
 from .input_record import InputRecord, code_change
+from .origins import origin_of
 from .outcome import History
 
+_VERSIONS = "Runs with equal settings are separate versions, since {}."
+_BY_CODE = _VERSIONS.format("their code or parameter shapes differ")
+_BY_ORDER = _VERSIONS.format("one seed gave different results") + (
+    " Their order decided which are averaged; to name the groups yourself, pass a dict from names "
+    "to lists of runs."
+)
 
-def split_at_edits(runs: Sequence[History], members: Sequence[int]) -> list[list[int]]:
-    """Split the indices of runs with equal settings into versions, in order of appearance."""
-    versions: list[list[int]] = []
+
+def split_at_edits(
+    runs: Sequence[History], members: Sequence[int]
+) -> tuple[list[list[int]], list[str]]:
+    """Split the indices of runs with equal settings into versions, and return notes on why.
+
+    Versions are in order of appearance, or as their sweep or comparison lists them.
+    """
+    origins = {k: origin_of(runs[k]) for k in members}
+    varied = _with_several_values((each.source, each.values) for each in origins.values())
+    rows = defaultdict[object, list[list[int]]](list)
     for k in members:
-        # If a run fits several versions, it joins the one with the latest run.
-        for version in sorted(versions, key=max, reverse=True):
-            if not any(_are_versions(runs[other], runs[k]) for other in version):
-                version.append(k)
-                break
-        else:
-            versions.append([k])
-    return versions
+        rows[tuple(map(origins[k].values.get, varied))].append([k])
+    by_code = [part for row in rows.values() for part in _join(runs, row, _differ_in_code)]
+    versions = [
+        version
+        for part in by_code
+        for version in _join(runs, _repetitions(runs, part), _differ_in_result)
+    ]
+    notes = [_VERSIONS.format(f"they differ in {', '.join(varied)}")] if varied else []
+    notes += [_BY_CODE] if len(by_code) > len(rows) else []
+    notes += [_BY_ORDER] if len(versions) > len(by_code) else []
+    starts = {origins[k].source: k for k in reversed(members) if origins[k].source}
+
+    def place(version: list[int]) -> tuple[int, int, int]:
+        origin = origins[version[0]]
+        return starts.get(origin.source, version[0]), origin.position, version[0]
+
+    return sorted(versions, key=place), notes
 
 
-def edit_notes(runs: Sequence[History], has_versions: bool) -> list[str]:
-    """Return a note that names an edit between any two of the runs, or explains their versions."""
+def edit_notes(runs: Sequence[History], version_notes: Iterable[str]) -> list[str]:
+    """Return the notes of `split_at_edits`, and name an edit between any two of the runs."""
+    notes = list(dict.fromkeys(version_notes))
     by_code = {repr((_record_of(run) or {}).get("code")): _record_of(run) for run in runs}
     for before, after in itertools.combinations(by_code.values(), 2):
         if change := code_change(before, after):
-            return [f"Between these runs, {change}."]
-    reason = "their code or parameter shapes differ, or one seed gave different results"
-    return [f"Runs with equal settings are separate versions, since {reason}."] * has_versions
+            return [f"Between these runs, {change}.", *(n for n in notes if n != _BY_CODE)]
+    return notes
+
+
+def data_notes(
+    runs: Sequence[History], varied: Iterable[str] = (), tuned: Collection[str] = ()
+) -> list[str]:
+    """Return a note if one seed has different data, and no setting of the problem was varied."""
+    names = _with_several_values(
+        (run.description.seed, (_record_of(run) or {}).get("data", {})) for run in runs
+    )
+    if not names:
+        return []
+    first, *others = comparable_settings(runs)
+    differing = {name for flat in others for name in differing_settings(first, flat)} - {*tuned}
+    swept = {name for run in runs for name in origin_of(run).values}
+    if any(is_within(name, "problem") for name in (*varied, *differing, *swept)):
+        return []
+    return [f"Runs with the same seed have different data in {' and '.join(names)}"]
 
 
 def comparable_settings(
@@ -76,13 +125,49 @@ def _ignore_rule_unless_compared(flats: Sequence[dict[str, Any]], tuned: Collect
             flat[COUNTS_SETTING] = None
 
 
-def _are_versions(one: History, other: History) -> bool:
-    """Return whether two runs with equal settings cannot be seeds of one experiment."""
+def _with_several_values(scoped: Iterable[tuple[object, Mapping[str, object]]]) -> list[str]:
+    """Return the names that have several values within one scope."""
+    seen = defaultdict[tuple[object, str], set[object]](set)
+    for scope, values in scoped:
+        for name, value in values.items():
+            seen[scope, name].add(value)
+    return list(dict.fromkeys(name for (_, name), found in seen.items() if len(found) > 1))
+
+
+def _repetitions(runs: Sequence[History], members: Sequence[int]) -> list[list[int]]:
+    """Put the k-th runs of all seeds together if each has equally many, or else leave all apart."""
+    by_seed = defaultdict[int, list[int]](list)
+    for k in members:
+        by_seed[runs[k].description.seed].append(k)
+    if len(set(map(len, by_seed.values()))) > 1:
+        return [[k] for k in members]
+    return [list(block) for block in zip(*by_seed.values(), strict=True)]
+
+
+def _join(
+    runs: Sequence[History], blocks: Iterable[list[int]], differ: Callable[[History, History], bool]
+) -> list[list[int]]:
+    """Join blocks of indices into versions in which no two runs `differ`."""
+    versions: list[list[int]] = []
+    for block in blocks:
+        # If a block fits several versions, it joins the one with the latest run.
+        for version in sorted(versions, key=max, reverse=True):
+            if not any(differ(runs[other], runs[k]) for other in version for k in block):
+                version.extend(block)
+                break
+        else:
+            versions.append(block)
+    return [sorted(version) for version in versions]
+
+
+def _differ_in_code(one: History, other: History) -> bool:
     codes = [(_record_of(run) or {}).get("code", {}) for run in (one, other)]
     if any(codes[0][python] != codes[1][python] for python in codes[0].keys() & codes[1].keys()):
         return True
-    if _shapes_of(one) != _shapes_of(other):
-        return True
+    return _shapes_of(one) != _shapes_of(other)
+
+
+def _differ_in_result(one: History, other: History) -> bool:
     if one.mode != "simulated" or one.description.seed != other.description.seed:
         return False
     ends = [

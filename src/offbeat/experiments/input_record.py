@@ -2,8 +2,10 @@
 
 Its "parts" have an entry for each part of an experiment that its settings do not describe fully.
 They decide whether saved work is reused, and are computed only where it may be. A run's record also
-has "code", which decides whether runs are averaged. Releases up to 0.6 stored the result of
-`inputs_of` instead. In version 2, files had their base names, and a part's "state" could be empty.
+has "code", which decides whether runs are averaged, and "data", its sampled `data_checksums`.
+
+Releases up to 0.6 stored the result of `inputs_of` instead.
+In version 2, files had their base names, and a part's "state" could be empty.
 Up to release 0.12, a part's "settings" covered the printed tensors of any `Split`. Later records
 have "printed_splits": False.
 """
@@ -14,17 +16,19 @@ import json
 import os
 import platform
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
 import torch
 
 from ..util.formats import FormatError, newer_format_message
-from .config_diff import without_addresses, without_folders
+from .config_diff import is_within, without_addresses, without_folders
+from .data_checksums import data_checksums
 from .definitions import definitions_of
 from .digest import ModuleDigester, PortableDigester, crc
 from .experiment import Experiment
 from .fingerprint import are_close, fingerprint
+from .fixed_data import compare_fixed_data
 from .inputs import (
     Inputs,
     changed_inputs,
@@ -41,7 +45,12 @@ _DIGESTERS = {2: PortableDigester, VERSION: ModuleDigester}
 InputRecord = dict[str, Any]
 
 
-class _Part(TypedDict):
+class _OptionalKeys(TypedDict, total=False):
+    data: Inputs
+    """The full `data_checksums` of a problem. Releases up to 0.13 did not record them."""
+
+
+class _Part(_OptionalKeys):
     name: str
     """The field of the experiment, such as "problem"."""
     settings: int
@@ -61,7 +70,8 @@ def record_code(
     `model` is `Models.checksum`. Only `Run.model` reads it. See `definitions_of` for `only`.
     """
     code = {sys.implementation.cache_tag: definitions_of(experiment, only)}
-    return {"version": VERSION, "parts": [], "code": code, "model": dict(model)}
+    data = data_checksums(experiment.problem, sampled=True)
+    return {"version": VERSION, "parts": [], "code": code, "model": dict(model), "data": data}
 
 
 def code_change(before: InputRecord | None, after: InputRecord | None) -> str | None:
@@ -71,6 +81,14 @@ def code_change(before: InputRecord | None, after: InputRecord | None) -> str | 
     return next(changes, None)
 
 
+def run_change(before: InputRecord | None, after: InputRecord) -> str | None:
+    """Like `code_change`, but also name other data. A missing checksum is no change."""
+    old = (before or {}).get("data", {})
+    names = [name for name, value in after["data"].items() if old.get(name, value) != value]
+    data = f"the data in {' and '.join(names)} changed (random data needs a fixed seed)"
+    return code_change(before, after) or (data if names else None)
+
+
 def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:
     """Return the record of all inputs of the experiments. This reads their data and runs them."""
     parts = [entry for entry, _ in _describe_parts(experiments, VERSION)]
@@ -78,38 +96,55 @@ def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:
 
 
 def check_inputs(
-    saved: Mapping[str, Any], experiments: Iterable[Experiment]
+    saved: Mapping[str, Any],
+    experiments: Iterable[Experiment],
+    *,
+    new_data: Sequence[Experiment] = (),
+    varied: Collection[str] = (),
+    config: Mapping[str, Any] = {},
 ) -> tuple[InputRecord, str | None]:
-    """Return a saved record of any version with the experiments' parts added, and what changed."""
+    """Return a saved record of any version with the experiments' parts added, and what changed.
+
+    Args:
+        new_data: experiments whose problems are new even if a saved one has equal settings.
+        varied: the settings that a sweep or comparison varies.
+        config: the experiment in its manifest.
+    """
     experiments = list(experiments)
     if not is_record(saved):
         change = changed_inputs(saved, inputs_of(experiments))
         return record_inputs(experiments), change
-    described = _describe_parts(experiments, saved["version"])
-    olds, unknown = saved["parts"], None
+    new_ids = {id(each.problem) for each in new_data}
+    others = (each for each in experiments if id(each.problem) not in new_ids)
+    described = _describe_parts(others, saved["version"])
+    with_new_data = (each for each in experiments if id(each.problem) in new_ids)
+    fresh = _describe_parts(with_new_data, saved["version"])
+    olds, unknown = saved["parts"], set[str]()
     if saved.get("printed_splits", True):
         olds, unknown = _with_current_keys(olds, described)
-    changes = (_find_change(olds, entry, part) for entry, part in described)
+    changes = [_find_change(olds, entry, part) for entry, part in described]
+    changes += [
+        (_shared_change if entry["name"] == "problem" else _find_change)(olds, entry, part)
+        for entry, part in fresh
+    ]
+    if "problem" not in varied and any(is_within(name, "problem") for name in varied):
+        is_unchanged = compare_fixed_data(olds, [*described, *fresh], varied, config)
+        if is_unchanged is False:
+            unknown.add("problem")
+        elif is_unchanged:
+            unknown.discard("problem")
+    changes += [
+        f"the data of its {name} changed (if you only vary a setting of the {name}, also list one "
+        "of its saved values)"
+        for name in sorted(unknown)
+    ]
     # Replace the entry of a problem that could not be run then, but can be now.
     measured = {_key(entry) for entry, _ in described if entry["fingerprint"]}
     kept = [old for old in saved["parts"] if old["fingerprint"] or _key(old) not in measured]
     known = set(map(_key, kept))
     added = [entry for entry, _ in described if _key(entry) not in known]
-    return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), unknown)
-
-
-def add_new_data(
-    record: InputRecord, experiments: Iterable[Experiment]
-) -> tuple[InputRecord, str | None]:
-    """Like `check_inputs`, but a problem is a new one even if a saved one has equal settings."""
-    described = _describe_parts(experiments, record["version"])
-    olds = record["parts"]
-    changes = (
-        (_shared_change if entry["name"] == "problem" else _find_change)(olds, entry, part)
-        for entry, part in described
-    )
-    added = [entry for entry, _ in described if entry not in olds]
-    return record | {"parts": [*olds, *added]}, next(filter(None, changes), None)
+    added += [entry for entry, _ in fresh if entry not in (*kept, *added)]
+    return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), None)
 
 
 def without_unused(
@@ -143,12 +178,12 @@ def is_record(saved: Mapping[str, Any]) -> bool:
 
 def _with_current_keys(
     saved: Sequence[_Part], described: Sequence[tuple[_Part, Any]]
-) -> tuple[list[_Part], str | None]:
+) -> tuple[list[_Part], set[str]]:
     """Repeat the saved entries of parts with a `Split` under the keys that those parts have now.
 
     An entry belongs to a part if its tensors print the same or, since print options may differ, if
     it has the part's checksum. Changed data matches neither, and looks like a new value of a sweep.
-    So also return a change, unless at least one value of the same field has an entry.
+    So also return the fields of which no value has an entry.
     """
     entries, with_splits, matched = list(saved), set[str](), set[str]()
     for new, part in described:
@@ -161,12 +196,7 @@ def _with_current_keys(
             if is_equal or old["settings"] in (printed, new["settings"]):
                 entries.append({**old, "settings": new["settings"]})
                 matched.add(name)
-    if unknown := with_splits - matched:
-        return entries, (
-            f"the data of its {min(unknown)} changed (if you only vary a setting of the "
-            f"{min(unknown)}, also list one of its saved values)"
-        )
-    return entries, None
+    return entries, with_splits - matched
 
 
 def _find_change(saved: Sequence[_Part], new: _Part, part: Any) -> str | None:
@@ -215,6 +245,8 @@ def _describe_parts(experiments: Iterable[Experiment], version: int) -> list[tup
                 fingerprint=fingerprint(part) if is_own_problem(part) else [],
                 state=state,
             )
+            if is_own_problem(part) and (data := data_checksums(part)):
+                entry["data"] = data
             described[repr(entry)] = entry, part
     return list(described.values())
 

@@ -49,6 +49,7 @@ class Group:
         values: the settings that differ between groups with the same problem, as text.
         problem: a key that is equal for groups that are shown together.
         version: such as "version 2", if other runs have these settings but cannot be its seeds.
+        notes: why there are several versions.
     """
 
     name: str
@@ -56,6 +57,7 @@ class Group:
     members: list[int]
     values: dict[str, str]
     version: str = ""
+    notes: Sequence[str] = ()
 
 
 def group_runs(
@@ -104,12 +106,12 @@ def group_runs(
         base_names = [labels[members[0]] for members in index_lists]
         names, values = _name_groups(firsts, shown, base_names, tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
-            versions = split_at_edits(runs, members)
+            versions, notes = split_at_edits(runs, members)
             for number, indices in enumerate(versions, 1):
                 version = f"version {number}" if len(versions) > 1 else ""
                 title = _with_mode(f"{name}, {version}" if version else name, run.mode)
                 edited = {"code": version} if version else {}
-                groups.append(Group(title, problem, indices, varied | edited, version))
+                groups.append(Group(title, problem, indices, varied | edited, version, notes))
     return sorted(groups, key=lambda group: group.members[0])
 
 

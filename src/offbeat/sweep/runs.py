@@ -5,11 +5,12 @@ from __future__ import annotations
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
+from ..experiments.origins import Origin, set_origin
 from ..experiments.runs import Run, load_run, load_run_of
 
 
@@ -18,6 +19,9 @@ class SweepRuns(Sequence[Run]):
 
     Without a `directory`, the runs are in a temporary one, which is deleted with this object.
     """
+
+    origins: Mapping[str, Origin] = {}
+    """The origin of each run, by the name of its cell."""
 
     def __init__(self, directory: Path | str | None) -> None:
         self.is_temporary = directory is None
@@ -40,7 +44,7 @@ class SweepRuns(Sequence[Run]):
         part = SweepRuns(self.directory)
         part.folders = [by_name[name] for name in names if name in by_name]
         part.is_temporary, part._experiments = self.is_temporary, self._experiments
-        part._whole = self
+        part._whole, part.origins = self, self.origins
         return part
 
     def __len__(self) -> int:
@@ -56,7 +60,9 @@ class SweepRuns(Sequence[Run]):
                 "result; to keep them, pass directory= and light=False to run_sweep"
             )
         experiment = self._experiments.get(folder)
-        return load_run(folder) if experiment is None else load_run_of(experiment, folder)
+        run = load_run(folder) if experiment is None else load_run_of(experiment, folder)
+        set_origin(run, self.origins.get(folder.name))
+        return run
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_experiments": {}}  # A problem may be large, or hold a lambda.

@@ -11,9 +11,14 @@ from typing import Any
 from torch.optim import Optimizer
 
 
-def label(value: Any, fallback: Callable[[Any], str] = str) -> str:
-    """Format a value as `Name(setting=value)` with its non-default settings, or by `fallback`."""
-    text = functools.partial(label, fallback=fallback)
+def label(value: Any, fallback: Callable[[Any], str] = str, opaque: type | None = None) -> str:
+    """Format a value as `Name(setting=value)` with its non-default settings, or by `fallback`.
+
+    The dataclass `opaque` is also formatted by `fallback`.
+    """
+    text = functools.partial(label, fallback=fallback, opaque=opaque)
+    if type(value) is opaque:
+        return fallback(value)
     if isinstance(value, functools.partial):  # An optimizer class with its settings.
         settings: Mapping[str, Any] = value.keywords
         return _format_call(optimizer_class(value).__name__, settings, text)

@@ -23,6 +23,7 @@ from ...experiments.curves import (
     recorded_columns,
 )
 from ...experiments.description import has_staleness
+from ...experiments.edits import data_notes
 from ...experiments.naming import setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
 from ...experiments.runs import Run
@@ -270,10 +271,17 @@ class ResultsTable:
                 notes += shortfall_note(name, [seed.get(label) for seed in seeds])
         return notes + self.comparison_notes
 
+    @cached_property
+    def data_notes(self) -> list[str]:
+        """The note that the rows have different data, unless that was asked for."""
+        records = [entry._record for entry in self.entries]
+        varied = [name for record in records for name in (*record.varied, *record.free)]
+        return data_notes(self.runs, varied, [name for each in records for name in each.tuned])
+
     @property
     def comparison_notes(self) -> list[str]:
-        """Notes that no single run has: on how rows were tuned, and on an unused target."""
-        notes: list[str] = []
+        """Notes that no single run has: on the data, the tuning, and an unused target."""
+        notes = list(self.data_notes)
         for name, entry in self._complete_entries():
             if entry.trials:
                 notes += shortfall_note(name, list(map(barely_trained, entry.runs)))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from ...experiments.naming import LR_SETTING
+from ...experiments.origins import Origin, set_origin
 from ...grid.cell_names import current_cells
 from ...grid.search import at_edge
 from ...grid.storage import CELLS_FOLDER
@@ -23,7 +24,7 @@ _SCHEDULER_RATES = {"schedule.factory.max_lr", "schedule.factory.base_lr"}
 
 
 def with_record(entry: Entry, position: int, request: Request) -> Entry:
-    """Return a comparison's entry with its record."""
+    """Return a comparison's entry with its record, and set the origin of its runs."""
     tried = [settings_as_text(((LR_SETTING, t.rate), *t.settings)) for t in entry.trials]
     edges = [LR_SETTING] if entry.at_edge else []
     for name, text in entry.tuned.items():
@@ -46,8 +47,17 @@ def with_record(entry: Entry, position: int, request: Request) -> Entry:
         notes=notes,
         request=request,
     )
+    for run in entry.runs:
+        set_origin(run, row_origin(id(request), record))
     is_untuned = entry._is_untuned and _SCHEDULER_RATES.isdisjoint(entry.tuned)
     return replace(entry, _record=record, _is_untuned=is_untuned)
+
+
+def row_origin(source: Hashable, record: Record) -> Origin:
+    """Return the origin of the runs in a comparison's row."""
+    # The one-machine rows of two clusters can be the same experiment.
+    values = {name: text for name, text in record.varied.items() if not name.startswith("cluster")}
+    return Origin(source, record.index, values)
 
 
 def _is_at_edge(selected: str, tried: Sequence[str]) -> bool:

@@ -33,6 +33,7 @@ class Record:
 
     Args:
         varied: the settings that define the row, as the user named them.
+        free: the settings that `compare_runs` allowed to differ.
         tuned: the values that were selected for it.
         edges: the tuned settings whose values are at the edge of their grids.
         position: a key that sorts the rows in the order in which the user listed them.
@@ -45,6 +46,7 @@ class Record:
     """
 
     varied: Values = field(default_factory=Values)
+    free: Sequence[str] = ()
     tuned: Values = field(default_factory=Values)
     edges: Sequence[str] = ()
     position: tuple[int, ...] = ()

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
+from ...experiments.origins import Origin, cell_origins, set_origin
 from ...experiments.runs import Run
-from ...grid.cell_names import current_runs
+from ...experiments.saved import SavedExperiment, held_experiment
+from ...grid.cell_names import current_cells, current_runs
 from ...grid.storage import CELLS_FOLDER
 from ..ranking.results import Comparison, Entry
-from ..rows.build_provenance import saved_sweep_records
+from ..rows.build_provenance import row_origin, saved_sweep_records
 from ..rows.entries import are_reordered
 from ..rows.provenance import Record
 from ..rows.target import Target
-from .csv_tables import saved_entries_of
+from .csv_tables import entries_from_tables, saved_entries_of
 from .unfinished import unfinished_notes
 
 
@@ -129,6 +133,23 @@ class Given:
         self.records |= dict.fromkeys(runs, record)
         if not runs:
             self.failed.append(replace(entry, _record=record))
+
+
+def find_origins(runs: Iterable[Run]) -> None:
+    """Set the origin of each run that was loaded from the directory of a sweep or comparison."""
+    origins_in = functools.cache(_origins_in)
+    for run in runs:
+        if isinstance(saved := held_experiment(run), SavedExperiment):
+            folder = saved.path.parent.resolve()
+            set_origin(run, origins_in(folder.parent).get(folder.name))
+
+
+def _origins_in(folder: Path) -> dict[str, Origin]:
+    with suppress(OSError, ValueError):  # The manifest or table is missing or damaged.
+        if folder.name == CELLS_FOLDER:
+            return cell_origins(folder.parent, current_cells(folder.parent))
+        return {n: row_origin(folder, e._record) for n, e in entries_from_tables(folder).items()}
+    return {}
 
 
 def _within(source: int, record: Record) -> Record:

@@ -232,8 +232,9 @@ def chart_of(
 
 
 def mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
-    """Say above the panels if runs are missing, since an image has no caption."""
-    if not ranking.table.unfinished:
+    """Say above the panels if runs are missing or differ in data, since an image has no caption."""
+    marks = {"unfinished": ranking.table.unfinished, "different data": ranking.table.data_notes}
+    if not (text := ", ".join(mark for mark, notes in marks.items() if notes)):
         return chart
-    panels = [replace(p, title=f"{p.title} (unfinished)".lstrip()) for p in chart.panels]
+    panels = [replace(p, title=f"{p.title} ({text})".lstrip()) for p in chart.panels]
     return replace(chart, panels=panels)

@@ -172,7 +172,7 @@ def _rank_problem(
     shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
     if differences := unexpected_differences(runs, shown_settings):
         notes.append(f"These runs also differ in {', '.join(differences)}.")
-    notes += edit_notes(runs, any(entry.group.version for entry in named))
+    notes += edit_notes(runs, (note for entry in named for note in entry.group.notes))
     is_chosen = math.isnan(asked.value)
     # A single run always reaches a target that was chosen from it, so omit the time to that.
     goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target

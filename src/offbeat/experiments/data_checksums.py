@@ -1,0 +1,82 @@
+"""Checksums of the tensors in a `Split`, a plain `TensorDataset` or a `Subset` of one.
+
+Nothing here draws a random number or reads any other dataset.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import TensorDataset
+
+from ..problems import Problem, Split
+from ..problems.batch import leaves
+from ..problems.datasets import (
+    DatasetSplit,
+    _is_plain_subset,
+    _reads_like,
+    _resolve_subsets,
+    _select,
+)
+from .digest import Digester, crc
+
+MAX_ROWS, MAX_BYTES = 4096, 1 << 18
+"""The most that is read of one tensor at a time, and so the size of its sample."""
+
+
+def data_checksums(problem: Problem, *, sampled: bool = False) -> dict[str, int]:
+    """Return a checksum for the data in each of a problem's settings, such as "problem.train"."""
+    found = {name: data_checksum(v, sampled=sampled) for name, v in data_in(problem, "problem")}
+    return {name: checksum for name, checksum in found.items() if checksum is not None}
+
+
+def data_in(value: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Yield the data within a setting that can have a checksum, by its dotted name."""
+    if type(value) is DatasetSplit:
+        value = value.dataset
+    if _tensors_of(value):
+        yield name, value
+    elif type(value) in (list, tuple, dict):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from data_in(item, f"{name}.{key}")
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        for field in (field for field in dataclasses.fields(value) if field.init):
+            yield from data_in(getattr(value, field.name, None), f"{name}.{field.name}")
+
+
+def data_checksum(data: Any, *, sampled: bool = False) -> int | None:
+    """Return a checksum of the shapes and of all or evenly spaced rows, or None for other data."""
+    if tensors := _tensors_of(data):
+        with suppress(LookupError, TypeError, ValueError, RuntimeError):  # The run reports these.
+            return crc(*(list(_components(data, tensor, sampled)) for tensor in tensors))
+    return None
+
+
+def _tensors_of(data: Any) -> list[Tensor]:
+    if type(data) is Split:
+        return [*leaves(data.inputs), data.targets]
+    while _is_plain_subset(data):
+        data = data.dataset
+    return list(getattr(data, "tensors", ())) if _reads_like(data, TensorDataset) else []
+
+
+def _components(data: Any, tensor: Tensor, sampled: bool) -> Iterator[object]:
+    count, shape = len(data), tuple(tensor.shape[1:])
+    yield count, shape
+    if tensor.layout != torch.strided:  # Its rows cannot be read separately.
+        yield None if sampled else Digester().digest(data)
+        return
+    row_bytes = max(1, math.prod(shape) * tensor.element_size())
+    size = max(1, min(count, MAX_ROWS, MAX_BYTES // row_bytes))
+    chosen = np.linspace(0, count - 1, size, dtype=np.int64) if sampled else np.arange(count)
+    for start in range(0, len(chosen), size):
+        _, rows = _resolve_subsets(data, chosen[start : start + size])
+        indices = torch.from_numpy(rows.astype(np.int64)) % len(tensor)  # They may be negative.
+        yield Digester().digest(_select(tensor, indices))

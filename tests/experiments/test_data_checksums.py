@@ -1,0 +1,60 @@
+"""Every run records a sample of its tensors, so that other data is noticed."""
+
+import pytest
+import torch
+from torch.utils.data import Subset, TensorDataset
+
+import offbeat
+from offbeat.experiments.data_checksums import data_checksum, data_checksums
+from offbeat.methods import SGD, AsyncSGD
+from offbeat.problems import Split
+from offbeat.report.runs.curves import chart_of
+from offbeat.report.runs.ranking import rankings
+from tests.support.lines import SMALL, line, regression
+
+
+def test_a_sample_is_bounded_and_a_full_checksum_covers_every_row():
+    x, state = torch.zeros(20_000, 2), torch.get_rng_state()
+    same, edited = Split(x, x), Split(x, x.index_fill(0, torch.tensor(19_998), 1))
+    assert data_checksum(same) != data_checksum(edited)
+    assert data_checksum(same, sampled=True) == data_checksum(edited, sampled=True)
+    assert data_checksum(same, sampled=True) != data_checksum(Split(x[1:], x[1:]), sampled=True)
+    assert torch.equal(state, torch.get_rng_state())
+
+
+def test_only_plain_tensors_are_read():
+    class Transformed(TensorDataset):
+        def __getitem__(self, index):
+            raise AssertionError
+
+    problem = regression(train=line(1, Transformed), test=Subset(line(1, TensorDataset), [7, -1]))
+    expected = data_checksum(line(1).take(torch.tensor([7, 1199])))
+    assert data_checksums(problem, sampled=True) == {"problem.test": expected}
+
+
+@pytest.mark.parametrize("kind", [Split, TensorDataset])
+def test_other_data_is_not_resumed_and_replaces_with_a_warning(tmp_path, capsys, kind):
+    def warns(slope, **options):
+        problem = regression(train=line(slope, kind))
+        offbeat.simulate(SGD(), problem, directory=tmp_path, **SMALL | options)
+        return "before the data in problem.train changed" in capsys.readouterr().err
+
+    assert [warns(1), warns(1), warns(2), warns(2, resume=True)] == [False, False, True, False]
+    with pytest.raises(ValueError, match=r"before the data in problem\.train changed"):
+        warns(1, resume=True)
+
+
+def test_rows_with_different_data_for_one_seed_have_a_note():
+    def runs(method, slopes):
+        problems = enumerate(regression(train=line(slope)) for slope in slopes)
+        return [offbeat.simulate(method, each, seed=seed, **SMALL) for seed, each in problems]
+
+    note, first = "different data in problem.train", runs(SGD(), [1, 2])
+    assert note not in str(offbeat.compare_runs(first + runs(AsyncSGD(), [1, 2])))
+    mixed = first + runs(AsyncSGD(), [1, 3])
+    assert note in offbeat.compare_runs(mixed).table().note
+    chart = chart_of(rankings(mixed)[0], ["loss"])
+    assert note in chart.caption
+    assert "different data" in chart.panels[0].title
+    named = offbeat.compare_runs(mixed, varying=["problem.train"])
+    assert note not in str(named) + rankings(named)[0].answer
