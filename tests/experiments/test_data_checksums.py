@@ -28,7 +28,7 @@ def test_only_plain_tensors_are_read():
             raise AssertionError
 
     problem = regression(train=line(1, Transformed), test=Subset(line(1, TensorDataset), [7, -1]))
-    expected = data_checksum(line(1).take(torch.tensor([7, 1199])))
+    expected = data_checksum(line(1).take(torch.tensor([7, 23])))
     assert data_checksums(problem, sampled=True) == {"problem.test": expected}
 
 

@@ -16,9 +16,9 @@ SMALL = {
 }
 
 
-def line(slope, kind=Split):
-    """Return data whose printed rows are the same for every slope."""
-    x = torch.linspace(0, 1, 1200).view(-1, 1)
+def line(slope, kind=Split, rows=24):
+    """Return data that prints the same for every slope if it has over 1,000 rows."""
+    x = torch.linspace(0, 1, rows).view(-1, 1)
     y = x.clone()
     y[5:-5] *= slope
     return kind(x, y)

@@ -14,7 +14,7 @@ from tests.support.lines import SMALL, line, regression
 @pytest.mark.parametrize("kind", [Split, TensorDataset])
 def test_swept_splits_never_take_each_others_runs(tmp_path, kind):
     def losses(*slopes, test=1):
-        over = {"problem.train": [line(slope, kind) for slope in slopes]}
+        over = {"problem.train": [line(slope, kind, rows=1200) for slope in slopes]}
         rows = offbeat.run_sweep(SGD(), regression(test=line(test, kind)), over, tmp_path, **SMALL)
         return [row.loss for row in rows]
 

@@ -25,6 +25,7 @@ from ..problems.datasets import (
     _resolve_subsets,
     _select,
 )
+from ..util.devices import using_threads
 from .digest import Digester, crc
 
 MAX_ROWS, MAX_BYTES = 4096, 1 << 18
@@ -53,13 +54,14 @@ def data_in(value: Any, name: str) -> Iterator[tuple[str, Any]]:
 
 def data_checksum(data: Any, *, sampled: bool = False) -> int | None:
     """Return a checksum of the shapes and of all or evenly spaced rows, or None for other data."""
-    if tensors := _tensors_of(data):
-        with suppress(LookupError, TypeError, ValueError, RuntimeError):  # The run reports these.
+    if (tensors := _tensors_of(data)) and all(isinstance(each, Tensor) for each in tensors):
+        # Threads only slow down such small copies. The run itself reports unreadable data.
+        with using_threads(1), suppress(LookupError, TypeError, ValueError, RuntimeError):
             return crc(*(list(_components(data, tensor, sampled)) for tensor in tensors))
     return None
 
 
-def _tensors_of(data: Any) -> list[Tensor]:
+def _tensors_of(data: Any) -> list[Any]:
     if type(data) is Split:
         return [*leaves(data.inputs), data.targets]
     while _is_plain_subset(data):
