@@ -1,5 +1,6 @@
 """Sweeps whose cells run as real processes."""
 
+import importlib
 import multiprocessing
 import sys
 from dataclasses import replace
@@ -14,6 +15,7 @@ from offbeat.api import simulate_experiment
 from offbeat.cli import main
 from offbeat.cluster import Fault, Outage
 from offbeat.methods import AsyncSGD
+from offbeat.problems import Objective
 from offbeat.system.forks import MISSING_GUARD_CODE
 from tests.support.directories import contents
 from tests.support.runtime import processes
@@ -26,7 +28,7 @@ def endings(monkeypatch):
     """Simulate instead of starting processes. Each run takes its fields from the returned list."""
     fields = []
 
-    def run(experiment, folder):
+    def run(experiment, folder, code):
         return replace(simulate_experiment(experiment), mode="processes", **fields.pop(0))
 
     monkeypatch.setattr(processes, "run_processes", run)
@@ -159,3 +161,23 @@ def test_a_worker_that_meets_a_locked_directory_reports_the_missing_guard(tmp_pa
 def test_a_list_of_compute_times_on_the_command_line(capsys):
     assert main(["simulate", "--cluster.compute", "[0.01,0.04]"]) == 2
     assert "--cluster.slow '{1: 4.0}'" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_differing_global_gets_a_note_and_an_edit_stops_the_sweep(tmp_path, monkeypatch, capsys):
+    source = "SCALE = 1\ndef bowl(x):\n    return SCALE * (x ** {}).sum()\n"
+    (file := tmp_path / "edited_bowl.py").write_text(source.format(2))
+    monkeypatch.syspath_prepend(tmp_path)
+    module = importlib.import_module(file.stem)
+    module.SCALE = 2
+
+    def edit(cell):  # The first edit changes no definition that the workers use.
+        file.write_text(source.format(2) + "OTHER = 1" if cell == "seed=0" else source.format(4))
+
+    problem, out = Objective(function=module.bowl, start=[1.0]), tmp_path / "out"
+    with pytest.raises(ValueError, match=r"edited_bowl\.py was edited during the sweep"):
+        sweep(problem, {"seed": [0, 1, 2]}, out, cluster=Cluster(workers=1), progress=edit)
+    del sys.modules[file.stem]
+    assert sorted(path.name for path in out.glob("cells/*")) == ["seed=0", "seed=1"]
+    assert capsys.readouterr().err.count("edited_bowl:bowl differs") == 1
+    assert str(offbeat.load_run(out / "cells/seed=1").notes).count("bowl differs") == 1
