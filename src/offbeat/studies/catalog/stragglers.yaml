@@ -7,7 +7,7 @@ description: >-
   is to use one fast worker. Every method computes the same number of gradients, which synchronous methods round down to whole
   rounds. D-PSGD and AD-PSGD use a ring. Learning rates are tuned without slow workers.
 notes:
-  - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links. They cover whole runs, including the wait for the last gradient.
+  - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links. An asynchronous run ends with its last completed gradient.
   - Balanced batches are modelled with known speeds, and with compute times that are proportional to the batch size.
   - The gradients that backup workers drop count toward the budget. Every worker has the same batch size, so fewer workers take more steps.
   - Shards are IID, so little is lost when the slow worker's data is rarely used.
