@@ -36,7 +36,14 @@ PAUSE_SECONDS = (0.001, 0.01, 0.05, 0.2)
 """Durations of a pause, all far below the liveness timeout."""
 PAUSE_GAP_SECONDS = (0.001, 0.01, 0.05)
 """Seconds between two pauses."""
-EXPECTED_NOTES = (" joined at ", " took longer than the injected")
+EXPECTED_NOTES = (
+    " joined at ",
+    " took longer than the injected",
+    "tensors are not split",
+    "if shares arrive late",
+    "data may never be used",
+    "nothing was averaged",
+)
 """Substrings of the notes that a paused run may report."""
 
 
