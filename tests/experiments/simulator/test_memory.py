@@ -151,15 +151,23 @@ def test_auto_evaluator_is_serial_for_a_very_large_model(monkeypatch):
     )
 
 
-def test_a_large_simulation_frees_the_previous_one(monkeypatch):
-    monkeypatch.setattr(simulation, "LARGE_BYTES", 0)
+def test_finished_simulations_are_freed_once_their_frozen_tensors_add_up(monkeypatch):
+    def model():
+        return nn.Sequential(nn.Linear(256, 256).requires_grad_(False), nn.LayerNorm(256))
+
+    experiment = small_experiment(AsyncSGD(), steps=1, problem=replace(WIDE, model_factory=model))
+    monkeypatch.setattr(simulation, "LARGE_BYTES", 400_000)  # One and a half models.
+    monkeypatch.setattr(simulation, "_UNFREED_BYTES", weakref.WeakKeyDictionary())
+    alive, counts = weakref.WeakSet(), []
     gc.disable()
     try:
-        first = simulation.Simulation(small_experiment(AsyncSGD(), workers=2))
-        run, parameters = first.run(), weakref.ref(first.matrix)
-        del first
-        simulation.Simulation(run.experiment)
-        assert parameters() is None
+        for _ in range(3):
+            latest = simulation.Simulation(experiment)
+            latest.run()
+            alive.add(latest.setup)
+            counts.append(len(alive))
+            del latest
+        assert counts == [1, 2, 1]
     finally:
         gc.enable()
 

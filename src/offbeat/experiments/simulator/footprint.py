@@ -56,6 +56,13 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
         say(f"building {workers:,} workers may take minutes, and at least {needed / 1e9:.1f} GB")
 
 
+def model_bytes(setup: ExperimentSetup, replicas: int) -> int:
+    """Return the size of all workers' parameters, and of one model with its frozen tensors."""
+    tensors = (*setup.module.parameters(), *setup.module.buffers())
+    whole = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
+    return whole + setup.initial.nbytes * len(setup.workers) * replicas
+
+
 def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states: float) -> float:
     """Return a low estimate of host memory, for an optimizer with `states` values per parameter."""
     method, gradients = setup.experiment.method, setup.experiment.gradients
