@@ -39,6 +39,7 @@ class RingAllReduceSGD(AllReduceSGD):
     """All-reduce SGD with the ring all-reduce implemented as explicit messages.
 
     The result is bitwise identical to `AllReduceSGD`, which uses the runtime's collective.
+    This method always uses a ring, and ignores `cluster.all_reduce`.
 
     Roles: worker. Messages: Chunk, 2(n-1) of size d/n per step.
     Reference: Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms", 2009.

@@ -122,7 +122,8 @@ class DecoupledDiLoCo(ServerMethod):
 
     w_i = samples^2 / steps, counted since worker i last received fragment p. Once K workers are
     ready, the server waits up to gamma (tau t_step - t_quorum - t_sync) for others to finish a
-    step. The remaining workers are left out, but still receive theta_p.
+    step. The remaining workers are left out, but still receive theta_p. A worker that stays behind,
+    for example at a tenth of the others' speed, is hardly ever merged.
 
     Args:
         local_steps: H, the number of steps between synchronizations of the same fragment.

@@ -83,6 +83,7 @@ class StreamingDiLoCo(OuterCompression):
     theta_p is the last synchronized value of fragment p. Each fragment has its own collective,
     which overlaps with training and with other collectives. One fragment with tau = 0 and a = 0
     recovers `DiLoCo`. An outer step that is due after the last local step is not applied.
+    Tensors are not split, so a model with one dominant tensor gains little from more fragments.
 
     Args:
         local_steps: H, the number of steps between synchronizations of the same fragment.

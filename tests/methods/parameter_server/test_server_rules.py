@@ -255,7 +255,7 @@ def test_the_mean_staleness_of_softsync_is_about_its_splitting_parameter(splitti
         )
     )
     settled = run.staleness[len(run.staleness) // 4 :]
-    assert settled.mean() == pytest.approx(splitting, abs=1)
+    assert settled.mean() == pytest.approx(splitting - 0.5, abs=0.6)  # It is n - 1 without waits.
     assert (settled > 2 * splitting).mean() < 0.01
     contributions = Counter(run.trace.steps["version"].tolist())
     assert set(contributions.values()) == {12 // splitting}
