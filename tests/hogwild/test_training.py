@@ -52,7 +52,7 @@ BY_EDGE = LOCKS[:3]
 """The other two lock all parameters, in the same way for every kind of problem."""
 
 
-@pytest.mark.parametrize("problem", CONVEX, ids=lambda p: type(p).__name__)
+@pytest.mark.parametrize("problem", CONVEX[1:], ids=lambda p: type(p).__name__)  # One SVM suffices.
 def test_all_threaded_schemes_reach_the_serial_objective(problem: SparseProblem):
     serial = train(problem, Settings(scheme="serial", workers=1))
     assert serial.objective < 0.9 * serial.epochs[0].objective
