@@ -127,5 +127,7 @@ def test_a_rival_whose_budget_ended_first_has_not_lost(compared):
     assert "fastest" not in repr(result)
     assert compared([None] * 3, [10] * 3).answer.endswith("AllReduceSGD does not reach it.")
     diverged = [replace(run, error="diverged", stop="error") for run in result.entries[0].runs]
-    lost = compare_runs([*diverged, *result.entries[1].runs], target="loss=1")
-    assert "AllReduceSGD does not reach it" in lost.answer
+    collapsed = [with_losses(run, [2, 2.1]) for run in result.entries[0].runs]
+    for runs in (diverged, collapsed):
+        lost = compare_runs([*runs, *result.entries[1].runs], target="loss=1")
+        assert "AllReduceSGD does not reach it" in lost.answer

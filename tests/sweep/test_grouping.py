@@ -92,3 +92,5 @@ def test_the_order_decides_among_loose_runs(order):
     (ranking,) = rankings(runs)
     assert list(ranking.groups.values()) == list(expected.values())
     assert ("Their order decided" in str(ranking.notes)) == ("b" in order)
+    if "b" in order:
+        assert "Their order decided" in str(offbeat.compare_runs(runs))

@@ -30,6 +30,7 @@ def test_other_limits_stay(capsys):
     assert samples(EPOCHS, budget=Budget(samples=2000)) == 2000
     assert samples({"budget.accuracy": [0.999]}) == 30_000
     assert samples({"budget.seconds": [0.5]}, schedule=Cosine()) == 30_000
+    assert samples({"budget.seconds": [0.5], "schedule": [Cosine()]}) == 30_000
     assert "30,000 samples, since it sets the schedule's length" in capsys.readouterr().err
 
 

@@ -24,7 +24,7 @@ from .outcome import History
 
 _VERSIONS = "Runs with equal settings are separate versions, since {}."
 _BY_CODE = _VERSIONS.format("their code or parameter shapes differ")
-_BY_ORDER = _VERSIONS.format("one seed gave different results") + (
+ORDER_NOTE = _VERSIONS.format("one seed gave different results") + (
     " Their order decided which are averaged; to name the groups yourself, pass a dict from names "
     "to lists of runs."
 )
@@ -50,7 +50,7 @@ def split_at_edits(
     ]
     notes = [_VERSIONS.format(f"they differ in {', '.join(varied)}")] if varied else []
     notes += [_BY_CODE] if len(by_code) > len(rows) else []
-    notes += [_BY_ORDER] if len(versions) > len(by_code) else []
+    notes += [ORDER_NOTE] if len(versions) > len(by_code) else []
     starts = {origins[k].source: k for k in reversed(members) if origins[k].source}
 
     def place(version: list[int]) -> tuple[int, int, int]:

@@ -104,9 +104,9 @@ class WorkerCode:
         if not (names := [name for name in found if found[name] != self.expected[name]]):
             return None
         note = (
-            f"the workers may train other code, since {names[0]} differs when they import it; pass "
-            "values that you set at run time as arguments (functools.partial) instead of global "
-            "variables, and restart Python after editing a file"
+            f"the workers may train other code, since {names[0]} differs when they import it, in "
+            "its code or in a global variable that it reads; pass values that change at run time "
+            "as arguments (functools.partial), and restart Python after editing a file"
         )
         self._say_once(f"warning: {note}")
         return Printed(note)

@@ -26,13 +26,14 @@ def swept_budget(given: Settings, swept: Settings, manifest: Path | None) -> Bud
         return given.get("budget")
     first: dict[str, Any] = {}
     for name in _LIMITS:
-        values = list(swept[name]) if isinstance(swept.get(name), Collection) else []
+        values = _values(swept, name)
         if values and all(isinstance(value, Real) for value in values):
             first[name.removeprefix("budget.")] = values[0]
     if not first or "budget.samples" in swept:  # Those values overwrite the default.
         return None
     saved = read_flat(manifest) if manifest and manifest.is_file() else {}
-    if "epochs" not in first and _needs_samples(given.get("schedule")):
+    schedules = _values(swept, "schedule") or [given.get("schedule")]
+    if "epochs" not in first and any(map(_needs_samples, schedules)):
         reason = "it sets the schedule's length; to remove it, give the schedule a length"
     elif saved.get("experiment.budget.samples") == DEFAULT_SAMPLES:
         reason = "the saved runs have it; to remove it, choose another directory"
@@ -40,6 +41,11 @@ def swept_budget(given: Settings, swept: Settings, manifest: Path | None) -> Bud
         return Budget(**first)
     say(f"each run keeps the default limit of {DEFAULT_SAMPLES:,} samples, since {reason}")
     return None
+
+
+def _values(swept: Settings, name: str) -> list[Any]:
+    """Return a setting's values. Invalid ones are reported when the runs are built."""
+    return list(swept[name]) if isinstance(swept.get(name), Collection) else []
 
 
 def _needs_samples(schedule: object) -> bool:
