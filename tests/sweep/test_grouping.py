@@ -92,5 +92,8 @@ def test_the_order_decides_among_loose_runs(order):
     (ranking,) = rankings(runs)
     assert list(ranking.groups.values()) == list(expected.values())
     assert ("Their order decided" in str(ranking.notes)) == ("b" in order)
-    if "b" in order:
+    if order.count("a0") == 2:
+        with pytest.raises(ValueError, match="have the same experiment and seed"):
+            offbeat.compare_runs(runs)
+    else:
         assert "Their order decided" in str(offbeat.compare_runs(runs))

@@ -111,7 +111,7 @@ def reasons(text):
 
 
 def test_the_reference_page_lists_exactly_the_patches_of_the_source(sources):
-    users = [text for text in sources.values() if re.search(r"\bpatches import ", text)]
+    users = [text for text in sources.values() if re.search(r"from \.\S*patches import ", text)]
     assert {reason for text in users for reason in reasons(text)} == set(documented())
 
 
