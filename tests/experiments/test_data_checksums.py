@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import Subset, TensorDataset
 
 import offbeat
-from offbeat.experiments.data_checksums import data_checksum, data_checksums
+from offbeat.experiments.identity.data_checksums import data_checksum, data_checksums
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Split
 from offbeat.report.runs.curves import chart_of

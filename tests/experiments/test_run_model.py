@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
 
 import offbeat
-from offbeat.experiments.input_record import code_change
+from offbeat.experiments.identity.input_record import code_change
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Digits, Supervised
 from offbeat.schedule import TorchSchedule

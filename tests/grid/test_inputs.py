@@ -22,7 +22,7 @@ from offbeat.cli import main
 from offbeat.cluster.catalogue import preset, preset_names
 from offbeat.compare import compare
 from offbeat.core.method import Method
-from offbeat.experiments.inputs import changed_inputs, inputs_of
+from offbeat.experiments.identity.inputs import changed_inputs, inputs_of
 from offbeat.experiments.simulator.checkpoints import Checkpointing
 from offbeat.hogwild import SparseSVM
 from offbeat.problems import CSV, ImageFolder
@@ -306,7 +306,7 @@ def test_a_sweep_resumes_after_its_notebook_cells_are_run_again():
 
 @pytest.mark.slow
 def test_input_checksums_are_equal_in_another_process():
-    script = f"{NOTEBOOK}\nfrom offbeat.experiments.inputs import inputs_of\n"
+    script = f"{NOTEBOOK}\nfrom offbeat.experiments.identity.inputs import inputs_of\n"
     script += "print(inputs_of([{'problem': problem}]))"
     environment = os.environ | {"PYTHONHASHSEED": "12345"}
     printed = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)

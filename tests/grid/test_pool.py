@@ -11,7 +11,7 @@ import torch
 
 from offbeat import Budget, Cluster, simulate
 from offbeat.compare.tuning.tasks import FinalRun
-from offbeat.experiments.imported_code import code_of
+from offbeat.experiments.identity.imported_code import code_of
 from offbeat.grid.tasks import Outcome
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from offbeat.experiments.config import build, experiment_parser, parse
-from offbeat.experiments.digest import Digester
+from offbeat.experiments.identity.digest import Digester
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import FedAvg, LocalSGD
 from offbeat.problems import ByGroup, DataError, Partition, Split, Supervised, shard

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import Dataset, IterableDataset, Subset, default_collate
 
 import offbeat
-from offbeat.experiments.input_record import record_inputs
+from offbeat.experiments.identity.input_record import record_inputs
 from offbeat.experiments.simulator import gradient_time, speed_advice
 from offbeat.experiments.training import kept_batches
 from offbeat.methods import AsyncSGD

@@ -13,7 +13,7 @@ import yaml
 from offbeat import load_run
 from offbeat.cli.grid_cells import build_cells
 from offbeat.experiments.config import build, experiment_parser, parse
-from offbeat.experiments.inputs import inputs_of
+from offbeat.experiments.identity.inputs import inputs_of
 from offbeat.experiments.parsing.command_options import read_arguments
 from offbeat.grid import tasks
 from offbeat.report.runs.ranking import rankings

@@ -132,7 +132,7 @@ def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources)
     assert {name for name, text in sources.items() if inspects.search(text)} == {
         "util/callers.py",  # Matches modules, and finds the user's line.
         "distributed/collective_calls.py",  # Names a call in messages.
-        "experiments/digest.py",
-        "experiments/definitions.py",
+        "experiments/identity/digest.py",
+        "experiments/identity/definitions.py",
         "core/messages.py",
     }

@@ -16,7 +16,7 @@ from typing import Any
 from ..util.labels import label
 from .config_diff import format_setting, is_within, settings, without_folders
 from .description import config_label, default_of
-from .edits import comparable_settings, split_at_edits
+from .identity.edits import comparable_settings, split_at_edits
 from .outcome import History
 
 LR_SETTING, SLOW_SETTING = "optimizer.lr", "cluster.slow"

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from ..experiments.experiment import Experiment
-from ..experiments.inputs import paths_of
+from ..experiments.identity.inputs import paths_of
 from ..experiments.simulator.speed_advice import advise_on_speed
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..experiments.inputs import Inputs
+from ..experiments.identity.inputs import Inputs
 from ..experiments.runs import versions
 from ..util.call_syntax import call_to_config, is_call
 from ..util.userfile import map_strings

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from ..experiments.curves import OFF_TARGET
 from ..experiments.experiment import Experiment
-from ..experiments.inputs import inputs_of
+from ..experiments.identity.inputs import inputs_of
 from ..experiments.metrics import higher_is_better
 from ..experiments.outcome import MISSED_TARGET
 from ..experiments.runs import Run, load_run

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.experiment import Experiment
-from ..experiments.origins import Origin, set_origin
+from ..experiments.identity.origins import Origin, set_origin
 from ..experiments.runs import Run, load_run, load_run_of
 
 

@@ -23,7 +23,7 @@ from ...experiments.curves import (
     recorded_columns,
 )
 from ...experiments.description import has_staleness
-from ...experiments.edits import data_notes
+from ...experiments.identity.edits import data_notes
 from ...experiments.naming import setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
 from ...experiments.runs import Run

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ...experiments.identity.origins import Origin, set_origin
 from ...experiments.naming import LR_SETTING
-from ...experiments.origins import Origin, set_origin
 from ...grid.cell_names import current_cells
 from ...grid.search import at_edge
 from ...grid.storage import CELLS_FOLDER

@@ -10,7 +10,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-from ...experiments.origins import Origin, cell_origins, set_origin
+from ...experiments.identity.origins import Origin, cell_origins, set_origin
 from ...experiments.runs import Run
 from ...experiments.saved import SavedExperiment, held_experiment
 from ...grid.cell_names import current_cells, current_runs

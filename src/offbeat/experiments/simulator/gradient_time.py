@@ -16,7 +16,7 @@ from ...tensors.fast_paths import gradients
 from ...util.devices import using_threads
 from ...util.notices import say
 from ..experiment import Experiment
-from ..inputs import is_own_problem
+from ..identity.inputs import is_own_problem
 from ..training.determinism import seeded
 from ..training.models import Models
 

@@ -22,7 +22,7 @@ from ...tensors.parameters import trained_parameters
 from ...util.patches import replace
 from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
 from ..config_diff import without_addresses
-from ..digest import crc
+from ..identity.digest import crc
 from .determinism import seeded
 from .thread_checks import is_compiled
 from .validation import require_trainable

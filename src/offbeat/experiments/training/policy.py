@@ -7,7 +7,7 @@ keeps that release's. Other code reads a `Policy` instead of testing for these c
 from dataclasses import dataclass
 
 from ..experiment import Experiment
-from ..inputs import is_own_problem, may_have_own_split
+from ..identity.inputs import is_own_problem, may_have_own_split
 
 
 @dataclass(frozen=True, kw_only=True)

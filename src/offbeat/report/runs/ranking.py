@@ -20,7 +20,7 @@ from ...compare.rows.provenance import Record
 from ...compare.rows.target import Target, incomplete, usable_target
 from ...compare.saved import unexpected_differences
 from ...compare.storage.csv_tables import saved_entries_of, target_from_tables
-from ...experiments.edits import edit_notes
+from ...experiments.identity.edits import edit_notes
 from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
 from ...experiments.setting_text import training_text, with_units

@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field
 
 from ...experiments.config_diff import is_within
 from ...experiments.experiment import Experiment
-from ...experiments.inputs import Inputs, inputs_of
+from ...experiments.identity.inputs import Inputs, inputs_of
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.parsing.validation import UnknownSettingError
 from ...util.errors import Failure, failure_of

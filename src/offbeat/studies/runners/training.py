@@ -13,8 +13,8 @@ import numpy as np
 from ...api import run_experiment, simulate_experiment
 from ...experiments.config import EXPERIMENT_FIELDS, Arguments, build, experiment_parser, resolve
 from ...experiments.curves import OFF_TARGET
-from ...experiments.digest import Digester
 from ...experiments.experiment import Experiment
+from ...experiments.identity.digest import Digester
 from ...experiments.metrics import COLUMNS
 from ...experiments.outcome import off_target_note
 from ...experiments.overrides import replaced

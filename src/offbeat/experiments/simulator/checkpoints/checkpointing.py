@@ -24,7 +24,7 @@ from ....system.interrupts import Deferral, deferred_signals
 from ....util.errors import CaptureError
 from ....util.files import Content
 from ....util.notices import Printed, say, say_once
-from ...input_record import InputRecord, check_inputs, record_inputs
+from ...identity.input_record import InputRecord, check_inputs, record_inputs
 from ...runs import versions
 from ...serialization import to_config
 from ...training.checkpoint import (

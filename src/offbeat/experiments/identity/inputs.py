@@ -16,15 +16,15 @@ from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any
 
-from ..problems import Objective, Problem, Split, Supervised
-from ..problems.seeding import GlobalRandomState
-from ..util.devices import using_threads
-from ..util.file_cache import checksum
-from ..util.notices import say
-from ..util.userfile import import_path, is_reference
-from .config_diff import settings
+from ...problems import Objective, Problem, Split, Supervised
+from ...problems.seeding import GlobalRandomState
+from ...util.devices import using_threads
+from ...util.file_cache import checksum
+from ...util.notices import say
+from ...util.userfile import import_path, is_reference
+from ..config_diff import settings
+from ..experiment import Experiment
 from .digest import Digester, crc, is_file
-from .experiment import Experiment
 
 Inputs = dict[str, int]
 """Checksums by the name of a file, a notebook definition or a part of an experiment."""

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from ..problems import Problem
-from ..problems.batch import call_model, leaves
-from ..problems.datasets import private_copy
-from ..problems.preloading import Preloaded
-from ..problems.samples import Samples
-from ..problems.seeding import GlobalRandomState
-from ..util.devices import using_threads
-from ..util.torch_private import unwrap_compiled
+from ...problems import Problem
+from ...problems.batch import call_model, leaves
+from ...problems.datasets import private_copy
+from ...problems.preloading import Preloaded
+from ...problems.samples import Samples
+from ...problems.seeding import GlobalRandomState
+from ...util.devices import using_threads
+from ...util.torch_private import unwrap_compiled
 from .digest import Digester
 
 MAX_BATCH_SIZE = 8

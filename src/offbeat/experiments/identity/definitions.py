@@ -15,10 +15,10 @@ from contextlib import suppress
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ..schedule import TorchSchedule
-from ..util.errors import is_user_path
+from ...schedule import TorchSchedule
+from ...util.errors import is_user_path
+from ..experiment import Experiment
 from .digest import MAIN_NAMES, Digester, crc, operations_of, written_members
-from .experiment import Experiment
 from .inputs import Inputs, combine_checksums
 
 _PROBLEM_FIELDS = ("model_factory", "loss_function", "penalty", "function")

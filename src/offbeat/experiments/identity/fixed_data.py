@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ..problems import Split, Supervised
-from .config_diff import flatten, is_within
+from ...problems import Split, Supervised
+from ..config_diff import flatten, is_within
+from ..serialization import to_config
 from .data_checksums import data_in
-from .serialization import to_config
 
 _Entry = Mapping[str, Any]
 """One of the parts in a record of inputs."""

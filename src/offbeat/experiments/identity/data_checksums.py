@@ -16,16 +16,16 @@ import torch
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from ..problems import Problem, Split
-from ..problems.batch import leaves
-from ..problems.datasets import (
+from ...problems import Problem, Split
+from ...problems.batch import leaves
+from ...problems.datasets import (
     DatasetSplit,
     _is_plain_subset,
     _reads_like,
     _resolve_subsets,
     _select,
 )
-from ..util.devices import using_threads
+from ...util.devices import using_threads
 from .digest import Digester, crc
 
 MAX_ROWS, MAX_BYTES = 4096, 1 << 18

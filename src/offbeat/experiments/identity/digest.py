@@ -27,9 +27,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..util.fields import is_overridden
-from ..util.file_cache import checksum
-from ..util.user_code import is_user_file, source_checksum, user_sources
+from ...util.fields import is_overridden
+from ...util.file_cache import checksum
+from ...util.user_code import is_user_file, source_checksum, user_sources
 
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
 MAIN_NAMES = ("__main__", "__mp_main__")

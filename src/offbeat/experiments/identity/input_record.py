@@ -21,12 +21,13 @@ from typing import Any, TypedDict
 
 import torch
 
-from ..util.formats import FormatError, newer_format_message
-from .config_diff import is_within, without_addresses, without_folders
+from ...util.formats import FormatError, newer_format_message
+from ..config_diff import is_within, without_addresses, without_folders
+from ..experiment import Experiment
+from ..serialization import to_config
 from .data_checksums import data_checksums
 from .definitions import definitions_of
 from .digest import ModuleDigester, PortableDigester, crc
-from .experiment import Experiment
 from .fingerprint import are_close, fingerprint
 from .fixed_data import compare_fixed_data
 from .inputs import (
@@ -37,7 +38,6 @@ from .inputs import (
     is_own_problem,
     paths_of,
 )
-from .serialization import to_config
 
 VERSION = 3
 _DIGESTERS = {2: PortableDigester, VERSION: ModuleDigester}

@@ -17,11 +17,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..system.pickling import is_sent_by_name
-from ..util.notices import Printed, say
-from ..util.user_code import is_user_file, source_checksum
+from ...system.pickling import is_sent_by_name
+from ...util.notices import Printed, say
+from ...util.user_code import is_user_file, source_checksum
+from ..experiment import Experiment
 from .digest import Digester, written_members
-from .experiment import Experiment
 
 Code = tuple[tuple[str, int], ...]
 """The names, as "module:name", and checksums of classes and functions."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from .config_diff import (
+from ..config_diff import (
     COUNTS_SETTING,
     differing_settings,
     is_within,
@@ -17,10 +17,10 @@ from .config_diff import (
     without_addresses,
     without_folders,
 )
-from .description import default_of
+from ..description import default_of
+from ..outcome import History
 from .input_record import InputRecord, code_change
 from .origins import origin_of
-from .outcome import History
 
 _VERSIONS = "Runs with equal settings are separate versions, since {}."
 _BY_CODE = _VERSIONS.format("their code or parameter shapes differ")

@@ -1,0 +1,1 @@
+"""Decide whether two pieces of work have the same code and data."""
