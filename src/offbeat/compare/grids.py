@@ -14,13 +14,15 @@ from ..experiments.training.schedulers import overrides_learning_rate
 from ..util.labels import optimizer_class
 from .ranking.results import Tune
 from .rows.settings import Candidate, Space, equal_grids
-from .storage.directory import GRID_VERSION, grid_version_of, saved_manifest
+from .storage.directory import GRID_VERSION, grid_version_of, is_starting_grid, saved_manifest
 from .tuning.search import HALF_DECADES, HalfDecadeSearch, RateSearch, default_rates, rate_search
 
 DEFAULT_EXTENSIONS = 8
 """How many times the default grid may grow."""
 DEFAULT_EXTRA_RATES = 6
 """How many learning rates may be added to a given grid if the optimizer varies."""
+REFINEMENTS = 2
+"""The rounds of midpoints that end the default grid. They reduce its steps to about 1.33."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,6 +33,7 @@ class Grids:
         rates_of: each row's starting grid.
         version: the version of the default grid's rules, or 0 if the rates are given.
         untunable: the one learning rate of each row whose scheduler overrides it.
+        is_kept: whether the same arguments would search by other rules in a new directory.
     """
 
     tune: Tune
@@ -38,6 +41,12 @@ class Grids:
     extend: int
     version: int
     untunable: Mapping[str, float]
+    is_kept: bool
+
+    @property
+    def is_refined(self) -> bool:
+        """Whether this is the default grid that always ends with midpoints."""
+        return self.tune == "grid" and self.version > 2
 
     @property
     def rates(self) -> tuple[float, ...]:
@@ -63,7 +72,8 @@ class Grids:
                     space={**others[name], "rate": list(rates)},
                     extend=self.extend,
                     avoids_rising_loss=self.version > 1,
-                    tries_midpoints=self.version > 1 and timed,
+                    descends_if_flat=self.is_refined,
+                    refinements=REFINEMENTS if self.is_refined else int(self.version > 1 and timed),
                 )
             else:
                 searches[name] = plain(name, self.tune, rates, others=others[name])
@@ -82,10 +92,12 @@ def choose_grids(
     Raises:
         ValueError: if the learning rates cannot be tuned, or `rates` or `extend` is invalid.
     """
-    version = grid_version_of(directory) if rates is None and tune != "none" else 0
+    saved = saved_manifest(directory)
     given = HALF_DECADES if rates is None else sorted(set(rates))
+    is_default = rates is None or (tune == "grid" and is_starting_grid(given, saved))
+    version = grid_version_of(directory) if is_default and tune != "none" else 0
     rates_of = {
-        name: default_rates(row.experiment, tune) if version else given
+        name: default_rates(row.experiment, tune) if version and rates is None else given
         for name, row in rows.items()
     }
     if tune != "none":
@@ -94,7 +106,7 @@ def choose_grids(
     if extend is None:
         varies_optimizer = any("optimizer" in row.values for row in rows.values())
         most = DEFAULT_EXTENSIONS if version else DEFAULT_EXTRA_RATES if varies_optimizer else 0
-        extend = int(saved_manifest(directory).get("extend", most)) if can_extend else 0
+        extend = int(saved.get("extend", most)) if can_extend else 0
     if extend < 0 or (extend and not can_extend):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
@@ -102,9 +114,16 @@ def choose_grids(
     untunable = {
         name: rate if (rate := learning_rate(row.experiment)) > 0 else rates_of[name][0]
         for name, row in rows.items()
-        if version == GRID_VERSION and overrides_learning_rate(row.experiment.schedule)
+        if version > 1 and overrides_learning_rate(row.experiment.schedule)
     }
-    return Grids(tune=tune, rates_of=rates_of, extend=extend, version=version, untunable=untunable)
+    return Grids(
+        tune=tune,
+        rates_of=rates_of,
+        extend=extend,
+        version=version,
+        untunable=untunable,
+        is_kept=tune == "grid" and version != (GRID_VERSION if rates is None else 0),
+    )
 
 
 def _require_tunable(rows: Iterable[Candidate], rates: Sequence[float]) -> None:

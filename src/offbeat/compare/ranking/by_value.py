@@ -13,11 +13,10 @@ from ...experiments.curves import is_percent
 from ...experiments.outcome import MISSED_TARGET
 from ..rows.entries import Entry, final_metrics
 from .criterion import MAX_NAMED_ROWS, Contest
-from .effects import Effect, estimate
+from .effects import TIE_TOLERANCE, Effect, estimate
 from .table import format_duration
+from .tuning_error import tuning_error
 
-TIE_TOLERANCE = 1e-5
-"""Final values tie if their relative difference is below this, as rounding errors are."""
 LEAST_TIME_RATIO = 1.05
 """Among rows that end alike, none is said to finish first unless their times differ this much."""
 
@@ -52,6 +51,8 @@ class ByFinalValue(Contest):
         sentences += [text, self._gap_sentence(rival)] if rival else [text]
         if behind and behind[-1] not in (rival, *close) and len(level) + 1 < MAX_NAMED_ROWS:
             sentences.append(f"{behind[-1].label} ends worst, at {self._value_text(behind[-1])}")
+        if not self.table.few_seeds_note:
+            sentences += self.interval_notes([(each, self._gap(each)) for each in behind])
         return sentences
 
     def _first_to_finish(self, entries: Sequence[Entry]) -> list[str]:
@@ -83,7 +84,8 @@ class ByFinalValue(Contest):
     def _gap(self, rival: Entry) -> Effect:
         """Estimate how far `rival` ends behind the best row."""
         pairs = self.pairs(rival, lambda _, run: final_metrics(run).get(self.table.measure))
-        return estimate(rival.goal.sign * np.array([ours - theirs for ours, theirs in pairs]))
+        gaps = rival.goal.sign * np.array([ours - theirs for ours, theirs in pairs])
+        return estimate(gaps, tuning_error(self.best, rival, self.table.measure))
 
     def _is_close(self, rival: Entry) -> bool:
         return not self.table.few_seeds_note and self._gap(rival).lower <= 0

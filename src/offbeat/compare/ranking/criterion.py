@@ -11,7 +11,9 @@ from ...charts.summary import Summary
 from ...experiments.curves import UNMEASURED_MODES, metric_label
 from ...experiments.runs import Run
 from ..rows.entries import Entry
+from .effects import Effect
 from .table import ResultsTable, format_duration
+from .tuning_error import ONLY_SEEDS, have_own_rates, tuning_advice
 
 MAX_NAMED_ROWS = 3
 """The number of rows that a sentence lists by name. It counts the others."""
@@ -69,6 +71,16 @@ class Contest(ABC):
 
         ours, theirs = ({run.description.seed for run in e.runs} for e in (self.best, rival))
         return [(mean(self.best, seed), mean(rival, seed)) for seed in sorted(ours & theirs)]
+
+    def interval_notes(self, intervals: Sequence[tuple[Entry, Effect]]) -> list[str]:
+        """Say which rivals' intervals omit the tuning, and whether finer tuning would help."""
+        entries = self.table.entries
+        notes = tuning_advice((effect for _, effect in intervals), entries)
+        limited = [rival for rival, effect in intervals if effect.tuning_error is None]
+        if limited and have_own_rates(entries):
+            which = f" for {listed(limited)}" if len(limited) < len(intervals) else ""
+            notes.insert(0, f"Intervals{which} {ONLY_SEEDS}")
+        return notes
 
     def shared_seeds_text(self, rival: Entry) -> str:
         """Return " on the 3 shared seeds" if an interval omits seeds of either row, or else ""."""

@@ -20,6 +20,7 @@ from ..rows.inference import baseline_method, complete_records
 from ..rows.provenance import Record
 from .criterion import listed
 from .results import Comparison
+from .tuning_error import have_own_rates
 
 NONE_REMAINS = "every choice has a run that failed or missed its target"
 _TO_TARGET = {
@@ -63,11 +64,13 @@ class Variant:
 
     Args:
         work: what its gradients compute, if they were simulated.
+        entry: the row of a comparison, whose trials show the error of its tuning.
     """
 
     record: Record
     outcomes: list[Outcome]
     work: Work | None = None
+    entry: Entry | None = None
 
     def by_seed(self, metric: str) -> dict[object, float]:
         """Return a metric for each seed. Real runs may repeat a seed, and then are averaged."""
@@ -98,6 +101,7 @@ class Design:
         baseline: the default reference among the methods.
         doubt: advice for an error, if tuned settings cannot be told from varied ones.
         time_notes: caveats that apply only to the metrics `*_to_target`.
+        has_own_rates: whether a variant's learning rate was selected for it.
     """
 
     variants: list[Variant]
@@ -109,6 +113,7 @@ class Design:
     is_simulated: bool = True
     doubt: str = ""
     time_notes: Sequence[str] = ()
+    has_own_rates: bool = False
 
 
 def evaluation_spacing(rows: Sequence[Metrics]) -> dict[str, float]:
@@ -165,6 +170,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         is_simulated=any(run.mode == "simulated" for run in table.runs),
         doubt="".join(f". {note}" for note in table.unfinished if has_split_row),
         time_notes=standings._tuning_notes(),
+        has_own_rates=have_own_rates(entries),
     )
 
 
@@ -186,7 +192,7 @@ def _variant(entry: Entry, record: Record) -> Variant:
     if entry.error and not any(each.error for each in outcomes):  # The failure left no run.
         outcomes = _failures([entry.error])
     works = (work_of(run.description) for run in entry.runs if run.mode == "simulated")
-    return Variant(record, outcomes, next(works, None))
+    return Variant(record, outcomes, next(works, None), entry)
 
 
 def _failures(errors: Sequence[str]) -> list[Outcome]:

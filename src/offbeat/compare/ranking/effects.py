@@ -19,6 +19,8 @@ CONFIDENCE = 0.95
 POWER = 0.8
 """The probability of detecting an effect, for which `seeds_to_separate` plans."""
 MIN_SEEDS = 3
+TIE_TOLERANCE = 1e-5
+"""Final values tie if their relative difference is below this, as rounding errors are."""
 MAX_TRIMMED_FRACTION = 0.25
 """The largest fraction of seeds trimmed from each end. Beyond it, the effect is a median."""
 _SIGN_TEST_SEEDS = math.ceil(-math.log2(1 - CONFIDENCE))
@@ -34,6 +36,7 @@ class Effect:
     Args:
         statistic: "mean", "trimmed mean" or "median".
         differences: one value per seed.
+        tuning_error: what the tuning adds to the half-width, or None if only seeds are covered.
     """
 
     estimate: float
@@ -41,6 +44,15 @@ class Effect:
     upper: float
     statistic: str
     differences: Values
+    tuning_error: float | None = None
+
+    @property
+    def needs_finer_tuning(self) -> bool:
+        """Whether the interval contains 0, and owes more of its width to tuning than to seeds."""
+        half_width = (self.upper - self.lower) / 2
+        return (
+            self.lower <= 0 <= self.upper and math.sqrt(2) * (self.tuning_error or 0) > half_width
+        )
 
     def seeds_to_separate(self, limit: float) -> float:
         """Return about how many seeds would tell an effect like this one from `limit`.
@@ -69,8 +81,8 @@ class Effect:
         return max(count + 1, math.ceil(needed))
 
 
-def estimate(differences: Values) -> Effect:
-    """Estimate the effect from one difference per seed."""
+def estimate(differences: Values, tuning_error: float | None = None) -> Effect:
+    """Estimate the effect from one difference per seed. Add `tuning_error` in quadrature."""
     # A NaN could be anything, so it counts as -inf for the lower bound and +inf for the upper.
     missing = np.isnan(differences)
     low_center, lower, _, statistic = _interval(np.where(missing, -math.inf, differences))
@@ -78,8 +90,11 @@ def estimate(differences: Values) -> Effect:
     center = low_center if low_center == high_center else (low_center + high_center) / 2
     if len(differences) < MIN_SEEDS:
         lower, upper = -math.inf, math.inf
+    if tuning_error and math.isfinite(center):
+        lower = center - math.hypot(center - lower, tuning_error)
+        upper = center + math.hypot(upper - center, tuning_error)
     statistic = "median" if high_statistic == "median" else statistic
-    return Effect(center, lower, upper, statistic, differences)
+    return Effect(center, lower, upper, statistic, differences, tuning_error)
 
 
 @functools.cache

@@ -13,7 +13,7 @@ from ...experiments.naming import LR_SETTING, group_runs, without_replaced
 from ...experiments.outcome import artifacts_of
 from ...experiments.runs import Metrics, Run
 from .provenance import Record
-from .settings import Settings
+from .settings import Settings, settings_as_text
 from .target import Mode, Target
 
 _UNEVALUATED = Metrics.from_dict(dict.fromkeys(REQUIRED_COLUMNS))
@@ -180,6 +180,16 @@ class Entry:
     def reached(self) -> int:
         """The number of runs that reached the target."""
         return sum(self.goal.first(run) is not None for run in self.runs)
+
+
+def trials_by_point(trials: Iterable[Trial]) -> list[list[Trial]]:
+    """Group the trials that differ only in their seed."""
+    # Optuna may propose the same values twice, which must not count their seeds twice.
+    groups: dict[object, dict[int, Trial]] = {}
+    for trial in trials:
+        point = (trial.rate, *settings_as_text(trial.settings).items())
+        groups.setdefault(point, {})[trial.seed] = trial
+    return [list(by_seed.values()) for by_seed in groups.values()]
 
 
 def in_listed_order(entries: Sequence[Entry]) -> list[Entry]:

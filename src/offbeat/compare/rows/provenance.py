@@ -16,6 +16,7 @@ class Request:
     Args:
         metric: the metric that its trials were scored on.
         timed_for: the target in words, if the time to it selected the learning rates.
+        is_sampled: whether Optuna proposed the learning rates.
         first_seed: the seed that was listed first, if the runs may be in another order.
         evaluator: the gradient backend, if the runs were saved with the one that "auto" selected.
     """
@@ -23,6 +24,7 @@ class Request:
     metric: str = ""
     timed_for: str = ""
     is_race: bool = False
+    is_sampled: bool = False
     first_seed: int | None = None
     evaluator: str = ""
 

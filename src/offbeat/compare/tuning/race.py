@@ -10,7 +10,8 @@ from statistics import fmean
 from ...experiments.curves import PERCENT_METRICS
 from ...grid.search import Values
 from ..ranking.results import Trial
-from .search import HalfDecadeSearch, RateSearch, score_rate, trials_by_point
+from ..rows.entries import trials_by_point
+from .search import HalfDecadeSearch, RateSearch, score_rate
 
 MARGIN = 0.2
 """A point may win while its mean is within this fraction of the leader's."""
@@ -36,13 +37,17 @@ class Race(RateSearch):
         return [seeds[done]]
 
     def rounds(self) -> Iterator[list[Values]]:
-        proposed, extensions = self._untried_grid(), 0
+        return self._race(self._untried_grid(), self.extend)
+
+    def _race(self, proposed: list[Values], most_extensions: int) -> Iterator[list[Values]]:
+        """Add points to the race, and continue until each contender has run on every seed."""
+        extensions = 0
         while proposed:
             yield proposed
             points = trials_by_point(self.trials)
             # Score each point over all of its seeds. A race has no target that they could miss.
             self.scores = [(_values_of(p[0]), replace(score_rate(p), missed=0)) for p in points]
-            if extensions < self.extend:
+            if extensions < most_extensions:
                 self.extend_lists()
             added = self._untried_grid()
             extensions += bool(added)
@@ -66,7 +71,12 @@ class Race(RateSearch):
 
 @dataclass(kw_only=True)
 class HalfDecadeRace(Race, HalfDecadeSearch):
-    """A race on the default grid."""
+    """A race on the default grid. The midpoints join it once it has a winner."""
+
+    def rounds(self) -> Iterator[list[Values]]:
+        yield from self._race(self._untried_grid(), self.extend)
+        for _ in range(self.refinements):
+            yield from self._race(self.midpoints(), 0)
 
 
 def as_race(grid: RateSearch, seed_count: int, metric: str) -> Race:

@@ -19,12 +19,13 @@ from ...grid.search import FIRST_TUNING_SEED, MIN_TUNING_SEEDS, Range, Score, Se
 from ...util.errors import Failure, failure_of
 from ...util.labels import optimizer_class
 from ..ranking.results import Trial, Tune
-from ..rows.settings import Space, settings_as_text
+from ..rows.entries import trials_by_point
+from ..rows.settings import Space
 
 HALF_DECADES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 """The default grid of learning rates for SGD at 0.1, and for an optimizer without a rate."""
 FLAT_LOSS = 0.05
-"""The default grid grows while the loss at its highest rate is within this fraction of the best."""
+"""The default grid grows while the loss at either end is within this fraction of the best."""
 
 
 def _half_decade(index: int) -> float:
@@ -84,20 +85,34 @@ class HalfDecadeSearch(RateSearch):
 
     Args:
         avoids_rising_loss: whether it grows downward while its lowest rate raises the loss.
-        tries_midpoints: whether a last round tries the geometric midpoints around the best rate.
+        descends_if_flat: whether it also does while its lowest rate has about the lowest loss.
+        refinements: how many last rounds try the geometric midpoints around the best rate.
     """
 
     avoids_rising_loss: bool = True
-    tries_midpoints: bool = False
+    descends_if_flat: bool = False
+    refinements: int = 0
+
+    def fewest_trials(self, seed_count: int) -> int:
+        return (self.size + 2 * self.refinements) * seed_count
 
     def rounds(self) -> Iterator[list[Values]]:
         yield from super().rounds()
-        if self.tries_midpoints and best_trial(self.trials):
-            rates, best = self._lists["rate"], self.selected
-            k = rates.index(best["rate"])
-            near = itertools.pairwise(rates[max(0, k - 1) : k + 2])
-            midpoints = (float(f"{math.sqrt(low * high):.2g}") for low, high in near)
-            yield [best | {"rate": rate} for rate in midpoints if rate not in rates]
+        for _ in range(self.refinements):
+            yield self.midpoints()
+
+    def midpoints(self) -> list[Values]:
+        """Return the best point with the rates halfway to its tried neighbors, on a log scale."""
+        if not best_trial(self.trials):
+            return []
+        best = self.selected
+        # `repr`, because the other values need not support `==`.
+        alike = (v for v, _ in self.scores if repr(v | {"rate": best["rate"]}) == repr(best))
+        rates = sorted(values["rate"] for values in alike)
+        k = rates.index(best["rate"])
+        near = itertools.pairwise(rates[max(0, k - 1) : k + 2])
+        midpoints = {float(f"{math.sqrt(low * high):.2g}") for low, high in near}
+        return [best | {"rate": rate} for rate in sorted(midpoints - {*rates})]
 
     def extend_lists(self) -> None:
         """Add a rate at each end that may hide a better one, or a lower one if all diverged."""
@@ -106,12 +121,13 @@ class HalfDecadeSearch(RateSearch):
         if best and (best.rate == rates[-1] or self._is_flat_at(rates[-1])):
             rates.append(_half_decade(_nearest_half_decade(rates[-1]) + 1))
         may_hide_better = best.rate == rates[0] if best else any(map(_diverged, at_lowest))
+        may_hide_better = may_hide_better or (self.descends_if_flat and self._is_flat_at(rates[0]))
         rising = sum(trial._has_rising_loss or _diverged(trial) for trial in at_lowest)
         if may_hide_better or (self.avoids_rising_loss and 2 * rising > len(at_lowest)):
             rates.insert(0, _half_decade(_nearest_half_decade(rates[0]) - 1))
 
     def _is_flat_at(self, rate: float) -> bool:
-        """Return whether a rate's loss is about the lowest, as when no rate is enough to train."""
+        """Return whether a rate's loss is about the lowest, as it is when no rate trains."""
         at_rate = [trial for trial in self.trials if trial.rate == rate]
         if best_trial(at_rate) is None:
             return False
@@ -194,13 +210,3 @@ def best_trial(trials: Iterable[Trial]) -> Trial | None:
 
     usable = [point for point in trials_by_point(trials) if not score_rate(point).failed]
     return min(usable, key=rank)[0] if usable else None
-
-
-def trials_by_point(trials: Iterable[Trial]) -> list[list[Trial]]:
-    """Group the trials that differ only in their seed."""
-    # Optuna may propose the same values twice, which must not count their seeds twice.
-    groups: dict[object, dict[int, Trial]] = {}
-    for trial in trials:
-        point = (trial.rate, *settings_as_text(trial.settings).items())
-        groups.setdefault(point, {})[trial.seed] = trial
-    return [list(by_seed.values()) for by_seed in groups.values()]

@@ -7,6 +7,7 @@ from numbers import Integral
 from typing import NamedTuple
 
 from ...grid.manifest import Settings
+from ...grid.search import MIN_TUNING_SEEDS
 from ...util.arguments import quoted
 from .search import tuning_seeds
 
@@ -18,15 +19,21 @@ class TuningSeeds(NamedTuple):
     sampler: int
 
 
+def default_seeds(seeds: Sequence[int], *, is_refined: bool) -> TuningSeeds:
+    """Return the tuning seeds of a new comparison. A refined grid spends its trials on rates."""
+    trials = tuning_seeds(seeds)
+    return TuningSeeds(trials[:MIN_TUNING_SEEDS] if is_refined else trials, seeds[0])
+
+
 def choose_seeds(
-    seeds: Sequence[int], given: Iterable[int] | int | None, tune: str, saved: Settings
+    seeds: Sequence[int], given: Iterable[int] | int | None, tune: str, default: TuningSeeds
 ) -> TuningSeeds:
-    """Return the `given` tuning seeds, or else those of the `saved` manifest or the default.
+    """Return the `given` tuning seeds, or else the `default`.
 
     Raises:
         ValueError: if they are invalid, or include one of the final `seeds`.
     """
-    chosen = saved_seeds(saved) if saved else TuningSeeds(tuning_seeds(seeds), seeds[0])
+    chosen = default
     if tune == "none":
         return chosen
     if given is not None:
@@ -54,14 +61,17 @@ def saved_seeds(manifest: Settings) -> TuningSeeds:
 
 
 def how_to_repeat(
-    used: TuningSeeds, seeds: Sequence[int], tune: str, *, are_given: bool, kept_extend: int | None
+    used: TuningSeeds, fresh: TuningSeeds, tune: str, *, are_given: bool, kept_extend: int | None
 ) -> str:
-    """Return what a call needs to tune in the same way in a new directory, or ""."""
+    """Return what a call needs to tune in the same way in a new directory, or "".
+
+    `fresh` has the seeds that it would use there by default.
+    """
     steps: list[str] = []
-    if tune != "none" and not are_given and used.trials != tuning_seeds(seeds):
+    if tune != "none" and not are_given and used.trials != fresh.trials:
         listed = ",".join(map(str, used.trials))
         steps.append(f"pass tuning_seeds={used.trials} (--tuning_seeds {listed})")
-    if tune == "optuna" and used.sampler != seeds[0]:
+    if tune == "optuna" and used.sampler != fresh.sampler:
         steps.append(f"list {used.sampler} first in seeds")
     if kept_extend is not None:
         steps.append(f"pass extend={kept_extend}")

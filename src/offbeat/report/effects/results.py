@@ -15,6 +15,7 @@ from ...charts.model import EMPTY_CELL, Chart, Exhibits, Interval, Panel, Series
 from ...charts.summary import format_alike
 from ...compare import Comparison
 from ...compare.ranking.effects import MIN_SEEDS
+from ...compare.ranking.tuning_error import ONLY_SEEDS, tuning_advice
 from ...experiments.naming import setting_label, value_label, value_words
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
 from ...sweep import Rows
@@ -133,10 +134,21 @@ class Effects:
             *(f"{note}." for note in self._design.time_notes if is_timed),
             statistics.format(seeds) if seeds > 1 else "",
             f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
+            *(f"{note}." for note in self._interval_notes()),
             "If a setting has no effect, about one row in ten is still marked higher or lower.",
             "An interval needs three shared seeds." if seeds < MIN_SEEDS else "",
         ]
         return " ".join(filter(None, sentences))
+
+    def _interval_notes(self) -> list[str]:
+        """Say whether intervals omit the tuning, and whether finer tuning would help."""
+        found = [line.interval for lines in self._lines.values() for line in lines if line.interval]
+        entries = [variant.entry for variant in self._design.variants if variant.entry]
+        notes = tuning_advice(found, entries)
+        limited = [effect.tuning_error is None for effect in found]
+        if any(limited) and self._design.has_own_rates:
+            notes.insert(0, f"{'Intervals' if all(limited) else 'Some intervals'} {ONLY_SEEDS}")
+        return notes
 
     def _table(self, metric: str) -> Table:
         lines, is_percent = self._lines[metric], metric in self._design.percent

@@ -13,9 +13,9 @@ from itertools import starmap
 from typing import NamedTuple
 
 from ...charts.model import Chart, Gap, Mark, Panel, Series
-from ...compare.rows.entries import Entry, Trial
+from ...compare.ranking.tuning_error import TIME, tuned_for
+from ...compare.rows.entries import Entry, Trial, trials_by_point
 from ...compare.rows.settings import settings_as_text
-from ...compare.tuning.search import trials_by_point
 from ...experiments.curves import PERCENT_METRICS, metric_label
 from ...experiments.naming import LR_SETTING, value_label, without_replaced
 from ...util.errors import Failure, failure_of
@@ -106,15 +106,9 @@ def _optimizer_of(row: Entry) -> str:
 
 
 def _score_of(row: Entry) -> _Score:
-    """Return what ranked a row's points. If no stable one reached the target, that is a metric."""
-    request, points = row._record.request, trials_by_point(row.trials)
-    stable = [trial for point in points if not any(map(_has_failed, point)) for trial in point]
-    if any(trial.seconds_to_target is not None for trial in stable):
-        return _Score("seconds_to_target", f"seconds to {request.timed_for or 'the target'}")
-    metric, field = request.metric or row.metric, "value"
-    if metric == "loss" or all(trial.value is None for trial in row.trials):
-        lacks_accuracy = all(math.isnan(trial.accuracy) for trial in row.trials)
-        metric = field = "loss" if metric == "loss" or lacks_accuracy else "accuracy"
+    metric, field = tuned_for(row)
+    if metric == TIME:
+        return _Score(field, f"seconds to {row._record.request.timed_for or 'the target'}")
     return _Score(field, metric_label(metric, "validation"), metric in PERCENT_METRICS)
 
 
