@@ -234,7 +234,15 @@ class ResultsTable:
     def training(self) -> str:
         """The optimizer, batch size and schedule in sentences, without what has a column."""
         varied = {name for entry in self.entries for name in entry._record.varied}
-        return training_text([run.description for run in self.runs], {*self.varying, *varied})
+        text = training_text([run.description for run in self.runs], {*self.varying, *varied})
+        return f"{text} {self.inherited_note}".strip()
+
+    @property
+    def inherited_note(self) -> str:
+        """The sentence that rows were not tuned here, or ""."""
+        rows = [entry._record.request.is_inherited for entry in self.entries]
+        subject = "The" if all(rows) else "Some"
+        return f"{subject} tuned values come from an earlier comparison." if any(rows) else ""
 
     @property
     def seeds_note(self) -> str:

@@ -53,7 +53,7 @@ def tuned_for(entry: Entry) -> tuple[str, str]:
 
 def have_own_rates(entries: Sequence[Entry]) -> bool:
     """Return whether rows have their own learning rates, other than as a varied setting."""
-    if any(entry._record.is_searched for entry in entries):
+    if any(entry._record.is_selected for entry in entries):
         return True
     rows = [entry for entry in entries if entry.runs]
     varied = {name for row in rows for name in (*origin_of(row.runs[0]).values, *row.varying)}

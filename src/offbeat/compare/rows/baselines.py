@@ -42,7 +42,7 @@ def _differences(one: Entry, other: Entry) -> set[str]:
 def _has(entry: Entry, name: str) -> bool:
     """Return whether a setting applies to an entry, and was chosen by the user."""
     run = entry.runs[0]
-    if name in (LR_SETTING, *NOT_IN_NAMES) or (entry.trials and name in entry.tuned):
+    if name in (LR_SETTING, *NOT_IN_NAMES) or (entry._is_tuned and name in entry.tuned):
         return False
     if name.startswith("method."):
         return name in settings(run.description.config)

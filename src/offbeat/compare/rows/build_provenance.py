@@ -37,9 +37,10 @@ def with_record(entry: Entry, position: int, request: Request) -> Entry:
             f"{entry._shown_key}: no stable learning rate reached "
             f"{request.timed_for}; tuned for final {request.metric} instead"
         )
+    rate = {LR_SETTING: label(entry.rate)} if tried or request.is_inherited else {}
     record = Record(
         varied={name: entry.varying[name] for name in entry.varied},
-        tuned=entry.tuned | ({LR_SETTING: label(entry.rate)} if tried else {}),
+        tuned=entry.tuned | rate,
         edges=edges,
         position=(position,),
         index=position,

@@ -108,10 +108,15 @@ class Entry:
         return {name: text for name, text in self.varying.items() if name not in self.varied}
 
     @property
+    def _is_tuned(self) -> bool:
+        """Whether trials selected `rate` and `tuned`, here or in an earlier comparison."""
+        return bool(self.trials) or self._record.request.is_inherited
+
+    @property
     def _shown_values(self) -> dict[str, str]:
         """`varying` without the arguments that tuning or another varied setting replaced."""
         replaced = [*self.varying, *(name for t in self.trials[:1] for name, _ in t.settings)]
-        if self.trials or self.rate is None:
+        if self._is_tuned or self.rate is None:
             replaced.append(LR_SETTING)
         return {name: without_replaced(name, text, replaced) for name, text in self.varying.items()}
 

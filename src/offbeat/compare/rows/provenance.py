@@ -17,6 +17,7 @@ class Request:
         metric: the metric that its trials were scored on.
         timed_for: the target in words, if the time to it selected the learning rates.
         is_sampled: whether Optuna proposed the learning rates.
+        is_inherited: whether an earlier comparison selected the tuned values.
         first_seed: the seed that was listed first, if the runs may be in another order.
         evaluator: the gradient backend, if the runs were saved with the one that "auto" selected.
     """
@@ -25,6 +26,7 @@ class Request:
     timed_for: str = ""
     is_race: bool = False
     is_sampled: bool = False
+    is_inherited: bool = False
     first_seed: int | None = None
     evaluator: str = ""
 
@@ -59,3 +61,8 @@ class Record:
     errors: Sequence[str] = ()
     notes: Sequence[str] = ()
     request: Request = Request()
+
+    @property
+    def is_selected(self) -> bool:
+        """Whether trials selected its values, here or in an earlier comparison."""
+        return self.is_searched or self.request.is_inherited

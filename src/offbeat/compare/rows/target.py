@@ -175,9 +175,14 @@ class Target:
         return dataclasses.replace(self, value=value)
 
     def applies_to(self, runs: Sequence[Run]) -> bool:
-        """Return whether this ranks the runs. The default ranks only `Digits`, if it is reached."""
+        """Return whether this ranks the runs.
+
+        The default ranks only `Digits`, if it is reached and no budget stops at a loss.
+        """
         if not self.is_default:
             return True
+        if any(run.description.stops_at_loss for run in runs):
+            return False
         problems = {settings(run.description.config).get("problem") for run in runs}
         return problems == {_DIGITS} and any(map(self.first, runs))
 
@@ -197,6 +202,15 @@ class Target:
         scores = [self.sign * row.get(self.metric) for row in rows]
         # The extra -inf keeps a failed run from meeting the target with its last evaluations.
         return rows, [*scores, -math.inf] if run.error else scores
+
+
+def check_goals(target: float | str | None, seconds: float | None) -> Target:
+    """Return the parsed or default target. Raises ValueError if it or `seconds` is invalid."""
+    if seconds is not None and not 0 < seconds < math.inf:
+        raise ValueError(f"the common time is {seconds:g} s; it must be positive")
+    if target is None:
+        return dataclasses.replace(Target.parse(DEFAULT_TARGET), is_default=True)
+    return Target.parse(target)
 
 
 def usable_target(target: Target | None, runs: Sequence[Run]) -> Target:

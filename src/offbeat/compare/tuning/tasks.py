@@ -61,6 +61,11 @@ class Plan:
         return GROWN_KEY in (self.manifest or {})
 
     @property
+    def is_inherited(self) -> bool:
+        """Whether the rows take their tuned values from an earlier comparison."""
+        return any(row.selection for row in self.entries.values())
+
+    @property
     def earlier_rows(self) -> list[str]:
         """The rows that the saved call also has, or all rows if there are no such rows."""
         earlier = [name for name in self.entries if name in self.saved.get("methods", ())]

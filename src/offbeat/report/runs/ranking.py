@@ -46,7 +46,8 @@ class Ranking(Standings):
     @property
     def training(self) -> str:
         """The optimizer, batch size and schedule, in sentences."""
-        return training_text([run.description for run in self.table.runs])
+        text = training_text([run.description for run in self.table.runs])
+        return f"{text} {self.table.inherited_note}".strip()
 
     @property
     def varied(self) -> set[str]:

@@ -1,0 +1,133 @@
+"""Give the rows of a comparison the values that an earlier comparison selected."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from os import PathLike
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ..experiments.config_diff import is_within, settings, without_addresses
+from ..experiments.description import config_name
+from ..experiments.naming import LR_SETTING
+from ..experiments.parsing.assignments import create_from_settings
+from ..experiments.serialization import to_config
+from ..textio import yaml12
+from ..util.labels import label
+from ..util.userfile import import_references
+from .ranking.results import Comparison
+from .rows.provenance import Values
+from .rows.settings import Candidate, has_setting
+from .saved import compare_runs
+from .storage.directory import has_comparison, saved_manifest
+from .storage.growth import TUNED_KEY
+
+
+class _EarlierRow(NamedTuple):
+    """A row with a selection. `experiment` is the config of its final runs."""
+
+    name: str
+    label: str
+    varied: Values
+    tuned: Values
+    experiment: Mapping[str, Any]
+
+
+def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[str, Candidate]:
+    """Return each row with the selection of its match in a comparison or its directory.
+
+    Raises:
+        ValueError: if `tuned` cannot be read, or a row cannot take the values of exactly one row.
+    """
+    earlier = _read(tuned)
+    return {name: _with_values(name, row, _match(name, row, earlier)) for name, row in rows.items()}
+
+
+def _read(tuned: object) -> list[_EarlierRow]:
+    if isinstance(tuned, str | PathLike):
+        if not has_comparison(directory := Path(tuned)):
+            raise ValueError(f"tuned is {directory}, which has no comparison; pass its directory")
+        manifest = saved_manifest(directory)
+        if TUNED_KEY in manifest:  # It has the values even if no run has finished.
+            rows = manifest["rows"]
+            return [_EarlierRow(r["name"], *r["selection"], r["experiment"]) for r in rows]
+        tuned = compare_runs(directory, varying=["seed"])
+    if not isinstance(tuned, Comparison):
+        raise ValueError(
+            f"tuned has the type {type(tuned).__name__}; pass a Comparison or its directory"
+        )
+    return [
+        _EarlierRow(
+            name=entry.key or entry.label,
+            label=entry.label,
+            varied={name: entry.varying[name] for name in entry.varied},
+            tuned=entry.tuned,
+            experiment=entry.runs[0].description.config,
+        )
+        for entry in tuned.entries
+        if entry.runs and entry._is_tuned
+    ]
+
+
+def _match(name: str, row: Candidate, earlier: Sequence[_EarlierRow]) -> _EarlierRow:
+    """Return the earlier row with the same label and varied values. `row` may vary more."""
+    if not earlier:
+        raise ValueError("no row of tuned has a selection; pass a finished comparison that tuned")
+    found = [e for e in earlier if e.label == row.label and e.varied.items() <= row.values.items()]
+    if not found:
+        raise ValueError(
+            f"tuned has no selection for {name}; use the names and the varied values of its "
+            f"rows, which are {'; '.join(each.name for each in earlier)}"
+        )
+    if len(found) > 1:
+        raise ValueError(f"{len(found)} rows of tuned match {name}; pass one finished comparison")
+    return found[0]
+
+
+def _with_values(name: str, row: Candidate, match: _EarlierRow) -> Candidate:
+    before, now = map(_optimizer_name, (match.experiment, to_config(row.experiment)))
+    if before != now:
+        raise ValueError(
+            f"{name} was tuned with the optimizer {before}, but now has {now}; pass the same "
+            "optimizer, or remove tuned to tune again"
+        )
+    for setting in match.tuned:
+        if varied := [each for each in row.values if is_within(each, setting)]:
+            raise ValueError(
+                f"cannot vary {varied[0]}, since tuned has selected it for {row.label}; remove "
+                "it from varying, or remove tuned to tune again"
+            )
+        if not has_setting(row, setting):
+            raise ValueError(
+                f"{name} lacks the setting {setting}, which tuned has selected; restore it, or "
+                "remove tuned to tune again"
+            )
+    values = tuple((setting, _value(match, setting)) for setting in sorted(match.tuned))
+    return row._replace(selection=(settings(match.experiment)[LR_SETTING], values))
+
+
+def _optimizer_name(experiment: Mapping[str, Any]) -> str:
+    return without_addresses(config_name(experiment["optimizer"])).strip("'<>")
+
+
+def _value(match: _EarlierRow, setting: str) -> Any:
+    """Build a selected value from the config, since its text may be rounded."""
+    text, config = match.tuned[setting], match.experiment
+    with suppress(ValueError, ImportError, AttributeError):
+        try:
+            for part in setting.split("."):
+                config = config.get("init_args", config)[part]
+        except KeyError:  # A config may omit a default.
+            config = yaml12.load(text)
+        value: Any = config
+        if isinstance(value, dict) and "class_path" in value:
+            value = import_references(value)
+            value = create_from_settings(pkgutil.resolve_name(value["class_path"]), "tuned", value)
+        if label(value) == text:
+            return value
+    raise ValueError(
+        f"cannot rebuild {setting}={text} from the settings that {match.name} saved; set it "
+        "yourself, and tune without it"
+    )

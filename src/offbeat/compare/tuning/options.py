@@ -1,0 +1,67 @@
+"""The arguments of `compare_methods` that describe the search, and their checks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any
+
+from ..ranking.results import Tune, TuneFor
+from ..rows.target import Target
+
+
+@dataclass(frozen=True, kw_only=True)
+class SearchOptions:
+    """The fields have the names and defaults of the arguments."""
+
+    rates: Sequence[float] | None = None
+    over: Mapping[str, Sequence[Any]] | None = None
+    tune: Tune = "grid"
+    trials: int = 20
+    extend: int | None = None
+    tune_for: TuneFor = "final"
+    tuning_seeds: Sequence[int] | None = None
+    early_stopping: bool = False
+
+    def __post_init__(self) -> None:
+        if isinstance(self.rates, Mapping):
+            raise ValueError(
+                "rates is a dict, but all rows search the same list; to give each row the rate "
+                "that an earlier comparison selected, pass tuned=comparison"
+            )
+        if self.trials < 1:
+            raise ValueError(f"trials is {self.trials}; it must be at least 1")
+
+    @property
+    def timed(self) -> bool:
+        return self.tune_for == "time"
+
+    def require_defaults(self) -> None:
+        """Raise ValueError if an argument was given, since `tuned` replaces the search."""
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if value is not None and (field.default is None or value != field.default):
+                raise ValueError(
+                    f"{field.name} does not apply with tuned, which replaces the search; remove "
+                    "one of them"
+                )
+
+    def check(self, goal: Target) -> None:
+        """Raise ValueError if the arguments contradict each other or the target."""
+        tune, tune_for = self.tune, self.tune_for
+        if tune not in ("grid", "race", "optuna", "none"):
+            raise ValueError(f"tune is {tune!r:.200}; choose from grid, race, optuna, none")
+        if tune == "race" and self.timed:
+            raise ValueError("cannot tune for time when tune is race; use grid or optuna")
+        if tune == "race" and self.early_stopping:
+            raise ValueError("cannot use early_stopping when tune is race; remove one of them")
+        if tune_for not in ("final", "time"):
+            raise ValueError(f"tune_for is {tune_for!r:.200}; choose from final, time")
+        if self.timed and tune == "none":
+            raise ValueError("cannot tune for time when tune is none; use grid or optuna")
+        if self.timed and math.isnan(goal.value):
+            raise ValueError(f"tuning for time requires a target value; use {goal.metric}=VALUE")
+        if self.over and tune == "none":
+            name = next(iter(self.over))
+            raise ValueError(f"cannot tune {name} when tune is none; use grid or optuna")
