@@ -34,13 +34,18 @@ _TIME = re.compile(r"cluster\.((backbone\.|access\.\d+\.)?latency|server_work|co
 
 def legend_label(setting: str, text: str) -> str:
     """Like `value_label`, but with the unit of a bandwidth or time, as in "latency 50 ms"."""
+    return value_label(setting, with_unit(setting, text))
+
+
+def with_unit(setting: str, text: str) -> str:
+    """Return a value with its unit if it is a bandwidth or time, and otherwise unchanged."""
     if re.fullmatch(r"\d*\.?\d+(e[+-]?\d+)?", text):
         number = float(text)
         if _BANDWIDTH.fullmatch(setting):
             text = format_bandwidth(number, digits=12)  # Rounding could merge two series.
         elif _TIME.fullmatch(setting):
             text = f"{number:.12g} s" if number >= 1 else f"{1e3 * number:.12g} ms"
-    return value_label(setting, text)
+    return text
 
 
 def with_units(name: str, values: Mapping[str, str]) -> str:

@@ -12,11 +12,12 @@ from ..charts.model import EMPTY_CELL
 from ..compare import Comparison, Entry
 from ..compare.ranking.results import common_seconds
 from ..compare.ranking.table import GRID_EDGE_NOTE, VALUE_EDGE_NOTE, ResultsTable
-from ..compare.rows.entries import entry_names
+from ..compare.rows.entries import printed_names
 from ..compare.rows.failures import failure_notes
 from ..compare.rows.target import METRIC_MODES
 from ..compare.storage.directory import write_csv as write_csv
 from ..experiments.curves import EPOCHS_NOTE
+from ..experiments.naming import LR_SETTING
 from .columns import Column, fit_tables
 
 _COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
@@ -35,7 +36,8 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
         )
         for name in table.varying
     ]
-    names = ["lr", table.measure, comparison.measure, *table.stopped_at]
+    names = [] if LR_SETTING in table.varying else ["lr"]
+    names += [table.measure, comparison.measure, *table.stopped_at]
     names += _at_column(comparison, table)
     names += [table.to_target, "samples_to_target"] if table.has_target else []
     names += [] if table.is_target_reached else table.time_columns
@@ -78,7 +80,7 @@ def footnotes(comparison: Comparison) -> list[str]:
         notes.append(table.ended_note)
     if table.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
-        named = list(zip(entry_names(entries), entries, strict=True))
+        named = list(zip(printed_names(entries), entries, strict=True))
         if never := "; ".join(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
         if never and not any(entry.reached for entry in entries):

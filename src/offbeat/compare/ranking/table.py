@@ -24,14 +24,14 @@ from ...experiments.curves import (
 )
 from ...experiments.description import has_staleness
 from ...experiments.identity.edits import data_notes
-from ...experiments.naming import setting_label, value_words
+from ...experiments.naming import LR_SETTING, setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
 from ...experiments.runs import Run
-from ...experiments.setting_text import setup_text, training_text
+from ...experiments.setting_text import setup_text, training_text, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
 from ...util.errors import Failure, failure_of
 from ..rows.baselines import choose_baseline, matching_rows
-from ..rows.entries import Entry, entry_names, evaluation_at, final_metrics
+from ..rows.entries import Entry, evaluation_at, final_metrics, printed_names
 from ..rows.inference import fixed_value
 from ..rows.one_machine import ONE_MACHINE
 from ..rows.target import Target, budget_thresholds
@@ -142,7 +142,9 @@ class ResultsTable:
         return [self.to_target, "speedup"] if has_speedup else [self.to_target]
 
     def nonempty_columns(self, *names: str) -> list[str]:
-        """Return the given names whose columns exist and are not empty."""
+        """Return the given names whose columns exist and are not empty, each column once."""
+        if LR_SETTING in names:
+            names = tuple(name for name in names if name != "lr")
         known = (name for name in dict.fromkeys(names) if name in self.columns)
         return [
             name
@@ -215,7 +217,7 @@ class ResultsTable:
     def _names(self) -> list[str]:
         """A name for each entry that identifies its row."""
         labels = [entry.label for entry in self.entries]
-        return entry_names(self.entries) if self._has_repeated_labels else labels
+        return printed_names(self.entries) if self._has_repeated_labels else labels
 
     @property
     def _has_repeated_labels(self) -> bool:
@@ -337,7 +339,7 @@ class ResultsTable:
             ValueError: if the column is not numeric.
         """
         text, value = self.columns[name].cells[self.entries.index(entry)]
-        if name in self.varying and text != EMPTY_CELL:
+        if name in self.varying and text != EMPTY_CELL and math.isnan(value):
             try:
                 return float(text.removesuffix("*"))
             except ValueError:
@@ -492,7 +494,8 @@ def _setting_cell(entry: Entry, name: str) -> Cell:
     if text is None:
         text = fixed_value(entry, name) or EMPTY_CELL
     star = "*" if name in entry._record.edges else ""
-    return value_words(name, text) + star, math.nan
+    shown = with_unit(name, text)
+    return value_words(name, shown) + star, math.nan if shown == text else float(text)
 
 
 def _rate_cell(entry: Entry) -> Cell:

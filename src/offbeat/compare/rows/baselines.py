@@ -11,6 +11,7 @@ from .one_machine import is_one_machine, needs_several_workers
 
 BASELINES = ("AllReduceSGD", "SGD")
 """Default baselines, in order of preference. Without either, the first method is used."""
+_LENGTHS = {"budget", "budget.samples", "budget.epochs", "budget.seconds"}
 
 
 def choose_baseline(entries: Sequence[Entry], label: str | None) -> Entry:
@@ -33,6 +34,18 @@ def matching_rows(entry: Entry, rows: Sequence[Entry], others: Sequence[Entry]) 
     return [row for row in rows if shared.isdisjoint(_differences(entry, row))]
 
 
+def differ_only_in_length(one: Entry, other: Entry) -> bool:
+    """Return whether two rows with runs differ in the limits of their budgets, and nothing else."""
+    varied = {name for name, _ in one._record.varied.items() ^ other._record.varied.items()}
+    names = {name for name in _differences(one, other) if not _is_tuned(one, name)} | varied
+    is_same_method = one.runs[0].description.method == other.runs[0].description.method
+    return is_same_method and bool(names) and names <= _LENGTHS
+
+
+def _is_tuned(entry: Entry, name: str) -> bool:
+    return entry._is_tuned and name in (LR_SETTING, *entry.tuned)
+
+
 def _differences(one: Entry, other: Entry) -> set[str]:
     """Return the settings that differ. The methods' own are compared even if the classes differ."""
     flats = (settings(entry.runs[0].description.config) | {"method": ""} for entry in (one, other))
@@ -42,7 +55,7 @@ def _differences(one: Entry, other: Entry) -> set[str]:
 def _has(entry: Entry, name: str) -> bool:
     """Return whether a setting applies to an entry, and was chosen by the user."""
     run = entry.runs[0]
-    if name in (LR_SETTING, *NOT_IN_NAMES) or (entry._is_tuned and name in entry.tuned):
+    if name in (LR_SETTING, *NOT_IN_NAMES) or _is_tuned(entry, name):
         return False
     if name.startswith("method."):
         return name in settings(run.description.config)

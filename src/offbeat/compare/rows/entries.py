@@ -9,9 +9,10 @@ from dataclasses import dataclass, field, replace
 from ...charts.summary import Summary
 from ...experiments.curves import UNMEASURED_MODES
 from ...experiments.metrics import REQUIRED_COLUMNS
-from ...experiments.naming import LR_SETTING, group_runs, without_replaced
+from ...experiments.naming import LR_SETTING, Group, group_runs, without_replaced
 from ...experiments.outcome import artifacts_of
 from ...experiments.runs import Metrics, Run
+from ...experiments.setting_text import with_units
 from .provenance import Record
 from .settings import Settings, settings_as_text
 from .target import Mode, Target
@@ -211,19 +212,38 @@ def are_reordered(entries: Sequence[Entry]) -> bool:
 
 def tuned_settings(entries: Iterable[Entry]) -> list[str]:
     """Return the settings that names omit: those that were tuned, if others were varied."""
-    return [name for entry in entries if entry.key for name in (LR_SETTING, *entry.tuned)]
+    rows = (entry for entry in entries if entry.key or (entry.varied and entry._is_tuned))
+    return [name for entry in rows for name in (LR_SETTING, *entry.tuned)]
 
 
 def entry_names(entries: Sequence[Entry]) -> list[str]:
-    """Return the name of each entry in tables and legends."""
+    """Return the name of each entry in `Comparison.runs` and in legends."""
+    pairs = zip(entries, _groups(entries), strict=True)
+    return [group.name if group else entry._shown_key for entry, group in pairs]
+
+
+def printed_names(entries: Sequence[Entry]) -> list[str]:
+    """Like `entry_names`, but with the values as a table's columns show them."""
+    keys = [entry._shown_key for entry in entries]
+    names: list[str] = []
+    for entry, key, group in zip(entries, keys, _groups(entries), strict=True):
+        if group is None or (group.version and entry.key and keys.count(key) == 1):
+            names.append(with_units(key, entry.varying))
+        else:
+            names.append(with_units(group.name, group.values))
+    return names
+
+
+def _groups(entries: Sequence[Entry]) -> list[Group | None]:
+    """Return the group of each entry's first run, if it has one."""
     with_runs = [entry for entry in entries if entry.runs]
     tuned = tuned_settings(entries)
     groups = group_runs(
         [e.runs[0] for e in with_runs], [e.label for e in with_runs], tuned=tuned, by_problem=False
     )
     # `group.members` holds indices into `with_runs`. Entries are not hashable, so use their ids.
-    names = {id(with_runs[k]): group.name for group in groups for k in group.members}
-    return [names.get(id(entry), entry._shown_key) for entry in entries]
+    by_entry = {id(with_runs[k]): group for group in groups for k in group.members}
+    return [by_entry.get(id(entry)) for entry in entries]
 
 
 def final_metrics(run: Run) -> Metrics:

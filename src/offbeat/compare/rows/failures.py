@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...util.errors import Failure, failure_of
-from .entries import Entry, Trial, entry_names
+from .entries import Entry, Trial, printed_names
 from .settings import settings_as_text
 
 
 def failure_notes(entries: Sequence[Entry]) -> list[str]:
     """Return a note for each failed method, and for its failed or stopped tuning runs."""
-    named = list(zip(entry_names(entries), entries, strict=True))
+    named = list(zip(printed_names(entries), entries, strict=True))
     notes = [f"{name}: {entry.error}" for name, entry in named if entry.error]
     for name, entry in named:
         if stopped := [t for t in entry.trials if failure_of(t.error) is Failure.STOPPED]:

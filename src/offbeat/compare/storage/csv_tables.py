@@ -84,6 +84,12 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     return entries
 
 
+def listed_runs(folder: Path) -> list[Path]:
+    """Return the `current_runs` in the order of a comparison's table, and any others after them."""
+    order = {name: k for k, name in enumerate(entries_from_tables(folder))}
+    return sorted(current_runs(folder), key=lambda path: order.get(path.name, len(order)))
+
+
 def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
     """Return the saved comparison entry of each run directory, and the entries that have no runs.
 

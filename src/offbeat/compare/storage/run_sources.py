@@ -13,14 +13,14 @@ from typing import Any
 from ...experiments.identity.origins import Origin, cell_origins, set_origin
 from ...experiments.runs import Run
 from ...experiments.saved import SavedExperiment, held_experiment
-from ...grid.cell_names import current_cells, current_runs
+from ...grid.cell_names import current_cells
 from ...grid.storage import CELLS_FOLDER
 from ..ranking.results import Comparison, Entry
 from ..rows.build_provenance import row_origin, saved_sweep_records
 from ..rows.entries import are_reordered
 from ..rows.provenance import Record
 from ..rows.target import Target
-from .csv_tables import entries_from_tables, saved_entries_of
+from .csv_tables import entries_from_tables, listed_runs, saved_entries_of
 from .unfinished import unfinished_notes
 
 
@@ -160,6 +160,6 @@ def _runs_in(folder: Path) -> list[Path]:
     """Return the runs in a directory, its direct subdirectories and its `cells` folder."""
     if not folder.is_dir():
         raise ValueError(f"directory not found: {folder}")
-    if not (inside := current_runs(folder)):
+    if not (inside := listed_runs(folder)):
         raise ValueError(f"no runs found in {folder}")
     return inside

@@ -16,7 +16,8 @@ from ...charts.summary import format_alike
 from ...compare import Comparison
 from ...compare.ranking.effects import MIN_SEEDS
 from ...compare.ranking.tuning_error import ONLY_SEEDS, tuning_advice
-from ...experiments.naming import setting_label, value_label, value_words
+from ...experiments.naming import setting_label, value_words
+from ...experiments.setting_text import legend_label, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
 from ...sweep import Rows
 from .design import design_of
@@ -117,7 +118,7 @@ class Effects:
         return f"Effect of {setting_label(self._of)} on {titles}"
 
     def _label(self, name: str, text: str) -> str:
-        return value_label(name, self._pairing.shown(name, text))
+        return legend_label(name, self._pairing.shown(name, text))
 
     def _caption(self, statistics: str) -> str:
         """Describe the setup and the pairing. `statistics` takes the number of seeds."""
@@ -160,7 +161,8 @@ class Effects:
         full_names: dict[str, str] = {}
         for line, mean, cells in zip(lines, means, estimates, strict=True):
             values = {**line.condition, self._of: line.value}
-            words = {n: value_words(n, self._pairing.shown(n, text)) for n, text in values.items()}
+            shown = {n: with_unit(n, self._pairing.shown(n, text)) for n, text in values.items()}
+            words = {name: value_words(name, text) for name, text in shown.items()}
             full_names[words[self._of]] = self._label(self._of, line.value)
             row = [words.get(name, EMPTY_CELL) for name in names]
             row.append(mean if line.summary.values else EMPTY_CELL)
