@@ -1,5 +1,6 @@
 """Without `rates`, the grid starts around the optimizer's learning rate and grows."""
 
+import math
 import statistics
 from dataclasses import replace
 from functools import partial
@@ -15,8 +16,10 @@ from torch.utils.data import TensorDataset
 from offbeat import Budget, Cluster, compare_methods
 from offbeat.cli import main
 from offbeat.compare import HALF_DECADES
+from offbeat.compare.grids import Grids
 from offbeat.compare.rows.entries import Trial
-from offbeat.compare.tuning.search import HalfDecadeSearch, best_rate, default_rates, score_rate
+from offbeat.compare.tuning.race import as_race
+from offbeat.compare.tuning.search import best_rate, default_rates, score_rate
 from offbeat.experiments.training.schedulers import overrides_learning_rate
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Supervised
@@ -50,6 +53,33 @@ def tried(entry):
     return sorted({trial.rate for trial in entry.trials})
 
 
+def half_decades(entry):
+    return [rate for rate in tried(entry) if rate in WIDE]
+
+
+def searched(search, result, seeds=(0,)):
+    """Run a search on a function from a learning rate to a trial's fields. Return its rounds."""
+    rounds = []
+    for proposals in search.rounds():
+        rounds.append([values["rate"] for values in proposals])
+        for values in proposals:
+            rate = values["rate"]
+            trials = [
+                Trial(label="", rate=rate, seed=seed, **result(rate))
+                for seed in search.next_seeds(values, seeds)
+            ]
+            search.trials += trials
+            search.scores.append((values, score_rate(trials)))
+    return rounds
+
+
+def default_search(rates):
+    grids = Grids(
+        tune="grid", rates_of={"": rates}, extend=8, version=3, untunable={}, is_kept=False
+    )
+    return grids.searches({"": {}}, trials=1, seed=0, timed=False)[""]
+
+
 @pytest.mark.parametrize(
     ("optimizer", "lowest"),
     [
@@ -68,8 +98,8 @@ def test_the_grid_starts_two_half_decades_below_the_optimizers_rate(optimizer, l
     experiment = small_experiment(AsyncSGD(), optimizer=optimizer)
     grid = default_rates(experiment, "grid")
     assert list(grid) == WIDE[WIDE.index(lowest) :][:6]
-    searched = default_rates(experiment, "optuna")
-    assert (searched[0], searched[-1]) == (lowest, HALF_DECADES[-1])
+    sampled = default_rates(experiment, "optuna")
+    assert (sampled[0], sampled[-1]) == (lowest, HALF_DECADES[-1])
 
 
 @pytest.mark.slow
@@ -82,29 +112,62 @@ def test_the_default_selects_the_same_rate_as_a_wide_grid(optimizer, scale):
         result.entries,
         tuned(regression(scale), optimizer=optimizer, rates=WIDE, tuning_seeds=[1000]).entries,
     )
-    assert entry.rate == wide.rate
-    assert entry.rate not in result.rates
+    assert best_rate(trial for trial in entry.trials if trial.rate in WIDE) == wide.rate
+    assert wide.rate not in result.rates
     assert not entry.at_edge
-    assert tried(entry) == WIDE[WIDE.index(tried(entry)[0]) :][: len(tried(entry))]
+    assert half_decades(entry) == WIDE[WIDE.index(tried(entry)[0]) :][: len(tried(entry)) - 4]
 
 
 def test_the_grid_crosses_a_plateau_on_which_noise_selects_an_inner_rate():
-    search = HalfDecadeSearch(label="SGD", space={"rate": WIDE[4:10]}, extend=8)
-    for proposals in search.rounds():
-        for values in proposals:
-            rate = values["rate"]
-            loss = {0.3: 0.5, 1.0: 0.2, 3.0: 0.9}.get(rate, 1.39)
-            accuracy = 1.5 - loss + (0.01 if rate == WIDE[6] else 0)
-            trial = Trial(label="SGD", rate=rate, seed=0, accuracy=accuracy, loss=loss)
-            search.trials.append(trial)
-            search.scores.append((values, score_rate([trial])))
-    assert (best_rate(search.trials), search.trials[-1].rate) == (1.0, 3.0)
+    def result(rate):
+        loss = {0.3: 0.5, 1.0: 0.2, 3.0: 0.9}.get(rate, 1.39)
+        return {"loss": loss, "accuracy": 1.5 - loss + (0.01 if rate == WIDE[6] else 0)}
+
+    search = default_search(WIDE[4:10])
+    searched(search, result)
+    assert (best_rate(search.trials), tried(search)[-1]) == (1.0, 3.0)
+
+
+def test_the_grid_descends_if_no_rate_trains_and_chance_selects_an_inner_one():
+    def result(rate):
+        loss = {0.03: 0.6, 0.1: 0.2}.get(rate, 2.3)
+        return {"loss": loss, "accuracy": 1 - loss / 2.5 + (0.01 if rate == 10 else 0)}
+
+    search = default_search([1.0, 3.0, 10.0, 30.0, 100.0, 300.0])
+    searched(search, result)
+    assert best_rate(search.trials) == 0.1
+
+
+@pytest.mark.parametrize("is_race", [False, True])
+def test_the_grid_ends_with_two_rounds_of_midpoints(is_race):
+    search, seeds = default_search(list(HALF_DECADES)), [0, 1, 2]
+    search = as_race(search, 3, "loss") if is_race else search
+    rounds = searched(search, lambda rate: {"loss": 0.1 + math.log(rate / 0.21) ** 2}, seeds)
+    assert tried(search) == sorted([*HALF_DECADES, 0.17, 0.55, 0.13, 0.23])
+    assert best_rate(search.trials) == 0.23
+    assert [trial.seed for trial in search.trials if trial.rate == 0.23] == seeds
+    assert is_race or (rounds[1:], len(search.trials)) == ([[0.17, 0.55], [0.13, 0.23]], 30)
+    assert len(search.trials) == (16 if is_race else search.fewest_trials(3))
+
+
+@pytest.mark.parametrize(
+    ("search", "count"), [({}, 3), ({"rates": [0.1]}, 4), ({"tune": "optuna", "trials": 1}, 4)]
+)
+def test_only_the_default_grid_has_three_tuning_seeds_for_more_final_seeds(search, count):
+    result = tuned(regression(), seeds=range(4), budget=Budget(samples=16), **search)
+    assert len({trial.seed for trial in result.entries[0].trials}) == count
 
 
 @pytest.mark.slow
-def test_tuning_for_time_ends_with_the_midpoints_around_the_best_rate(tmp_path):
+def test_a_directory_keeps_the_midpoints_of_its_version(tmp_path, capsys):
     timed = {"target": "loss=0.5", "tune_for": "time", "evaluate_every": 16}
     (entry,) = tuned(regression(), directory=tmp_path, **timed).entries
+    assert len(tried(entry)) == len(half_decades(entry)) + 4
+    assert "elsewhere" not in capsys.readouterr().err
+    manifest = tmp_path / "comparison.yaml"
+    manifest.write_text(manifest.read_text().replace("default_rates: 3", "default_rates: 2"))
+    (entry,) = tuned(regression(), directory=tmp_path, rates=HALF_DECADES, **timed).entries
+    assert f'elsewhere, pass tuned="{tmp_path}"' in capsys.readouterr().err
     on_grid = best_rate(trial for trial in entry.trials if trial.rate in WIDE)
     below, above = sorted(set(tried(entry)) - set(WIDE))
     k = WIDE.index(on_grid)
@@ -113,7 +176,6 @@ def test_tuning_for_time_ends_with_the_midpoints_around_the_best_rate(tmp_path):
     assert entry.rate == best_rate(entry.trials)
     assert tried(tuned(regression(), rates=WIDE[10:13], **timed).entries[0]) == WIDE[10:13]
     # A directory of offbeat 0.9.0 finishes without them.
-    manifest = tmp_path / "comparison.yaml"
     manifest.write_text(manifest.read_text().replace("default_rates: 2", "default_rates: true"))
     (earlier,) = tuned(regression(), directory=tmp_path, **timed).entries
     assert (earlier.rate, set(tried(earlier)) - set(WIDE)) == (on_grid, set())
@@ -147,7 +209,7 @@ def test_a_row_whose_scheduler_overrides_the_rate_tries_only_its_own():
     )
     fixed, stepped = result.entries
     assert (tried(fixed), len(fixed.trials), fixed.at_edge) == ([0.1], 6, False)
-    assert tried(stepped) == list(HALF_DECADES)
+    assert half_decades(stepped) == list(HALF_DECADES)
     for text in (result.answer, result.table().note, " ".join(result.remarks)):
         assert "not tuned in 1 of 2 rows; a scheduler such as OneCycleLR" in text
         assert "max_lr" in text
@@ -202,8 +264,8 @@ def test_each_row_has_its_own_grid_and_finer_grids_grow_by_half_decades():
     )
     assert list(result.rates) == [*WIDE[2:8], *HALF_DECADES]
     finer, _, coarse, _ = map(tried, result.entries)
-    assert coarse == WIDE[2:10]
-    assert (len(finer), finer[0], finer[-3:]) == (14, 1e-6, [3e-4, 1e-3, 3e-3])
+    assert coarse == [*WIDE[:9], 0.0017, 0.0023, 0.003]
+    assert (len(finer), finer[0], finer[-5:]) == (18, 1e-7, [3e-4, 1e-3, 0.0017, 0.0023, 3e-3])
 
 
 def test_a_directory_resumes_a_grown_grid_and_refuses_another(tmp_path):
@@ -212,7 +274,10 @@ def test_a_directory_resumes_a_grown_grid_and_refuses_another(tmp_path):
     assert tuned(regression(100), directory=tmp_path).table() == first.table()
     assert saved == {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*.json")}
     explicit = tuned(regression(100), directory=tmp_path, rates=iter(HALF_DECADES))
-    assert tried(explicit.entries[0]) == list(HALF_DECADES)
+    assert (tried(explicit.entries[0]), explicit.table()) == (
+        tried(first.entries[0]),
+        first.table(),
+    )
     assert tuned(regression(100), directory=tmp_path).table() == first.table()
     for change in ({"rates": HALF_DECADES[1:]}, {"optimizer": partial(SGD, lr=0.01)}):
         with pytest.raises(ValueError, match="contains a different comparison"):

@@ -210,9 +210,10 @@ def test_a_speedup_refers_to_the_baseline_with_the_same_settings(row, bandwidths
     speedups = [1, 1, *({1e6: 4, 1e8: 2}[bandwidth] for bandwidth in bandwidths)]
     for table in (result.summary, rankings(runs, "loss=1")[0].table):
         assert [value for _, value in table.columns["speedup"].cells] == speedups
-    assert "2.00 times as fast as AllReduceSGD, bandwidth 1" in result.answer
+    assert "2.00 times as fast as AllReduceSGD, bandwidth 800 Mbit/s" in result.answer
     alone = compare_runs(runs[:6], target="loss=1", varying=["cluster.bandwidth"])
-    assert f"Speedups refer to AllReduceSGD, bandwidth {bandwidths[0]:g}." in alone.table().note
+    shown = f"{8e-6 * bandwidths[0]:g} Mbit/s"
+    assert f"Speedups refer to AllReduceSGD, bandwidth {shown}." in alone.table().note
     explicit = rankings(runs, "loss=1", baseline=next(iter(result.runs)))[0].table
     first = times[AllReduceSGD][bandwidths[0]]
     assert max(value for _, value in explicit.columns["speedup"].cells) == first

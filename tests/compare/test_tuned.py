@@ -1,0 +1,154 @@
+"""With `tuned`, rows take the values that an earlier comparison selected."""
+
+import shutil
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+import offbeat
+from offbeat import Budget, Cluster
+from offbeat.cli import main
+from offbeat.methods import DPSGD, AsyncSGD, LocalSGD
+from offbeat.problems import LeastSquares
+from offbeat.report.runs.ranking import rankings
+from offbeat.schedule import TorchSchedule
+from offbeat.topology import Complete, Ring
+from tests.compare.test_growth import interrupt_after, models
+from tests.compare.test_growth import trained as trained
+
+SHARED = {
+    "methods": [LocalSGD(), DPSGD()],
+    "problem": LeastSquares(dimension=2, batch_size=4),
+    "cluster": Cluster(workers=2),
+    "budget": Budget(samples=32),
+    "evaluate_every": 32,
+    "varying": {"delay": [0, 1]},
+}
+OVER = {"method.local_steps": [1, 2], "method.topology": [Complete(), Ring()]}
+
+
+def compare(**changes):
+    return offbeat.compare_methods(**SHARED | changes)
+
+
+@pytest.fixture(scope="module")
+def first(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("first")
+    return compare(
+        rates=[0.0123456789], over=OVER, tuning_seeds=[7], directory=directory
+    ), directory
+
+
+def test_rows_train_as_their_matches_did_without_a_trial(first, trained):
+    for source in first:
+        again = compare(tuned=source)
+        assert models(again) == models(first[0])
+        assert [e.varying for e in again.entries] == [e.varying for e in first[0].entries]
+    assert len(trained) == 2 * 4
+
+
+def test_values_of_the_optimizer_schedule_and_batch_size_are_exact():
+    schedule = TorchSchedule(partial(torch.optim.lr_scheduler.StepLR, step_size=9), every="step")
+    over = {
+        "optimizer.momentum": [0.123456789],
+        "optimizer.weight_decay": [0],  # It is the default, which a saved run omits.
+        "schedule.factory.step_size": [1],
+        "problem.batch_size": [2],
+    }
+    one = {"methods": [AsyncSGD()], "varying": None, "schedule": schedule}
+    earlier = compare(**one, rates=[0.01], over=over, tuning_seeds=[7], directory="earlier")
+    decayed = partial(torch.optim.SGD, lr=1, weight_decay=0.5)
+    assert models(compare(**one, tuned="earlier", optimizer=decayed)) == models(earlier)
+
+
+def test_a_new_directory_reads_resumes_and_grows_without_the_earlier_one(first, trained):
+    shutil.copytree(first[1], "earlier")
+    varying = {"delay": [1], "cluster.bandwidth": [1e3, 1e8]}
+    new = {"varying": varying, "budget": Budget(samples=64), "directory": "new"}
+    assert compare(**new, tuned="earlier", progress=interrupt_after(0)).interrupted
+    shutil.rmtree("earlier")
+    result = compare(**new, tuned="new", seeds=range(3))
+    assert len(trained) == 4 * 3
+    saved = offbeat.compare_runs("new")
+    assert (saved.table(), saved.answer) == (result.table(), result.answer)
+    assert "at these learning rates" in result.answer
+    for text in (result.table().note, rankings("new")[0].training):
+        assert "The tuned values come from an earlier comparison." in text
+    lines = offbeat.effect("new", "method").to_dataframe()
+    assert list(lines.columns[:2]) == ["cluster.bandwidth", "method"]
+    assert lines.estimate.notna().sum() == 2
+    with pytest.raises(ValueError, match='started with tuned; pass tuned="new"'):
+        compare(**new)
+    other = compare(rates=[0.02], over=OVER, tuning_seeds=[7])
+    with pytest.raises(ValueError, match=r"lr was 0.0123457 and is now 0.02 in the row"):
+        compare(**new, tuned=other)
+
+
+def test_rows_can_stop_at_a_loss_which_the_default_target_does_not_rank():
+    options = {"problem": None, "methods": [AsyncSGD()], "varying": None, "evaluate_every": 4000}
+    earlier = compare(**options, rates=[0.3], tuning_seeds=[7])
+    result = compare(**options, tuned=earlier, budget=Budget(epochs=30, train_loss=0.08))
+    (run,) = result.runs["AsyncSGD"]
+    assert run.stop == "train_loss"
+    assert run.metrics[-1].accuracy > 0.93
+    assert "93%" not in str(result)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"methods": [AsyncSGD()]}, "no selection for AsyncSGD, delay 0; .* LocalSGD, delay 0; "),
+        ({"varying": None}, "no selection for LocalSGD;"),
+        ({"varying": {"delay": [2]}}, "no selection for LocalSGD, delay 2"),
+        ({"methods": {"DPSGD": AsyncSGD()}}, "lacks the setting method.topology"),
+        ({"optimizer": torch.optim.Adam}, "optimizer SGD, but now has Adam"),
+        ({"varying": {"delay": [0], "method.local_steps": [1, 4]}}, "cannot vary method.local_"),
+        ({"budget": Budget(epochs=1, accuracy=0.5)}, "budget.accuracy is 0.5"),
+        ({"rates": [0.1]}, "rates does not apply with tuned"),
+        ({"over": OVER}, "over does not apply"),
+        ({"tune": "race"}, "tune does not apply"),
+        ({"extend": 0}, "extend does not apply"),
+        ({"tune_for": "time"}, "tune_for does not apply"),
+        ({"tuning_seeds": [7]}, "tuning_seeds does not apply"),
+        ({"tuned": {"LocalSGD": 0.1}}, "tuned has the type dict"),
+        ({"tuned": "missing"}, "missing, which has no comparison"),
+    ],
+)
+def test_a_call_that_cannot_take_the_values_is_refused(first, changes, message, trained):
+    with pytest.raises(ValueError, match=message):
+        compare(**{"tuned": first[0]} | changes)
+    assert not trained
+
+
+def test_a_row_needs_exactly_one_match_with_a_selection(first):
+    result, directory = first
+    with pytest.raises(ValueError, match="no row of tuned has a selection"):
+        compare(tuned=compare(tune="none"))
+    with pytest.raises(ValueError, match="2 rows of tuned match LocalSGD, delay 0"):
+        compare(tuned=replace(result, entries=2 * result.entries))
+    with pytest.raises(ValueError, match="started without tuned; choose another directory"):
+        compare(tuned=directory, directory=directory)
+
+
+def test_refusals_name_tuned(first):
+    same = {"rates": [0.0123456789], "over": OVER, "directory": first[1]}
+    for changes in (
+        {"budget": Budget(samples=64)},
+        {"budget": Budget(samples=64, train_loss=0.1)},
+        {"rates": {"LocalSGD": 0.1}},
+    ):
+        with pytest.raises(ValueError, match="tuned="):
+            compare(**same | changes)
+    with pytest.raises(ValueError, match=r"optimizer was SGD .*; choose another directory$"):
+        compare(**same, optimizer=torch.optim.Adam)
+
+
+def test_the_command_takes_the_earlier_directory(capsys, monkeypatch):
+    monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
+    line = "compare SGD --workers 1 --jobs 1 --evaluate_every 64 --budget.samples"
+    assert main(f"{line} 32 --rates 0.07 --tuning_seeds 7 --out a".split()) == 0
+    assert main(f"{line} 64 --tuned a --out b".split()) == 0
+    assert "come from an earlier comparison" in capsys.readouterr().out
+    assert offbeat.load_run("b/SGD").description.learning_rate == 0.07
