@@ -150,7 +150,8 @@ class ReplicaSimulation(Simulation):
 
     def _measure(self, replicas: list[int], now: int | None, *, final: bool) -> list[int]:
         """Evaluate some replicas and return those that have a new row of metrics."""
-        nodes = with_in_flight(self.method, self.nodes, self.in_flight) if final else self.nodes
+        nodes = self._evaluated_nodes
+        nodes = with_in_flight(self.method, nodes, self.in_flight) if final else nodes
         progress = {
             "seconds": (self.clock.now if now is None else now) / SECOND,
             "samples": self.computed * self._batch,

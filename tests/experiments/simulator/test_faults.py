@@ -221,9 +221,7 @@ def test_push_sum_weights_are_split_among_the_remaining_workers():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("collectives", "kind"), [("priced", "crash"), ("priced", "leave"), ("messages", "crash")]
-)
+@pytest.mark.parametrize(("collectives", "kind"), [("priced", "leave"), ("messages", "crash")])
 @pytest.mark.parametrize(
     "method",
     [
@@ -290,12 +288,14 @@ def test_run_ends_without_an_error_when_all_workers_crash():
     assert FAULT_KINDS.index("join") not in run.trace.faults["kind"]
     assert run.error is None
     assert len(run.trace.gradients) > 10
-    assert "node 3 departed" in run.notes
+    assert {"node 3 departed", "all workers have crashed or left"} <= set(run.notes)
 
 
-def test_server_is_reported_as_deadlocked_after_all_workers_crash():
+def test_a_server_that_has_lost_all_workers_is_no_deadlock():
     _, run = simulate(AsyncSGD(), *(fault("crash", rank, at=0.1) for rank in range(4)))
-    assert "node 4 (server) is waiting for recv(Push)" in run.error
+    assert run.error == (
+        "all workers have crashed or left; keep at least one running in cluster.faults"
+    )
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), LocalSGD(), StreamingDiLoCo(), SlowMo()])

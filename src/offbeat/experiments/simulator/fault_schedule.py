@@ -39,6 +39,8 @@ class FaultTarget(Protocol):
 
     @property
     def nodes(self) -> list[Node]: ...
+    @property
+    def has_ended(self) -> bool: ...
     def add_worker(self, rank: int, start: Tensor | None = None) -> Node: ...
     def cancelled(self, task: Task, request: GradientRequest) -> None: ...
 
@@ -107,7 +109,9 @@ class FaultSchedule:
                 clock.at(nanoseconds(fault.until), self._recover, fault.rank)
 
     def _befall(self, fault: Fault) -> None:
-        """Apply a fault whose time has come."""
+        """Apply a fault whose time has come, unless training has ended."""
+        if self._simulation.has_ended:
+            return
         if fault.kind != "join":  # A join is traced only if it succeeds.
             self._trace_fault(fault.rank, fault.kind, fault.factor)
         if fault.kind == "crash":
@@ -130,8 +134,9 @@ class FaultSchedule:
         self._simulation.scheduler.drain()
 
     def _recover(self, rank: int) -> None:
-        self.slowed.pop(rank, None)
-        self._trace_fault(rank, "slow", 1.0)
+        if not self._simulation.has_ended:
+            self.slowed.pop(rank, None)
+            self._trace_fault(rank, "slow", 1.0)
 
     def _trace_fault(self, rank: int, kind: str, factor: float) -> None:
         row = (rank, self._simulation.clock.now, FAULT_KINDS.index(kind), factor)
