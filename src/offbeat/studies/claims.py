@@ -16,7 +16,7 @@ import numpy as np
 from scipy import stats
 
 from ..compare.ranking.effects import MIN_SEEDS, Effect, Values, estimate
-from ..experiments.curves import OFF_TARGET
+from ..experiments.curves import OFF_TARGET, UNUSED_WORK
 from ..experiments.outcome import MISSED_TARGET
 from .formatting import finite_mean, number, summarize
 from .grid import axis_of, describe_point, select, short_name, varying
@@ -153,7 +153,7 @@ def decide(data: Measurements, claim: Claim) -> Finding:
         checks.append(check)
         caveats += [text for point in group for text in data.caveats(*point, claim.measure)]
         shortfalls = {run.record.shortfall for point in group for run in data.runs(*point)}
-        shortfalls -= {MISSED_TARGET, OFF_TARGET}
+        shortfalls -= {MISSED_TARGET, OFF_TARGET, UNUSED_WORK}
         caveats += [f"some runs {text}" for text in sorted(shortfalls, key=str) if text]
     criterion = _describe_criterion(claim, measure.unit)
     negligible = _format_difference(claim.negligible, measure.unit) if claim.negligible else ""

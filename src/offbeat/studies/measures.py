@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..experiments.curves import OFF_TARGET
+from ..experiments.curves import OFF_TARGET, UNUSED_WORK
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import inputs_of
 from ..experiments.metrics import higher_is_better
@@ -102,7 +102,7 @@ class Measurements:
 
     def shortfall(self, run: Observation) -> str | None:
         """Return how a run fell short of its budget, or of the target of one of its measures."""
-        if run.record.shortfall not in (None, OFF_TARGET) or run.record.status != "ok":
+        if run.record.shortfall not in (None, OFF_TARGET, UNUSED_WORK) or run.record.status != "ok":
             return run.record.shortfall
         # A measure that calls `at` or `time_to` has no finite value if the run missed its target.
         lacking = (name for name, value in run.values.items() if not math.isfinite(value))

@@ -114,7 +114,7 @@ class Rows(list[Row]):
 
     @property
     def shortfall(self) -> str:
-        """A sentence that counts the runs that fell short or ended off the target, or ""."""
+        """A sentence that counts the runs that fell short or have another mark, or ""."""
         counts = Group(rows=self).shortfall
         return f"The results include runs that did not end as planned: {counts}." if counts else ""
 

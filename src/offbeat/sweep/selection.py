@@ -9,7 +9,7 @@ from functools import cached_property
 from statistics import fmean
 
 from ..compare.rows.target import METRIC_MODES
-from ..experiments.curves import OFF_TARGET, metric_label
+from ..experiments.curves import OFF_TARGET, UNUSED_WORK, metric_label
 from ..experiments.metrics import higher_is_better
 from ..experiments.naming import setting_label
 from ..experiments.outcome import MISSED_TARGET
@@ -64,7 +64,7 @@ def best_rows(choices: Iterable[Group], metric: str | None, mode: str) -> Sequen
             return _cost(group)
         mean = fmean(row.get(metric) for row in group.rows)
         # As in a comparison, a run that ended short or never averaged does not win by its time.
-        can_mislead = any(row.shortfall not in ("", OFF_TARGET) for row in group.rows)
+        can_mislead = any(row.shortfall not in ("", OFF_TARGET, UNUSED_WORK) for row in group.rows)
         return not math.isfinite(mean), can_mislead, -mean if mode == "max" else mean, *_cost(group)
 
     return min(filter(_can_win, choices), key=cost, default=Group(rows=[])).rows

@@ -1,21 +1,35 @@
 """A run reports when it falls short of its goal, and when a setting has no effect."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.cli import main
-from offbeat.cluster import Fault
+from offbeat.cluster import Constant, Fault
 from offbeat.compare import compare
-from offbeat.experiments.outcome import stop_text
+from offbeat.experiments.curves import failure_label
+from offbeat.experiments.outcome import stop_text, unused_work_note
 from offbeat.experiments.runs import load_run
-from offbeat.methods import SCAFFOLD, AllReduceSGD, AsyncSGD, FedAvg, FedBuff, FedProx, SyncSGD
+from offbeat.methods import (
+    SCAFFOLD,
+    AllReduceSGD,
+    AsyncSGD,
+    DecoupledDiLoCo,
+    ElasticAveragingSGD,
+    FedAvg,
+    FedBuff,
+    FedProx,
+    StochasticGradientPush,
+    SyncSGD,
+)
 from offbeat.problems import LeastSquares
 from offbeat.report.runs.curves import chart_of
 from offbeat.report.runs.ranking import rankings
+from offbeat.studies.runners.training import record_of
+from offbeat.testing import simulated, small_experiment
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +69,61 @@ def test_budget_lost_to_a_crash_is_reported_but_rounding_to_whole_rounds_is_not(
     rounded = simulate(AllReduceSGD(), samples=255)
     assert rounded.metrics[-1].samples < 200
     assert rounded.shortfall is None
+
+
+def quadratic_run(method, steps):
+    cluster = Cluster(workers=2, compute=Constant(seconds=0.01))
+    return simulated(
+        small_experiment(method, workers=2, cluster=cluster, steps=steps, evaluate_every=10**6)
+    )
+
+
+@pytest.mark.parametrize(
+    ("method", "whole"),
+    [
+        (FedAvg(local_steps=10), 10),
+        (FedBuff(local_steps=10, buffer_size=2), 10),
+        (ElasticAveragingSGD(local_steps=10), 11),  # It exchanges in steps 1 and 11.
+        (DecoupledDiLoCo(local_steps=10, fragments=1), 10),
+    ],
+    ids=str,
+)
+def test_gradients_after_the_last_update_of_the_model_are_reported(method, whole, tmp_path):
+    short, long = quadratic_run(method, whole), quadratic_run(method, 19)
+    assert long.vector.equal(short.vector)
+    assert (short.notes, failure_label([short])) == ([], "")
+    (note,) = long.notes
+    assert note.startswith(f"the last {1 - whole / 19:.0%} of the gradients never reached the")
+    assert long.shortfall is None
+    assert failure_label([long]) == record_of(long).shortfall == "ended within a round"
+    long.notes = []  # As an earlier release saved it.
+    long.save(tmp_path)
+    assert load_run(tmp_path).notes == [note]
+
+
+def test_unused_work_is_not_reported_if_it_is_small_or_cannot_be_known():
+    assert quadratic_run(FedAvg(local_steps=10), 21).notes == []
+    run = quadratic_run(FedAvg(local_steps=10), 19)
+    assert unused_work_note(replace(run, stop="train_loss")) is None
+    resumed = replace(run, metrics=[replace(run.metrics[-1], steps=1000)])
+    assert unused_work_note(resumed) is None
+    run.trace.until = 10**9
+    assert unused_work_note(run) is None
+
+
+def test_unused_work_is_marked_in_a_sweep_and_does_not_change_its_best_row():
+    experiment = small_experiment(FedAvg(), workers=2, steps=19, evaluate_every=10**6)
+    rows = offbeat.run_sweep(experiment, {"method.local_steps": [1, 10]})
+    assert [row.shortfall for row in rows] == ["", "ended within a round"]
+    assert "ended within a round" in str(rows)
+    assert "never reached the model" in rows.notes[-1]
+    assert list(rows.best(by="bytes")) == [rows[1]]
+
+
+def test_push_sum_that_never_sent_is_marked():
+    never, once = (quadratic_run(StochasticGradientPush(send_every=8), n) for n in (7, 8))
+    assert [failure_label([run]) for run in (never, once)] == ["never averaged", ""]
+    assert never.notes[0].endswith("trained independently; raise the budget or send more often")
 
 
 def test_a_missed_target_is_reported():

@@ -31,7 +31,7 @@ class Record(BaseModel):
         summary: Numbers that describe the whole run.
         error: Why the run failed. Starts with "diverged" if training diverged.
         shortfall: The label of `Run.shortfall`, if the run did not do what its budget asked, or
-            "ended off the target".
+            "ended off the target" or "ended within a round".
         probes: Cached measurements of the final model.
         cpu_seconds: CPU time of the process that ran the cell, excluding its children.
         until_target: The number of evaluations that it took to meet `budget.accuracy` or

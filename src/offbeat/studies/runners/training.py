@@ -12,11 +12,11 @@ import numpy as np
 
 from ...api import run_experiment, simulate_experiment
 from ...experiments.config import EXPERIMENT_FIELDS, Arguments, build, experiment_parser, resolve
-from ...experiments.curves import OFF_TARGET
+from ...experiments.curves import OFF_TARGET, UNUSED_WORK
 from ...experiments.experiment import Experiment
 from ...experiments.identity.digest import Digester
 from ...experiments.metrics import COLUMNS
-from ...experiments.outcome import off_target_note
+from ...experiments.outcome import off_target_note, unused_work_note
 from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.runs import Run
@@ -81,6 +81,8 @@ def record_of(run: Run) -> Record:
     shortfall = run.shortfall.label if run.shortfall else None
     if off_target_note(run):
         shortfall = OFF_TARGET
+    elif unused_work_note(run):
+        shortfall = UNUSED_WORK
     return Record(history=history, summary=summary, error=run.error, shortfall=shortfall)
 
 
