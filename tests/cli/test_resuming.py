@@ -129,6 +129,7 @@ def test_resuming_writes_the_missing_results_of_a_finished_run(copied: Path, cap
         (copied / name).unlink()
     assert main(["run", "--resume", "kept"]) == 0, capsys.readouterr().err
     assert load_run(copied).metrics[-1].samples >= results.metrics[-1].samples
+    assert "--config kept/experiment.yaml" in capsys.readouterr().out
 
 
 def test_resuming_with_less_than_a_batch_of_budget_left_changes_nothing(copied: Path, capsys):

@@ -38,9 +38,14 @@ def test_sweep_started_by_an_older_version_resumes_only_its_missing_cells(monkey
 
 @pytest.mark.slow
 def test_epoch_and_sample_budgets_replace_each_other_on_resume(capsys):
-    assert main(f"run {SMALL} --budget.samples 64 --checkpoint 60 --out out".split()) == 0
+    options = "--budget.samples 64 --schedule Cosine --checkpoint 60 --out out"
+    assert main(f"run {SMALL} {options}".split()) == 0
+    assert "--config out/experiment.yaml" in capsys.readouterr().out
     assert main(["run", "--resume", "out", "--budget.epochs", "1"]) == 0
-    assert "epoch budget reached" in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert "epoch budget reached" in printed
+    assert "the schedule's length followed the budget from 64 to " in printed
+    assert "--config" not in printed  # It would not repeat this run.
     last = offbeat.load_run("out").metrics[-1]
     assert last.epoch == pytest.approx(1, abs=0.05)
     assert main(["run", "--resume", "out", f"--budget.samples={last.samples + 64}"]) == 0

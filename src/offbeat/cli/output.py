@@ -10,6 +10,7 @@ from rich.markup import escape
 
 from ..core.method import Method
 from ..experiments.description import has_staleness
+from ..experiments.notes import SCHEDULE_CHANGED
 from ..experiments.outcome import stop_text
 from ..experiments.runs import Run
 from ..experiments.setting_text import gradient_text, problem_name
@@ -57,11 +58,11 @@ def console(least: int = 80) -> Console:
 
 
 def print_summary(run: Run, directory: Path | None, command: str | None) -> None:
-    """Print a run's results, its directory and the command that repeats it."""
+    """Print a run's results, its directory and the command that repeats it, if one can."""
     lines = summary_lines(run)
     if directory is not None:
         lines.append(("saved in", str(directory)))
-    if command is not None:
+    if command is not None and not any(note.endswith(SCHEDULE_CHANGED) for note in run.notes):
         lines.append(("repeat", command))
     print_named_lines(lines)
 
