@@ -75,6 +75,8 @@ class Rows(list[Row]):
     _works: Mapping[str, Work] = {}
     """What the gradients of each simulated cell compute. Real times include that work."""
     _staleness_notes: Sequence[str] = ()
+    _printed: Sequence[str] = ()
+    """The notes that the sweep printed while it ran, and that its summary omits."""
 
     def describe(self, read: Callable[[Row], Description]) -> None:
         """Set the attributes. `read` returns the settings of a row's cell."""
