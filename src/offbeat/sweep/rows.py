@@ -75,6 +75,8 @@ class Rows(list[Row]):
     _works: Mapping[str, Work] = {}
     """What the gradients of each simulated cell compute. Real times include that work."""
     _staleness_notes: Sequence[str] = ()
+    _printed: Sequence[str] = ()
+    """The notes that the sweep printed while it ran, and that its summary omits."""
 
     def describe(self, read: Callable[[Row], Description]) -> None:
         """Set the attributes. `read` returns the settings of a row's cell."""
@@ -114,7 +116,7 @@ class Rows(list[Row]):
 
     @property
     def shortfall(self) -> str:
-        """A sentence that counts the runs that fell short or ended off the target, or ""."""
+        """A sentence that counts the runs that fell short or have another mark, or ""."""
         counts = Group(rows=self).shortfall
         return f"The results include runs that did not end as planned: {counts}." if counts else ""
 
