@@ -40,6 +40,7 @@ from .differences import (
     first_samples,
     hessian_error,
 )
+from .precision import without_tf32
 
 LossFunction = Callable[[Any, Any], Tensor]
 Batches = Iterable[Any]
@@ -323,6 +324,7 @@ def objective(
         stack.enter_context(seeded_generators(seed, accelerators_of(model)))
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.enable_grad())
+        stack.enter_context(without_tf32())
         for parameter in model.parameters():
             override(parameter, "data", parameter.data)  # Restore it on exit.
         for buffer in model.buffers():
