@@ -4,7 +4,7 @@ The model runs in batches. `Problem.evaluate` turns the outputs into means, whic
 weights so that the result does not depend on the batch size.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -28,6 +28,8 @@ MAX_BATCH = 512
 """The most samples per forward pass. A small network's activations then fit in the CPU cache."""
 MAX_OUTPUT_BYTES = 32 << 20
 """Outputs are reduced to metrics whenever they reach this size."""
+MAX_CLASSES = 100
+"""The most values of one accumulator. Each becomes a column of the results."""
 
 
 class SeparateBatches(Split):
@@ -55,9 +57,29 @@ def evaluate_model(
     size = batch_size or evaluation_batch_size(problem, model, samples)
     accumulators = problem.accumulators()
     means = mean_metrics(problem, model, samples, size, accumulators.values(), notes, checked_size)
-    others = {name: accumulator.compute() for name, accumulator in accumulators.items()}
+    others = _accumulated(accumulators, means)
     others |= problem.derived_metrics(means) | problem.model_metrics(model, samples)
     return means | {name: as_number(name, value) for name, value in others.items()}
+
+
+def _accumulated(accumulators: Mapping[str, Accumulator], means: Collection[str]) -> dict[str, Any]:
+    """Return the accumulators' results. One value per class gives NAME_0, NAME_1 and so on."""
+    results: dict[str, Any] = {}
+    for name, accumulator in accumulators.items():
+        value: Any = accumulator.compute()
+        if is_number(value) or getattr(value, "ndim", None) != 1:
+            results[name] = value
+            continue
+        if not 0 < len(value) <= MAX_CLASSES:
+            raise ValueError(
+                f"metric {name!r} has {len(value):,} values, but the limit is 1 to {MAX_CLASSES}; "
+                "return their mean, or select some classes"
+            )
+        for k, item in enumerate(value.tolist()):
+            if (column := f"{name}_{k}") in accumulators or column in means:
+                raise ValueError(f"metric {name!r} gives a second {column!r}; rename one of them")
+            results[column] = item
+    return results
 
 
 @torch.no_grad()

@@ -69,7 +69,10 @@ def have_equal_fields(problem: Any, other: Any) -> bool:
 
 
 class Accumulator(Protocol):
-    """A metric accumulated over batches, such as a `torchmetrics.Metric`."""
+    """A metric accumulated over batches, such as a `torchmetrics.Metric`.
+
+    `compute` returns a number, or a 1-D tensor with a value for each of up to 100 classes.
+    """
 
     def update(self, outputs: Any, targets: Any, /) -> object: ...
 

@@ -59,7 +59,8 @@ class Supervised(Problem):
         num_workers: processes that prefetch training batches from a dataset. Default: none.
         augment: maps the (inputs, targets) of each training batch to new ones.
         metrics: additional metrics by name. Each is a function from (outputs, targets) to the
-            batch mean, or an object with `update(outputs, targets)` and `compute()`.
+            batch mean, or an object with `update(outputs, targets)` and `compute()`. If that
+            returns one value per class, they are recorded as NAME_0, NAME_1 and so on.
         groups: a number or string for each sample of `train`, such as its user; see `ByGroup`.
         optimum: the parameters that minimize the training loss, as a flat tensor, an array or a
             state dict. Runs then record `suboptimality` and `distance_to_optimum`.
@@ -122,12 +123,7 @@ class Supervised(Problem):
                 object.__setattr__(self, name, wrapped)
         if self.groups is not None:
             object.__setattr__(self, "groups", group_numbers(self.groups, len(vars(self)["train"])))
-        for name, metric in (self.metrics or {}).items():
-            if not (callable(metric) or _is_accumulator(metric)):
-                raise ValueError(
-                    f"metric {name!r} must be a function or have update() and compute(), "
-                    f"got {type(metric).__name__}"
-                )
+        check_metrics(self.metrics)
 
     def _check_overridable(self) -> None:
         """Check the arguments that are `OVERRIDABLE`, or uncover a subclass's own attributes."""
@@ -207,6 +203,18 @@ class Supervised(Problem):
             if hasattr(metric, "reset"):
                 metric.reset()
         return copies
+
+
+def check_metrics(metrics: Any) -> None:
+    """Raise ValueError unless `metrics` is None or maps names to functions and accumulators."""
+    if metrics and not hasattr(metrics, "items"):
+        raise ValueError(f'metrics is {quoted(metrics)}; pass a dict, such as {{"f1": metric}}')
+    for name, metric in (metrics or {}).items():
+        if not (callable(metric) or _is_accumulator(metric)):
+            raise ValueError(
+                f"metric {name!r} must be a function or have update() and compute(), "
+                f"got {type(metric).__name__}"
+            )
 
 
 def penalty_of(problem: Problem) -> Penalty | None:
