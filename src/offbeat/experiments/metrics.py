@@ -8,10 +8,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+GAP = "generalization_gap"
+"""`loss` minus `train_loss`. It is derived on reading, and appears only where it is named."""
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Metrics:
     """One evaluation. Read any metric as `row[name]`; unavailable values are NaN.
+
+    `row["generalization_gap"]` is `loss - train_loss`, unless `extra` has a metric of that name.
 
     Args:
         seconds: virtual or wall-clock time since the start.
@@ -65,10 +70,12 @@ class Metrics:
         return self.get(name)
 
     def __contains__(self, name: str) -> bool:
-        return name in COLUMNS or name in self.extra
+        return name in COLUMNS or name in self.extra or name == GAP
 
     def get(self, name: str, default: float = math.nan) -> float:
         """Return the metric `name`, or `default` if there is none."""
+        if name == GAP:
+            default = self.loss - self.train_loss
         return getattr(self, name) if name in COLUMNS else self.extra.get(name, default)
 
     def __eq__(self, other: object) -> bool:
@@ -96,6 +103,19 @@ def ceiling_of(name: str) -> float | None:
     """Return a metric's upper bound, judging by its name: 1 for accuracy or F1, and else None."""
     is_fraction = higher_is_better(name) and not re.search("bleu|chrf|psnr|reward", name.lower())
     return 1 if is_fraction else None
+
+
+def available_metrics(rows: Iterable[Metrics]) -> list[str]:
+    """Return the metrics that a user can name: the recorded columns, and the derived one."""
+    names = (n for row in rows for n in (*row.as_dict(), GAP) if not math.isnan(row.get(n)))
+    return list(dict.fromkeys(names))
+
+
+def advice_on_computing(name: str) -> str:
+    """Return a clause on how to compute an unrecorded metric after training, or "" if built in."""
+    if name in COLUMNS or name == GAP:
+        return ""
+    return "; to compute a new metric of the final models, use offbeat.analyze(..., metrics=...)"
 
 
 def advice_on_missing(name: str, available: Iterable[str]) -> str:

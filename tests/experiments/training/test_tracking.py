@@ -167,6 +167,14 @@ def test_an_invalid_entry_is_refused_before_training(entry, message):
         simulate(track=[entry])
 
 
+def test_the_generalization_gap_is_derived_unless_the_user_records_it():
+    last = simulate(track=[lambda state: {"generalization_gap": 7.0}]).metrics[-1]
+    plain = replace(last, extra={})
+    assert last["generalization_gap"] == 7
+    assert plain["generalization_gap"] == last.loss - last.train_loss
+    assert "generalization_gap" not in plain.as_dict()
+
+
 def test_a_function_that_fails_later_does_not_end_the_run():
     run = simulate(track=[lambda state: {"x": [1][state.metrics.steps]}])
     assert run.stop == "samples"

@@ -73,7 +73,7 @@ class Tracker:
             else:
                 columns = {"gradient_norm": self._setup.evaluation.gradient_norm(model)}
             for name, value in columns.items():
-                while name in row:
+                while name in row.as_dict():
                     name = f"track_{name}"
                 row = replace(row, extra={**row.extra, name: value})
         return row

@@ -21,6 +21,7 @@ from ...experiments.curves import (
     not_recorded,
     recorded_columns,
 )
+from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.setting_text import legend_label, setup_text, with_units
 from ...sweep import Row, Rows
 from ...sweep.results import row_fields, swept_values
@@ -62,7 +63,7 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = (), x: str | None 
 
 def is_final(ranking: Ranking, name: str) -> bool:
     """Return whether a name selects final values, as "final-loss" does, and not a curve."""
-    recorded = recorded_columns(row for run in ranking.table.runs for row in run.metrics[-1:])
+    recorded = available_metrics(row for run in ranking.table.runs for row in run.metrics[-1:])
     is_only_in_table = name in ranking.table.columns and name not in recorded
     return is_only_in_table or name.startswith(FINAL_PREFIX)
 
@@ -71,14 +72,13 @@ def _final_chart(ranking: Ranking, names: Sequence[str], x: str | None) -> Chart
     """Return a panel for each column of the table: against a numeric setting, or else as bars."""
     table = ranking.table
     if unknown := [name for name in names if name not in table.columns]:
-        raise ValueError(
-            f"unknown column {unknown[0]!r:.200}; choose from {', '.join(table.columns)}"
-        )
+        advice = f"choose from {', '.join(table.columns)}{advice_on_computing(unknown[0])}"
+        raise ValueError(f"unknown column {unknown[0]!r:.200}; {advice}")
     recorded = recorded_columns(row for run in table.runs for row in run.metrics)
     if "accuracy" in names and "accuracy" not in recorded:  # Every table has this column.
         raise not_recorded("accuracy", recorded)
     # A metric keeps its name, from which the sweep takes its unit and scale.
-    metrics = recorded_columns(row for run in table.runs for row in run.metrics[-1:])
+    metrics = available_metrics(row for run in table.runs for row in run.metrics[-1:])
     titles = {n: table.columns[n].title for n in names if n not in metrics or n in PROGRESS_COLUMNS}
     for name in (name for name in titles if name.endswith("_to_target")):
         titles[name] = (
