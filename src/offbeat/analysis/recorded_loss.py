@@ -80,7 +80,8 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
                 break
             misses.append(
                 f"the code or data has changed since the run: its final model now has {name} loss "
-                f"{found:.5g}, but it recorded {recorded:.5g}; restore them, or train again"
+                f"{found:.5g}, but it recorded {recorded:.5g}; restore them, pass the original to "
+                "analyze(..., problem=...), or train again"
             )
         else:
             return misses[0]

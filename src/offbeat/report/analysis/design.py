@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from ...analysis.runs import TITLES
 from ...compare import Comparison
 from ...compare.ranking.design import Design, Outcome, Variant
 from ...compare.rows.entries import in_listed_order
@@ -75,9 +74,10 @@ def design_of_analysis(results: Results) -> Design:
     if any(results.member(name).seed is None for name in results.analyses):
         raise ValueError(f"effect: this analysis does not record the seeds of its runs; {again}")
     variants, titles = dict[str, Variant](), dict[str, str]()
+    known = results._titles
     for name, member in results.members.items():
-        summary = results.analyses[name].summary() if name in results.analyses else {}
-        titles |= {key: TITLES[key] for key, v in summary.items() if not isinstance(v, str)}
+        summary = results._summary(name) if name in results.analyses else {}
+        titles |= {key: known[key] for key, v in summary.items() if not isinstance(v, str)}
         varied = member.varied or member.values
         record = Record(varied=varied, tuned=member.tuned or {}, edges=member.edges or ())
         outcome = Outcome(member.seed, summary, member.error, [member.shortfall])
@@ -88,7 +88,7 @@ def design_of_analysis(results: Results) -> Design:
     return Design(
         variants=list(variants.values()),
         titles=titles,
-        caption=f"{results.setup} Measured on a sample of the {split} split.",
+        caption=f"{results.setup} {results._split_note('Measured')}",
         baseline=results._baseline,
         doubt="" if is_named else f"; this analysis does not record what was tuned, so {again}",
     )

@@ -27,11 +27,12 @@ Figures = Iterator[Chart]
 
 def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
-    parts = [results.setup, f"Measured on the {results.settings.split} split.", results.seeds_note]
-    misses = summarize_labels([results.member(name).shortfall for name in results.analyses])
-    parts.append(misses and f"Runs that did not end as planned: {misses}.")
-    caption = " ".join(filter(None, parts))
     charts: dict[str, Chart] = {}
+    caption = _caption(results, f"the whole {results._evaluated_on}")
+    for key, title in results._metric_titles.items():
+        values = {name: (member.metrics or {}).get(key) for name, member in results.members.items()}
+        charts[key] = replace(_by_group(results, title, values), caption=caption)
+    caption = _caption(results, f"the {results.settings.split}")
     for k, chart in enumerate((c for each in sections(results).values() for c in each), 1):
         name = re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60]
         has_error_bars = not chart.is_map and chart.panels[0].y != "density"
@@ -39,6 +40,13 @@ def analysis_exhibits(results: Results) -> Exhibits:
         charts[f"{k}-{name}"] = replace(chart, caption=f"{chart.caption} {text}")
     table = results.titled_table()
     return Exhibits(charts, {"analysis": table}, table.title)
+
+
+def _caption(results: Results, split: str) -> str:
+    parts = [results.setup, f"Measured on {split} split.", results.seeds_note]
+    misses = summarize_labels([results.member(name).shortfall for name in results.analyses])
+    parts.append(misses and f"Runs that did not end as planned: {misses}.")
+    return " ".join(filter(None, parts))
 
 
 def sections(results: Results) -> dict[str, list[Chart]]:
@@ -54,21 +62,24 @@ def sections(results: Results) -> dict[str, list[Chart]]:
 
 
 def _sharpness(results: Results) -> Figures:
-    """Plot the top eigenvalue against a numeric setting that varies, or else by group."""
-    title = TITLES["top_eigenvalue"]
-    rows: list[Row] = []
-    for name, analysis in results.analyses.items():
-        if analysis.eigenvalues is not None:
-            group, values, shortfall, *_ = results.member(name)
-            extra = {title: analysis.eigenvalues[0]}
-            rows.append(Row(cell=group, values=values, shortfall=shortfall, extra=extra))
-    if len({row.cell for row in rows}) > 1:
-        # Unless the groups form a grid, treat the group's name as the only setting.
-        sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
-        chart = sweep.chart(title)
+    top = {n: a.eigenvalues[0] for n, a in results.analyses.items() if a.eigenvalues is not None}
+    if len({results.member(name).group for name in top}) > 1:
+        chart = _by_group(results, TITLES["top_eigenvalue"], top)
         if len(chart.panels) == 1:  # The page's interactive charts support only one panel.
             caption = "A larger value means a sharper minimum."
             yield replace(chart, title="Top Hessian eigenvalue", caption=caption)
+
+
+def _by_group(results: Results, title: str, by_run: Mapping[str, float | None]) -> Chart:
+    """Plot a number of each run against a numeric setting that varies, or else by group."""
+    rows: list[Row] = []
+    for name in results.analyses:
+        if (value := by_run.get(name)) is not None:
+            group, values, shortfall, *_ = results.member(name)
+            rows.append(Row(cell=group, values=values, shortfall=shortfall, extra={title: value}))
+    # Unless the groups form a grid, treat the group's name as the only setting.
+    sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
+    return sweep.chart(title)
 
 
 def _ball(results: Results) -> Figures:

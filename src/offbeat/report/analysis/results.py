@@ -46,6 +46,8 @@ class Member(NamedTuple):
         varied: the settings that its sweep or comparison varied, as the user named them.
         tuned: those that it tuned. Both are None for other runs, and in files of earlier releases.
         edges: the tuned settings whose values are at the edge of their grids.
+        metrics: the values of the `metrics` that were passed to `analyze`, if any.
+        evaluated_on: the split that they are measured on.
     """
 
     group: str
@@ -57,6 +59,8 @@ class Member(NamedTuple):
     varied: dict[str, str] | None = None
     tuned: dict[str, str] | None = None
     edges: list[str] | None = None
+    metrics: dict[str, float] | None = None
+    evaluated_on: str = ""
 
 
 @dataclass
@@ -97,12 +101,34 @@ class Results:
         return f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
 
     @property
+    def _evaluated_on(self) -> str:
+        """The split of the added metrics, or "" if there are none."""
+        return " or ".join(sorted({m.evaluated_on for m in self.members.values() if m.metrics}))
+
+    @property
+    def _metric_titles(self) -> dict[str, str]:
+        """The title of each added metric, such as "test f1"."""
+        split, members = self._evaluated_on, self.members.values()
+        return {key: f"{split} {key}" for member in members for key in member.metrics or ()}
+
+    def _split_note(self, start: str) -> str:
+        """Return a sentence on the data that was measured. Without metrics, it has this start."""
+        if not self._evaluated_on:
+            return f"{start} on a sample of the {self.settings.split} split."
+        sampled = "training" if self.settings.split == "train" else self.settings.split
+        return (
+            f"Added metrics are measured on the whole {self._evaluated_on} split, and other "
+            f"measures on a sample of the {sampled} split."
+        )
+
+    @property
     def table_note(self) -> str:
         """The note that explains the rows of `table`."""
-        split = f"measured on a sample of the {self.settings.split} split."
+        note = self._split_note("Measured")
         if any(member.final for member in self.members.values()):
-            split = f"Final values are from each run's last evaluation. The others are {split}"
-        return f"{split[0].upper()}{split[1:]} {self.seeds_note}".strip()
+            others = self._split_note("The others are measured")
+            note = f"Final values are from each run's last evaluation. {others}"
+        return f"{note} {self.seeds_note}".strip()
 
     @property
     def paired_paths(self) -> dict[tuple[str, str], LossPath]:
@@ -119,11 +145,18 @@ class Results:
 
         Distances and barriers come from a run's first path, or with `paired` from `paired_paths`.
         """
-        rows = {name: analysis.summary() for name, analysis in self.analyses.items()}
+        rows = {name: self._summary(name) for name in self.analyses}
         for (_, name), path in (self.paired_paths if paired else self.paths).items():
             rows[name] = {"distance": path.distance, "barrier": path.barrier} | rows[name]
-        keys = [key for key in TITLES if any(key in row for row in rows.values())]
+        keys = [key for key in self._titles if any(key in row for row in rows.values())]
         return {key: [row.get(key) for row in rows.values()] for key in keys}
+
+    def _summary(self, name: str) -> dict[str, Any]:
+        return self.analyses[name].summary() | (self.member(name).metrics or {})
+
+    @property
+    def _titles(self) -> dict[str, str]:
+        return self._metric_titles | TITLES
 
     def table(self) -> dict[str, list[str]]:
         """Return one titled row per result, with a cell for each group of seeds."""
@@ -132,7 +165,8 @@ class Results:
         columns = {
             title: [each.get(title) for each in finals] for final in finals for title in final
         }
-        columns |= {TITLES[key]: values for key, values in self.columns(paired=True).items()}
+        titles = self._titles
+        columns |= {titles[key]: values for key, values in self.columns(paired=True).items()}
         for title, values in columns.items():
             by_run = dict(zip(self.analyses, values, strict=True))
             table[title] = _cells([[by_run[n] for n in runs] for runs in self.groups.values()])
@@ -148,7 +182,8 @@ class Results:
         """Return `table` with its title and caption."""
         rows = [[title, *cells] for title, cells in self.table().items()]
         note = f"{self.setup} {self.table_note}".strip()
-        return Table("Shape of the minimum", ["", *self.groups], rows, note)
+        title = "Shape of the minimum" if self.settings.measures else "Metrics of the final models"
+        return Table(title, ["", *self.groups], rows, note)
 
     def __repr__(self) -> str:
         return "\n".join([repr(self.titled_table()), *self.notes])
@@ -208,10 +243,7 @@ class Results:
                 {(p["from"], p["to"]): _from_json(LossPath, p) for p in saved["paths"]},
                 {run["run"]: run["directory"] for run in saved["runs"]},
                 saved["notes"],
-                {
-                    name: Member(final=each.pop("final", {}), **each)
-                    for name, each in members.items()
-                },
+                {name: _member_from_json(each) for name, each in members.items()},
                 saved.get("setup", ""),
                 saved.get("baseline"),
             )
@@ -229,6 +261,11 @@ _NESTED_TYPES: dict[str, type] = {
     "slice": LossSlice,
     "surface": LossSlice,
 }
+
+
+def _member_from_json(saved: dict[str, Any]) -> Member:
+    metrics = {key: float(value) for key, value in (saved.pop("metrics", None) or {}).items()}
+    return Member(final=saved.pop("final", {}), metrics=metrics or None, **saved)
 
 
 def _from_json(kind: Any, saved: dict[str, Any]) -> Any:
