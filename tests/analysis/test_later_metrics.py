@@ -110,6 +110,14 @@ def test_metrics_of_a_directory_are_saved_plotted_and_paired(directory, tmp_path
     assert estimate == pytest.approx(peaks["2"] - peaks["0"])
 
 
+def test_a_diverged_run_does_not_set_the_scale_of_a_figure():
+    run = offbeat.simulate(SGD(), problem(), **SETTINGS)
+    failed = replace(run, error="diverged: the loss grew", vector=1e3 * run.vector)
+    found = offbeat.analyze({"good": run, "bad": failed}, metrics=METRICS)
+    marks = analysis_exhibits(found).charts["peak"].panels[0].series[0].marks
+    assert [m.mean for m in marks if math.isfinite(m.mean)] == found.columns()["peak"][:1]
+
+
 def test_another_problem_is_noticed_and_does_not_change_the_run():
     run = offbeat.simulate(SGD(), own := problem(), **SETTINGS)
     other = replace(own, test=TensorDataset(-X, Y))
@@ -121,10 +129,11 @@ def test_another_problem_is_noticed_and_does_not_change_the_run():
     ("arguments", "message"),
     [
         ({"problem": None}, r"built in Python .* analyze\(\.\.\., problem=\.\.\.\)"),
-        ({"problem": problem}, "problem is .*; pass a Problem"),
+        ({"problem": problem}, "problem is .*; pass a problem"),
         ({"measures": []}, r"measures must list some of .* metrics=\.\.\."),
         ({"metrics": "f1"}, "metrics is 'f1'; pass a dict"),
         ({"metrics": {"f1": 3}}, "^metric 'f1' must be a function"),
+        ({"metrics": {"f1": Counts}}, "is the class Counts; pass an instance"),
         ({"metrics": {"trace": Counts()}}, "'trace' has the name of a column"),
         ({"metrics": {"delay": Counts()}}, "'delay' has the name of a column"),
     ],

@@ -210,6 +210,8 @@ def check_metrics(metrics: Any) -> None:
     if metrics and not hasattr(metrics, "items"):
         raise ValueError(f'metrics is {quoted(metrics)}; pass a dict, such as {{"f1": metric}}')
     for name, metric in (metrics or {}).items():
+        if isinstance(metric, type) and _is_accumulator(metric):
+            raise ValueError(f"metric {name!r} is the class {metric.__name__}; pass an instance")
         if not (callable(metric) or _is_accumulator(metric)):
             raise ValueError(
                 f"metric {name!r} must be a function or have update() and compute(), "

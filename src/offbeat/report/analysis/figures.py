@@ -30,7 +30,7 @@ def analysis_exhibits(results: Results) -> Exhibits:
     charts: dict[str, Chart] = {}
     caption = _caption(results, f"the whole {results._evaluated_on}")
     for key, title in results._metric_titles.items():
-        values = {name: (member.metrics or {}).get(key) for name, member in results.members.items()}
+        values = {name: (m.metrics or {}).get(key, np.nan) for name, m in results.members.items()}
         charts[key] = replace(_by_group(results, title, values), caption=caption)
     caption = _caption(results, f"the {results.settings.split}")
     for k, chart in enumerate((c for each in sections(results).values() for c in each), 1):
@@ -70,13 +70,13 @@ def _sharpness(results: Results) -> Figures:
             yield replace(chart, title="Top Hessian eigenvalue", caption=caption)
 
 
-def _by_group(results: Results, title: str, by_run: Mapping[str, float | None]) -> Chart:
+def _by_group(results: Results, title: str, by_run: Mapping[str, float]) -> Chart:
     """Plot a number of each run against a numeric setting that varies, or else by group."""
     rows: list[Row] = []
-    for name in results.analyses:
-        if (value := by_run.get(name)) is not None:
-            group, values, shortfall, *_ = results.member(name)
-            rows.append(Row(cell=group, values=values, shortfall=shortfall, extra={title: value}))
+    for name, value in by_run.items():
+        member = results.member(name)
+        row = Row(cell=member.group, values=member.values, extra={title: value})
+        rows.append(replace(row, shortfall=member.shortfall, error=member.error))
     # Unless the groups form a grid, treat the group's name as the only setting.
     sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
     return sweep.chart(title)
