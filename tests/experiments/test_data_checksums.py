@@ -32,6 +32,12 @@ def test_only_plain_tensors_are_read():
     assert data_checksums(problem, sampled=True) == {"problem.test": expected}
 
 
+def test_a_list_of_samples_is_not_read():
+    samples = [[] for _ in range(24)]
+    samples[0].append(samples)
+    assert list(data_checksums(regression(train=samples, test=line(1)))) == ["problem.test"]
+
+
 @pytest.mark.parametrize("kind", [Split, TensorDataset])
 def test_other_data_is_not_resumed_and_replaces_with_a_warning(tmp_path, capsys, kind):
     def warns(slope, **options):

@@ -40,13 +40,15 @@ def data_checksums(problem: Problem, *, sampled: bool = False) -> dict[str, int]
 
 def data_in(value: Any, name: str) -> Iterator[tuple[str, Any]]:
     """Yield the data within a setting that can have a checksum, by its dotted name."""
-    if type(value) is DatasetSplit:
-        value = value.dataset
-    if _tensors_of(value):
+    if type(value) is DatasetSplit:  # Its dataset may be a list, whose samples are not settings.
+        if _tensors_of(value.dataset):
+            yield name, value.dataset
+    elif _tensors_of(value):
         yield name, value
     elif type(value) in (list, tuple, dict):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from data_in(item, f"{name}.{key}")
+            if not isinstance(item, int | float | str):  # Skip a long list of tokens quickly.
+                yield from data_in(item, f"{name}.{key}")
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
         for field in (field for field in dataclasses.fields(value) if field.init):
             yield from data_in(getattr(value, field.name, None), f"{name}.{field.name}")
