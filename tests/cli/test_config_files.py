@@ -153,6 +153,17 @@ def test_the_printed_config_of_a_sweep_keeps_its_own_options(call):
     assert call("sweep --config c.yaml --print_config", printed) == printed
 
 
+def test_the_printed_config_of_a_sweep_describes_one_run(call, capsys):
+    printed = call("sweep --method SGD --over seed=3,4 --jobs 2 --out out --print_config")
+    config = yaml.safe_load(call("simulate --config c.yaml --print_config", printed))
+    assert (config["seed"], config["out"]) == (3, None)
+    assert load_experiment("c.yaml").seed == 3
+    [notice] = capsys.readouterr().err.splitlines()
+    assert "c.yaml describes a sweep" in notice
+    [error] = call(SIMULATE, "methods: [SGD]\nover: [delay=1]", code=2).splitlines()
+    assert "has no option" in error
+
+
 def test_optimizer_dict_kwargs_take_effect(tmp_path):
     path = tmp_path / "c.yaml"
     path.write_text("method: SGD\noptimizer: {class_path: SGD, dict_kwargs: {momentum: 0.5}}")

@@ -16,9 +16,10 @@ from typing import Any
 from jsonargparse import ArgumentParser
 
 from ...textio import yaml12
+from ...util.notices import say
 from ..config_diff import settings as flat_settings
 from ..experiment import Experiment
-from .argparse_private import actions_of
+from .argparse_private import actions_of, options_of
 from .assignments import Assignment
 from .classes import SettingError
 from .config_file import Config, read_config_option
@@ -35,6 +36,11 @@ COMMAND_DEFAULTS: Config = {
     "rsh": "ssh",
 }
 """The defaults that `offbeat run --print_config` prints. Any command accepts them in a file."""
+_SWEEP_OPTIONS = (
+    *("over", "out", "real", "light", "rows", "columns", "stable", "margin"),
+    *("jobs", "early_stopping", "no_replicas", "backend"),
+    *("ray_address", "cpus_per_cell", "gpus_per_cell", "ray_working_dir"),
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,18 +96,32 @@ def read_arguments(
     from_files = dict[argparse.Action, Any]()  # The command's own options that the files set.
     for text in (text for name, text in command_line.options if name == "config"):
         source, settings = read_config_option(text)
+        is_sweep = "--over" not in options_of(parser) and drop_sweep_options(settings, source)
         command_options = take_options(parser, settings, source, ignored)
         from_files |= command_options
         files.append(settings)
         # Keep the path for `--nodes` to forward, but not that of a pipe, which can be read only
-        # once, or of a file that also sets the command's own options.
-        paths.append(text if os.path.isfile(text) and not command_options else None)
+        # once, or of a file that also sets a command's own options.
+        paths.append(text if os.path.isfile(text) and not (command_options or is_sweep) else None)
     # An option on the command line replaces that of a file, even if it is repeatable.
     kept = (action for action in from_files if not command_line.sets(action.dest))
     options = [
         (action.dest, value) for action in kept for value in _values(action, from_files[action])
     ]
     return Arguments(files, [*options, *command_line.options], paths).without("config")
+
+
+def drop_sweep_options(settings: Config, source: object) -> bool:
+    """Reduce a sweep's config to its experiment, with a notice. Return whether it was one."""
+    if not settings.get("over") or "methods" in settings:  # A comparison has `over` too.
+        return False
+    for key in _SWEEP_OPTIONS:
+        settings.pop(key, None)
+    say(
+        f"{source} describes a sweep; ignoring over, out and the other options of `offbeat sweep`, "
+        "which leaves one run with its settings"
+    )
+    return True
 
 
 def take_options(
