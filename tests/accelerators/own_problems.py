@@ -15,11 +15,12 @@ from offbeat.analysis import Settings, analyze
 from offbeat.cli import main
 from offbeat.cli.commands import doctor
 from offbeat.compare.tuning.tasks import FinalRun
+from offbeat.experiments.simulator.footprint import model_bytes
 from offbeat.experiments.training import gradient_backends
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.vmap import VmapEvaluator
 from offbeat.grid.tasks import Outcome
-from offbeat.problems import DataError, DatasetSplit, Supervised, datasets
+from offbeat.problems import DataError, DatasetSplit, Split, Supervised, datasets
 from offbeat.util.errors import RunError
 from tests.accelerators import stand_in
 from tests.accelerators.stand_in import DEVICE
@@ -55,6 +56,14 @@ def test_a_tensor_dataset_gives_the_same_run_wherever_it_is(place, device, tmp_p
     assert run.metrics[-1].loss == pytest.approx(expected.metrics[-1].loss, rel=1e-5)
     with pytest.raises(DataError, match="IndexError"):
         DatasetSplit(Subset(data.dataset, [0, 64])).to(device).batch(torch.arange(2))
+
+
+@pytest.mark.parametrize("data", [PAIRS, Split(X, Y)])
+def test_data_on_the_device_counts_toward_freeing_a_finished_run(data):
+    experiment = simulate(data=data).experiment
+    setups = [ExperimentSetup(replace(experiment, device=device)) for device in (DEVICE, "cpu")]
+    # The test data, and the same samples as training and validation data.
+    assert model_bytes(setups[0], 1) - model_bytes(setups[1], 1) == 2 * (X.nbytes + Y.nbytes)
 
 
 @pytest.mark.parametrize(("limit", "uploads"), [(X.nbytes + Y.nbytes, 1), (X.nbytes, 2)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, cast
 
@@ -11,6 +11,8 @@ import torch
 
 from ...core.method import Method
 from ...methods.capabilities import is_one_of
+from ...problems import Data, DatasetSplit, Split
+from ...problems.batch import leaves
 from ...system.capacity import memory_available
 from ...tensors.flat_optimizer import ParameterOptimizer
 from ...tensors.vectors import LARGE
@@ -57,10 +59,19 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
 
 
 def model_bytes(setup: ExperimentSetup, replicas: int) -> int:
-    """Return the size of all workers' parameters, and of one model with its frozen tensors."""
-    tensors = (*setup.module.parameters(), *setup.module.buffers())
+    """Return the size of all workers' parameters, one whole model, and the data on a device."""
+    tensors = (*setup.module.parameters(), *setup.module.buffers(), *_device_data(setup.data))
     whole = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
     return whole + setup.initial.nbytes * len(setup.workers) * replicas
+
+
+def _device_data(data: Data) -> Iterator[torch.Tensor]:
+    """Yield the tensors of the splits that are held on an accelerator as a whole."""
+    for split in (data.train, data.validation, data.test):
+        if isinstance(split, DatasetSplit) and split._uploaded is not None:
+            yield from split._uploaded.dataset.tensors
+        elif isinstance(split, Split):
+            yield from (each for each in leaves((split.inputs, split.targets)) if not each.is_cpu)
 
 
 def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states: float) -> float:
