@@ -5,10 +5,14 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
+import zlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch.optim import Optimizer
+
+_MAX_NAME_BYTES = 249
+"""File systems allow 255 bytes, and a folder has the prefix ".part-" while it is written."""
 
 
 def label(value: Any, fallback: Callable[[Any], str] = str, opaque: type | None = None) -> str:
@@ -49,7 +53,16 @@ def changed_settings(value: Any) -> dict[str, Any]:
 
 def file_name(label: str) -> str:
     """Convert a label to a file or directory name that needs no quoting in a shell."""
-    return re.sub(r"[^\w.=,-]+", "-", label).strip("-")
+    return fit_name(re.sub(r"[^\w.=,-]+", "-", label).strip("-"))
+
+
+def fit_name(name: str) -> str:
+    """Replace the middle of a name by a checksum, if the name is too long for a folder."""
+    encoded = name.encode()
+    if len(encoded) <= _MAX_NAME_BYTES:
+        return name
+    start, end = (part.decode(errors="ignore") for part in (encoded[:80], encoded[-60:]))
+    return f"{start}-{zlib.crc32(encoded):08x}-{end}"
 
 
 def _format_call(name: str, settings: Mapping[str, Any], text: Callable[[Any], str]) -> str:
