@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from offbeat.methods import DPSGD
 from offbeat.topology import (
     TOPOLOGIES,
     BipartiteMatching,
@@ -582,8 +583,12 @@ def test_an_edge_list_names_its_file_in_errors(tmp_path):
     ):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(3)
     (tmp_path / "edges.txt").write_text("0 1\n1 2\n")
-    with pytest.raises(ValueError, match=r"edges.txt has 3 nodes but there are 8 workers"):
-        EdgeList(path=str(tmp_path / "edges.txt")).validate(8)
+    listed = EdgeList(path=str(tmp_path / "edges.txt"))
+    weighted = MetropolisHastings(topology=listed)
+    for topology in (listed, weighted, SelfWeight(topology=weighted)):
+        for workers in (2, 8):
+            with pytest.raises(ValueError, match=f"edges.txt has 3 nodes but there are {workers} "):
+                DPSGD(topology=topology).validate(workers)
 
 
 @pytest.mark.parametrize(

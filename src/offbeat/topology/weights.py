@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from .base import Topology
+from .listed import EdgeList
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,6 +37,12 @@ class _Reweighted(Topology):
 
     def require_size(self, size: int) -> None:
         self.topology.require_size(size)
+
+    def validate(self, size: int) -> None:
+        # An edge list names its number of nodes. Other graphs may check weights that are replaced.
+        if isinstance(self.topology, EdgeList | _Reweighted):
+            self.topology.validate(size)
+        super().validate(size)
 
 
 @dataclass(frozen=True, kw_only=True)
