@@ -47,15 +47,18 @@ def slow_gradients(monkeypatch):
 def test_the_real_time_is_printed_once_and_changes_nothing(capsys):
     problem, state = make(), comparable_random_state()
     first, second = simulate(problem), simulate(problem)
-    assert capsys.readouterr().err.count("--cluster.compute.seconds 0.25,") == 1
+    printed = capsys.readouterr().err
+    assert printed.count("--cluster.compute.seconds 0.25,") == 1
+    assert "directory" not in printed
     assert comparable_random_state() == state
     assert repr((first.metrics, first.notes)) == repr((second.metrics, second.notes))
 
 
-def test_a_chosen_time_or_a_built_in_problem_gets_no_notice(capsys):
+def test_a_chosen_time_a_full_batch_or_a_built_in_problem_gets_no_notice(capsys):
     simulate(make(), compute=Constant(seconds=0.5))
     simulate(make(), compute=Lognormal(seconds=0.01))
     gradient_time.note_gradient_time([small_experiment(SGD(), problem=offbeat.problems.Digits())])
+    gradient_time.note_gradient_time([small_experiment(SGD(), problem=make(), full_batch=True)])
     assert "per gradient" not in capsys.readouterr().err
 
 
@@ -71,10 +74,20 @@ def test_a_call_or_a_file_can_choose_the_time(arguments, expected):
     assert arguments.sets_gradient_time == expected
 
 
-def test_a_table_of_the_user_gets_the_notice(tmp_path, capsys):
+def test_a_table_of_the_user_is_timed_at_the_batch_size_that_ran(tmp_path, capsys, monkeypatch):
+    def call_model(module, inputs):
+        sizes.add(len(inputs))
+        return module(inputs)
+
+    sizes, budget = set(), offbeat.Budget(samples=28)
+    monkeypatch.setattr(gradient_time, "call_model", call_model)
     (path := tmp_path / "table.csv").write_text("x,y\n" + "1,a\n2,b\n" * 20)
-    simulate(CSV(path=str(path), target="y", batch_size=2))
-    assert "took 250 ms" in capsys.readouterr().err
+    problem = CSV(path=str(path), target="y")
+    offbeat.simulate(SGD(), problem, cluster=Cluster(workers=4), budget=budget, directory=tmp_path)
+    printed = capsys.readouterr().err
+    assert "took 250 ms on this machine (batch size 7)" in printed
+    assert "choose a new directory" in printed
+    assert sizes == {7}
 
 
 def test_a_failed_measurement_keeps_the_run(monkeypatch):
@@ -97,6 +110,7 @@ def test_commands_state_the_time(command, chosen, tmp_path, capsys, monkeypatch)
     assert main([*options.split(), "--out", str(tmp_path / "out")]) == 0
     out, err = capsys.readouterr()
     assert err.count("took 250 ms") == (not chosen)
+    assert ("a new directory" in err) == (not chosen) or command.startswith("compare")
     assert "10 ms per gradient" in out or command.startswith("sweep")  # Its table has no times.
 
 

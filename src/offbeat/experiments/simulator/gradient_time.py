@@ -31,9 +31,12 @@ def dismiss_gradient_time() -> None:
     _is_due = False
 
 
-def note_gradient_time(experiments: list[Experiment]) -> None:
-    """Print the real time of a gradient once, if a user's problem was timed with the default."""
-    own = [each for each in experiments if _is_from_user(each.problem)]
+def note_gradient_time(experiments: list[Experiment], *, has_directory: bool = False) -> None:
+    """Print the real time of a gradient once, if a user's problem was timed with the default.
+
+    A full batch is not measured, since it may not fit in memory at once.
+    """
+    own = [each for each in experiments if _is_from_user(each.problem) and not each.full_batch]
     times = {mean_seconds(each.cluster.compute) for each in own if not each.cluster.computes}
     if not _is_due or times != {DEFAULT_SECONDS}:
         return
@@ -44,9 +47,10 @@ def note_gradient_time(experiments: list[Experiment]) -> None:
         say(
             f"simulated times assume the default of {format_seconds(DEFAULT_SECONDS)} per "
             f"gradient, and a minibatch gradient of your model took {format_seconds(seconds)} "
-            f"on this machine (batch size {own[0].problem.batch_size}); "
+            f"on this machine (batch size {own[0].batch_size}); "
             f"to use that, pass --cluster.compute.seconds {seconds:g}, or in Python "
             f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))"
+            + (", and choose a new directory" if has_directory else "")
         )
 
 
@@ -63,7 +67,7 @@ def _measure(experiment: Experiment) -> float:
         module = Models(problem, experiment.seed, device).make(plain=True)
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         train = private_copy(problem.data().train).to(experiment.device)
-        inputs, targets = next(train.batches(problem.batch_size))
+        inputs, targets = next(train.batches(experiment.batch_size))
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
             began = time.perf_counter()
             gradients(problem.loss(call_model(module, inputs), targets), parameters)
