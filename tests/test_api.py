@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import ast
 import functools
 import html
+import inspect
 import re
+import typing
 
 import pytest
 import torch
 from torch import nn
 
 import offbeat
+import offbeat.runtime
+from offbeat.experiments.building import SharedSettings
+from offbeat.experiments.parsing.command_options import EXPERIMENT_FIELDS
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Digits, Objective, Split, Supervised
 
@@ -164,3 +170,20 @@ def test_a_constant_in_an_objective_does_not_make_it_barely_trained(optimum):
     problem = Objective(function=lambda x: x @ x + 50, start=torch.ones(3), optimum=optimum)
     result = offbeat.compare_methods([SGD()], problem, rates=[0.1], **QUICK)
     assert result.summary.shortfall_notes == []
+
+
+def test_the_typed_settings_are_those_of_an_experiment_with_the_types_of_simulate():
+    typed, simulated = map(typing.get_type_hints, (SharedSettings, offbeat.simulate))
+    assert {"method", "problem", *typed} == set(EXPERIMENT_FIELDS)
+    shared = typed.keys() - {"inject", "data_version"}
+    assert {name: typed[name] for name in shared} == {name: simulated[name] for name in shared}
+
+
+def test_type_checkers_see_every_lazy_name_and_no_getattr():
+    for package in (offbeat, offbeat.methods, offbeat.compare, offbeat.runtime):
+        tree = ast.parse(inspect.getsource(package))
+        assert "__getattr__" not in {getattr(node, "name", "") for node in tree.body}
+        imports = (node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom))
+        imported = {alias.asname or alias.name for node in imports for alias in node.names}
+        public = {*vars(package).get("__all__", ()), *vars(package).get("_OTHER_PACKAGES", ())}
+        assert public - imported <= {"METHODS", "method_class"}

@@ -1,6 +1,7 @@
 """Compare methods with equal budgets and equal learning rate tuning."""
 
-from types import ModuleType
+from functools import partial
+from typing import TYPE_CHECKING
 
 from ..util.moved import submodule
 from .methods import compare
@@ -18,6 +19,5 @@ __all__ = [
     "compare_runs",
 ]
 
-
-def __getattr__(name: str) -> ModuleType:
-    return submodule(__name__, name)
+if not TYPE_CHECKING:  # Otherwise, type checkers would accept any misspelled name.
+    __getattr__ = partial(submodule, __name__)

@@ -3,22 +3,52 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
-from typing import Any, ParamSpec, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, ParamSpec, TypedDict, TypeVar
 
 import torch
 
 from ..cluster import Cluster
-from ..problems import Digits
+from ..problems import Digits, Partition
+from ..problems.tasks.user_data import DataVersion
+from ..schedule import Schedule
 from ..util.call_syntax import require_keywords
 from .config import load_cluster
-from .experiment import DEFAULT_SAMPLES, Budget, Experiment
+from .experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
 from .overrides import full_name_hint, replaced
 from .parsing.command_options import EXPERIMENT_FIELDS
 from .simulator.gradient_time import DEFAULT_SECONDS, dismiss_gradient_time
+from .tracked import Tracked
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class SharedSettings(TypedDict, total=False):
+    """The keywords for the fields of `Experiment`, other than the method and the problem."""
+
+    cluster: Cluster | str | None
+    optimizer: OptimizerClass | None
+    budget: Budget | None
+    schedule: Schedule | None
+    partition: Partition | None
+    seed: int
+    evaluate_every: int | None
+    evaluate_on: Literal["validation", "test"]
+    evaluator: Literal["auto", "serial", "vmap", "pool"]
+    threads: int
+    device: str | torch.device
+    inject: bool
+    evaluate_train: int | None
+    full_batch: bool
+    delay: int
+    delay_std: float
+    fuse_conv: bool
+    data_version: DataVersion | None
+    clip_norm: float | None
+    clip_mean: bool
+    plain: bool
+    track: Sequence[Tracked]
 
 
 def reject_guesses(caller: str, given: Mapping[str, Any]) -> None:

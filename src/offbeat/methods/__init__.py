@@ -132,16 +132,16 @@ def method_class(name: str) -> type[Method]:
     Raises:
         ValueError: If no built-in method has this name.
     """
-    methods: dict[str, type[Method]] = __getattr__("METHODS")
+    methods: dict[str, type[Method]] = _load("METHODS")
     if (method_type := methods.get(class_name_of(name))) is None:
         raise ValueError(f"unknown method {name:.200}; choose from {', '.join(methods)}")
     return method_type
 
 
-def __getattr__(name: str) -> Any:
+def _load(name: str) -> Any:
     """Import `METHODS`, a method's class or a submodule on first use, and cache it."""
     if name == "METHODS":
-        value = {method: __getattr__(method) for method in _MODULES}
+        value = {method: _load(method) for method in _MODULES}
     elif name in _MODULES:
         value = getattr(importlib.import_module(f".{_MODULES[name]}", __name__), name)
     elif name.isidentifier() and importlib.util.find_spec(f".{name}", __name__):
@@ -152,6 +152,10 @@ def __getattr__(name: str) -> Any:
         hint = f"; the class is named {meant}" if meant in _MODULES else ""
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}")
     return globals().setdefault(name, value)
+
+
+if not TYPE_CHECKING:  # Otherwise, type checkers would accept any misspelled name.
+    __getattr__ = _load
 
 
 def __dir__() -> list[str]:

@@ -1,9 +1,9 @@
 """The core that training scripts and experiments share: scheduler, hosts, journals, rendezvous."""
 
-from types import ModuleType
+from functools import partial
+from typing import TYPE_CHECKING
 
 from ..util.moved import submodule
 
-
-def __getattr__(name: str) -> ModuleType:
-    return submodule(__name__, name)
+if not TYPE_CHECKING:  # Otherwise, type checkers would accept any misspelled name.
+    __getattr__ = partial(submodule, __name__)
