@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,14 +25,16 @@ def with_rule(experiment: Experiment, saved: str, source: object) -> Experiment:
     """Return the experiment with the rule of the work in `source`, which it continues.
 
     Raises:
-        ValueError: if the experiment asks for the other rule.
+        ValueError: if the experiment asks for the other rule, and that could change its run.
     """
-    require_rule(experiment.budget.counts, saved, source)
-    if saved != "begun" or experiment.budget.counts is not None:
+    requested = experiment.budget.counts
+    if (requested or "completed") == saved:
         return experiment
-    if experiment.drops_gradients:
-        say_rule_is_kept()
-    return replace(experiment, budget=replace(experiment.budget, counts="begun"))
+    if _may_depend_on_rule(experiment):
+        require_rule(requested, saved, source)
+        if saved == "begun":
+            say_rule_is_kept()
+    return replace(experiment, budget=replace(experiment.budget, counts=saved))
 
 
 def require_rule(requested: str | None, saved: str, source: object) -> None:
@@ -65,6 +67,17 @@ def say_rule_of_files(
         say_rule_is_kept()
 
 
+def say_inherited_rule(experiments: Iterable[Experiment], given: Mapping[str, Any]) -> None:
+    """Say if new runs take the rule "begun" from an earlier experiment.
+
+    `given` has the settings that the call sets or varies.
+    """
+    if given.get("budget") is None and given.get(COUNTS_SETTING) is None:
+        begun = (each for each in experiments if each.budget.counts == "begun")
+        if any(map(_may_depend_on_rule, begun)):
+            say_rule_is_kept()
+
+
 def mixed_rule_notes(runs: Sequence[History]) -> list[str]:
     """Return a note if some runs waited for stale gradients, which the others' rule drops."""
     begun = [run for run in runs if saved_rule(run.description.config) == "begun"]
@@ -81,3 +94,10 @@ def depends_on_rule(run: History) -> bool:
     method = _builtin(run.description.config["method"])
     must_finish = method is not None and finishes_gradients(method)
     return run.stop == "samples" and run.description.workers > 1 and not must_finish
+
+
+def _may_depend_on_rule(experiment: Experiment) -> bool:
+    """Like `depends_on_rule`, before the run."""
+    has_samples = experiment.budget.samples is not None or experiment.budget.epochs is not None
+    must_finish = finishes_gradients(experiment.method)
+    return has_samples and experiment.cluster.workers > 1 and not must_finish

@@ -14,14 +14,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..util.labels import label
-from .config_diff import format_setting, is_within, settings, without_folders
+from .config_diff import COMPUTATION_SETTINGS, format_setting, is_within, settings, without_folders
 from .description import config_label, default_of
 from .identity.edits import comparable_settings, split_at_edits
 from .outcome import History
 
 LR_SETTING, SLOW_SETTING = "optimizer.lr", "cluster.slow"
-COMPUTATION_SETTINGS = ("evaluator", "threads", "device", "fuse_conv", "track")
-"""Settings that affect only rounding or add columns, and so may differ between seeds."""
 NOT_IN_NAMES = ("mode", "seed", *COMPUTATION_SETTINGS, "problem.arguments")
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
 MODE_SUFFIXES = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}

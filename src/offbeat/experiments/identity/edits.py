@@ -9,7 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from ..budget_rule import depends_on_rule
 from ..config_diff import (
+    COMPUTATION_SETTINGS,
     COUNTS_SETTING,
     differing_settings,
     is_within,
@@ -110,17 +112,26 @@ def comparable_settings(
         for flat in flats:
             if saved and name not in flat and (default := default_of(flat, name)) in saved:
                 flat[name] = saved[saved.index(default)]
-    _ignore_rule_unless_compared(flats, tuned)
+    _ignore_rule_unless_compared(runs, flats, tuned)
     return flats
 
 
-def _ignore_rule_unless_compared(flats: Sequence[dict[str, Any]], tuned: Collection[str]) -> None:
-    """Keep `budget.counts` only if two runs differ in nothing else, except in `tuned` settings."""
+def _ignore_rule_unless_compared(
+    runs: Sequence[History], flats: Sequence[dict[str, Any]], tuned: Collection[str]
+) -> None:
+    """Keep `budget.counts` only if two runs differ in nothing else, except in `tuned` settings.
+
+    It must also be able to affect them, unless their sweep or comparison varied it.
+    """
+    free = (COUNTS_SETTING, *COMPUTATION_SETTINGS, *tuned)
     rules: dict[str, set[str | None]] = {}
-    for flat in flats:
-        others = {n: v for n, v in flat.items() if n not in (COUNTS_SETTING, *tuned)}
-        rules.setdefault(repr(sorted(others.items())), set()).add(flat.get(COUNTS_SETTING))
-    if all(len(found) == 1 for found in rules.values()):
+    affected = set[str]()
+    for run, flat in zip(runs, flats, strict=True):
+        others = repr(sorted((n, v) for n, v in flat.items() if n not in free))
+        rules.setdefault(others, set()).add(flat.get(COUNTS_SETTING))
+        if depends_on_rule(run) or COUNTS_SETTING in origin_of(run).values:
+            affected.add(others)
+    if all(len(rules[others]) == 1 for others in affected):
         for flat in flats:
             flat[COUNTS_SETTING] = None
 
