@@ -145,7 +145,10 @@ def test_a_selected_setting_is_no_condition_and_the_first_value_stays_the_refere
             "'seed' names no varied setting; these results vary problem.batch_size, delay$",
         ),
         ({"of": "delay", "reference": 3}, "reference is 3; choose from 0; 4$"),
-        ({"of": "delay", "on": "los"}, "on is 'los'; choose from accuracy, loss, seconds$"),
+        (
+            {"of": "delay", "on": "los"},
+            "on is 'los'; choose from accuracy, loss, seconds; to compute",
+        ),
         ({"of": "delay", "on": "seconds_to_target"}, "set a target with compare_runs"),
         ({"of": "problem.batch_size", "on": "seconds"}, 'every batch size.*on="epoch"'),
         ({"of": "delay", "results": "nowhere"}, "nowhere is no finished sweep"),

@@ -11,7 +11,7 @@ from typing import Any
 
 from ..charts.summary import Summary
 from ..experiments.curves import budget_miss
-from ..experiments.metrics import COLUMNS
+from ..experiments.metrics import COLUMNS, GAP
 from ..experiments.naming import without_replaced
 from ..experiments.notes import other_notes
 from ..experiments.outcome import stop_text, summarize_labels
@@ -64,6 +64,8 @@ class Row:
         value = (
             getattr(self, metric) if metric in ROW_METRICS else self.others.get(metric, math.nan)
         )
+        if metric == GAP:
+            value = self.loss - self.get("train_loss")
         return self.extra.get(metric, value)
 
     @property

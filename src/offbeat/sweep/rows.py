@@ -20,6 +20,7 @@ from ..compare.rows.provenance import Record
 from ..experiments.config_diff import is_within
 from ..experiments.curves import PERCENT_METRICS, metric_label, not_recorded, recorded_names
 from ..experiments.description import Description
+from ..experiments.metrics import GAP
 from ..experiments.naming import LR_SETTING, setting_label, value_words
 from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
@@ -235,7 +236,7 @@ class Rows(list[Row]):
         extras = [name for row in self for name in row.extra]
         recorded = [
             name
-            for name in (*ROW_METRICS, *OTHER_METRICS)
+            for name in (*ROW_METRICS, *OTHER_METRICS, GAP)
             if not all(math.isnan(r.get(name)) for r in self)
         ]
         return list(dict.fromkeys([tabulated_metric(self), "loss", *extras, *recorded]))

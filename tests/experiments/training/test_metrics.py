@@ -19,7 +19,8 @@ from offbeat.testing import simulated, small_experiment
 
 def test_only_a_missing_accuracy_advises_flat_labels():
     assert "(N, 1), flatten" in str(not_recorded("accuracy", ["loss"]))
-    assert str(not_recorded("f1", ["loss"])).endswith("choose from loss")
+    assert str(not_recorded("train_loss", ["loss"])).endswith("choose from loss")
+    assert str(not_recorded("f1", ["loss"])).endswith("offbeat.analyze(..., metrics=...)")
 
 
 def test_staleness_includes_the_delay():

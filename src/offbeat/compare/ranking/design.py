@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 from ...experiments.curves import PERCENT_METRICS, caveats, is_percent, metric_label
-from ...experiments.metrics import Metrics
+from ...experiments.metrics import GAP, Metrics
 from ...experiments.naming import setting_label
 from ...experiments.outcome import MISSED_TARGET, barely_trained, summarize_labels
 from ...experiments.saved import held_experiment
@@ -181,7 +181,8 @@ def _variant(entry: Entry, record: Record) -> Variant:
         resolution = {_TO_TARGET[name]: gap for name, gap in spacing.items()}
         seed, met_accuracy = run.description.seed, run.stop == "accuracy"
         resolution |= spacing if met_accuracy else {}
-        metrics = final_metrics(run).as_dict() | entry.row(run)
+        last = final_metrics(run)
+        metrics = last.as_dict() | {GAP: last[GAP]} | entry.row(run)
         labels = [caveat.label for caveat in caveats(run)]
         if record.is_swept:  # A sweep keeps only the first.
             labels = labels[:1]

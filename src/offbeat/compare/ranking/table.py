@@ -20,10 +20,10 @@ from ...experiments.curves import (
     is_percent,
     metric_label,
     progress_axis,
-    recorded_columns,
 )
 from ...experiments.description import has_staleness
 from ...experiments.identity.edits import data_notes
+from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.naming import LR_SETTING, setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
 from ...experiments.runs import Run
@@ -111,7 +111,7 @@ class ResultsTable:
         self.has_two_clocks = len({run.mode in UNMEASURED_MODES for run in self.runs}) > 1
         last_rows = [final_metrics(run) for run in self.runs if run.metrics]
         self.own = [name for name in extra_metric_names(last_rows, split) if name != measure]
-        self._metrics = dict.fromkeys([measure, "loss", "accuracy", *recorded_columns(last_rows)])
+        self._metrics = dict.fromkeys([measure, "loss", "accuracy", *available_metrics(last_rows)])
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
 
     @cached_property
@@ -162,6 +162,7 @@ class ResultsTable:
         if self.runs and (unknown := set(columns or ()) - self.columns.keys()):
             name, known = next(iter(unknown)), ", ".join(self.columns)
             hint = f', or compare with target="{self.measure}"' if "_to_target" in name else ""
+            hint = hint or advice_on_computing(name)
             raise ValueError(f"unknown column {name!r}; choose from {known}{hint}")
         tuned_on = self._requested.metric if self._requested else self.measure
         main_columns = ["lr", self.measure, tuned_on, "loss", *self.stopped_at, *self.own]

@@ -17,9 +17,8 @@ from ...experiments.curves import (
     PROGRESS_COLUMNS,
     main_metric,
     metric_label,
-    recorded_columns,
 )
-from ...experiments.metrics import advice_on_missing, higher_is_better
+from ...experiments.metrics import advice_on_missing, available_metrics, higher_is_better
 from ...experiments.outcome import TARGET_STOPS
 from ...experiments.reaching import sustained_scores, time_to_target
 from ...experiments.runs import Metrics, Run
@@ -188,7 +187,7 @@ class Target:
 
     def require(self, *rows: Metrics) -> None:
         """Raise MissingMetric unless these evaluations include the target's metric."""
-        names = [name for name in recorded_columns(rows) if name not in PROGRESS_COLUMNS]
+        names = [name for name in available_metrics(rows) if name not in PROGRESS_COLUMNS]
         # Also look in `extra`: a custom metric, such as precision, may be NaN before training.
         if self.metric not in names and not any(self.metric in row.extra for row in rows):
             raise MissingMetric(
@@ -219,7 +218,7 @@ def usable_target(target: Target | None, runs: Sequence[Run]) -> Target:
     A target with only a metric lets `Target.resolve` choose a value that every run reaches.
     """
     rows = [row for run in runs for row in run.metrics]
-    is_recorded = target is not None and target.metric in recorded_columns(rows)
+    is_recorded = target is not None and target.metric in available_metrics(rows)
     if target and is_recorded and (not target.is_default or any(map(target.first, runs))):
         return target
     return Target.parse(main_metric(rows))

@@ -16,6 +16,7 @@ from ...charts.summary import format_alike
 from ...compare import Comparison
 from ...compare.ranking.effects import MIN_SEEDS
 from ...compare.ranking.tuning_error import ONLY_SEEDS, tuning_advice
+from ...experiments.metrics import advice_on_computing
 from ...experiments.naming import setting_label, value_words
 from ...experiments.setting_text import legend_label, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
@@ -64,6 +65,8 @@ def effect(
             advice = f"choose from {', '.join(design.titles)}"
             if design.main and str(metric).endswith("_to_target"):
                 advice = f"set a target with compare_runs(results, target=...), or {advice}"
+            elif metric:
+                advice += advice_on_computing(metric)
             cause = f"on is {metric!r}" if metric else "an analysis requires the argument on"
             raise ValueError(f"effect: {cause}; {advice}")
         lines[metric] = pairing.lines(metric)
