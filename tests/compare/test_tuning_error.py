@@ -105,10 +105,6 @@ def test_every_reader_widens_the_interval_alike(refined):
         assert LIMITED not in offbeat.effect(source, "method")._table("loss").note
         assert rankings(source)[0].answer == offbeat.compare_runs(source).answer == result.answer
     assert LIMITED not in result.answer
-    untuned = replace(result, entries=[replace(each, trials=[]) for each in result.entries])
-    assert (
-        untuned.answer.replace(f" Intervals cover only the seeds, {LIMITED}.", "") != result.answer
-    )
 
 
 def test_an_interval_without_the_tuning_says_so_once(refined):
@@ -121,6 +117,8 @@ def test_an_interval_without_the_tuning_says_so_once(refined):
     assert result.entries[0].rate != result.entries[1].rate
     assert LIMITED in offbeat.compare_runs(result.runs).answer
     assert LIMITED not in compare(tune="none").answer
+    analysis = offbeat.analyze(result, metrics={"mean": lambda outputs, _: outputs.mean()})
+    assert LIMITED in offbeat.effect(analysis, "method", on="mean")._table("mean").note
 
 
 def test_a_sweep_over_learning_rates_says_nothing_of_tuning(refined):

@@ -52,7 +52,7 @@ def _read(tuned: object) -> list[_EarlierRow]:
         manifest = saved_manifest(directory)
         if TUNED_KEY in manifest:  # It has the values even if no run has finished.
             rows = manifest["rows"]
-            return [_EarlierRow(r["name"], *r["selection"], r["experiment"]) for r in rows]
+            return [_EarlierRow._make([r["name"], *r["selection"], r["experiment"]]) for r in rows]
         tuned = compare_runs(directory, varying=["seed"])
     if not isinstance(tuned, Comparison):
         raise ValueError(

@@ -13,6 +13,7 @@ from ...compare.rows.entries import in_listed_order
 from ...compare.rows.inference import baseline_method, complete_records
 from ...compare.rows.provenance import Record
 from ...experiments.curves import metric_label
+from ...experiments.naming import LR_SETTING
 from ...experiments.setting_text import training_text
 from ...sweep import Rows
 from ...sweep.runs import SweepRuns
@@ -90,5 +91,6 @@ def design_of_analysis(results: Results) -> Design:
         titles=titles,
         caption=f"{results.setup} {results._split_note('Measured')}",
         baseline=results._baseline,
+        has_own_rates=any(LR_SETTING in each.record.tuned for each in variants.values()),
         doubt="" if is_named else f"; this analysis does not record what was tuned, so {again}",
     )
