@@ -66,6 +66,13 @@ def test_data_on_the_device_counts_toward_freeing_a_finished_run(data):
     assert model_bytes(setups[0], 1) - model_bytes(setups[1], 1) == 2 * (X.nbytes + Y.nbytes)
 
 
+def test_a_sweep_uses_one_job_for_data_that_cannot_be_shared(capsys):
+    run = simulate(data=TensorDataset(X.to(DEVICE), Y.to(DEVICE)))
+    rows = offbeat.run_sweep(run.experiment, over={"seed": [0, 1]}, jobs=2)
+    assert rows[0].loss == pytest.approx(run.metrics[-1].loss)
+    assert capsys.readouterr().err.count("using one job, because tensors on") == 1
+
+
 @pytest.mark.parametrize(("limit", "uploads"), [(X.nbytes + Y.nbytes, 1), (X.nbytes, 2)])
 def test_a_batch_uploads_only_indices_unless_the_dataset_is_large(limit, uploads, monkeypatch):
     monkeypatch.setattr(datasets, "MAX_DEVICE_BYTES", limit)

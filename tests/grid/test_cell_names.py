@@ -20,7 +20,8 @@ def test_a_comparison_with_long_labels_grows_and_is_read_back(tmp_path):
     labels = ["a" * 150 + "b" + "a" * 150, "a" * 301, "a" * 245]
     methods, experiment = dict.fromkeys(labels, SGD()), small_experiment(SGD(), steps=2)
     for seeds in ([0], [0, 1]):
-        offbeat.compare_methods(methods, experiment, tune="none", seeds=seeds, directory=tmp_path)
+        options = {"rates": [0.01, 0.1], "extend": 0, "seeds": seeds, "directory": tmp_path}
+        offbeat.compare_methods(methods, experiment, **options)
     assert len(list(tmp_path.glob("*/run.json"))) == 6
     assert [final_seeds(tmp_path, label) for label in labels] == [{0, 1}] * 3
     saved = offbeat.compare_runs(tmp_path).runs

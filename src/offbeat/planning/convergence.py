@@ -50,6 +50,7 @@ def train_proxy(
             result = compare(
                 {row.name: method_experiment.method},
                 method_experiment,
+                budget=method_experiment.budget,  # Its rule was chosen, not inherited.
                 rates=rates,
                 tune="grid" if rates else "none",
                 target=str(goal),

@@ -145,8 +145,15 @@ class Call:
         with pickling_errors():
             found = list(map(weakref.ref, self._dump(io.BytesIO()).tensors))
         # The arrays that were created only for pickling are gone by now.
+        values = [value for reference in found if (value := reference()) is not None]
+        devices = {value.device.type for value in values if isinstance(value, torch.Tensor)}
+        if unshared := devices - {"cpu", "cuda", "meta"}:
+            raise ValueError(
+                f"tensors on {min(unshared)} cannot be shared between processes; keep your data "
+                "on the CPU, from where offbeat moves it to the run's device"
+            )
         if arrays is not None:
-            arrays.add([value for reference in found if (value := reference()) is not None])
+            arrays.add(values)
 
     def __call__(self) -> Any:
         return self._call()

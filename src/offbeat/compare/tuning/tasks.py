@@ -24,7 +24,7 @@ from ...grid.storage import read_result, write_result
 from ...grid.tasks import Outcome, Task, TrialTask
 from ...problems import Problem
 from ...util.errors import failure_of
-from ...util.labels import file_name, optimizer_class
+from ...util.labels import file_name, fit_name, optimizer_class
 from ..ranking.results import Trial
 from ..rows.settings import Candidate, Settings, replace_nested, settings_as_text, with_batch_size
 from ..rows.target import Target
@@ -81,7 +81,7 @@ class Plan:
         if not self.timed:  # Only the last evaluation counts, so skip the intermediate ones.
             experiment = dataclasses.replace(experiment, evaluate_every=_NEVER)
         suffix = "".join(f",{file_name(f'{k}={v}')}" for k, v in settings_as_text(settings).items())
-        name = f"{file_name(label)}{suffix},lr={float(rate)},seed={seed}"
+        name = fit_name(f"{file_name(label)}{suffix},lr={float(rate)},seed={seed}")
         return TuningRun(
             name=label,
             search=label,
