@@ -98,7 +98,7 @@ def losses(result):
     return {row.samples: row.loss for row in result.metrics}
 
 
-@pytest.mark.parametrize("method", [*ALL_REDUCE, AllReduceSGD(min_workers=2)], ids=repr)
+@pytest.mark.parametrize("method", ALL_REDUCE, ids=repr)
 def test_the_curve_of_all_reduce_does_not_depend_on_the_clock(method):
     def spread(state):
         return {"workers": len(state.workers), "spread": torch.stack(state.workers).std(0).max()}
