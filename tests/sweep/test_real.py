@@ -177,7 +177,11 @@ def test_a_differing_global_gets_a_note_and_an_edit_stops_the_sweep(tmp_path, mo
     problem, out = Objective(function=module.bowl, start=[1.0]), tmp_path / "out"
     with pytest.raises(ValueError, match=r"edited_bowl\.py was edited during the sweep"):
         sweep(problem, {"seed": [0, 1, 2]}, out, cluster=Cluster(workers=1), progress=edit)
-    del sys.modules[file.stem]
     assert sorted(path.name for path in out.glob("cells/*")) == ["seed=0", "seed=1"]
     assert capsys.readouterr().err.count("edited_bowl:bowl differs") == 1
+    file.write_text(source.format(2))
+    rows = sweep(problem, {"seed": [0, 1, 2]}, out, cluster=Cluster(workers=1))
+    del sys.modules[file.stem]
+    assert capsys.readouterr().err.count("edited_bowl:bowl differs") == 1  # Not in the summary.
+    assert str(rows.notes).count("bowl differs") == 1
     assert str(offbeat.load_run(out / "cells/seed=1").notes).count("bowl differs") == 1
