@@ -15,8 +15,8 @@ from offbeat.problems import LeastSquares
 from offbeat.report.runs.ranking import rankings
 from offbeat.schedule import TorchSchedule
 from offbeat.topology import Complete, Ring
-from tests.compare.test_growth import interrupt_after, models
-from tests.compare.test_growth import trained as trained
+from tests.support.comparisons import interrupt_after, models
+from tests.support.comparisons import trained as trained
 
 SHARED = {
     "methods": [LocalSGD(), DPSGD()],

@@ -115,7 +115,7 @@ def test_compare_tunes_extra_settings_with_equally_many_trials_per_method(tmp_pa
     final = local.runs[0].experiment
     chosen = final.method.local_steps, final.optimizer.keywords["maximize"], local.rate
     assert means[chosen] == means.max()
-    assert [e.varying for e in compare_runs(tmp_path).entries][::-1] == [
+    assert [e.varying for e in compare_runs(tmp_path).entries] == [
         local.varying,
         asynchronous.varying,
     ]

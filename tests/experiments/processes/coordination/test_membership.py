@@ -250,6 +250,7 @@ def restarting(directory: Path) -> Coordinator:
 
 def test_a_resumed_run_waits_for_the_crash_that_explains_a_failure():
     resume = MagicMock(path="saved", seconds=1.0, tickets=0, nodes={0: b"", 1: b""})
+    resume.experiment = {"budget": {"samples": 64}}
     coordinator = mocked(ADPSGD(), resume=resume)
     state, members = coordinator.state, coordinator.members
     state.note("checkpoint skipped")
