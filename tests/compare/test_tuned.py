@@ -41,12 +41,15 @@ def first(tmp_path_factory):
     ), directory
 
 
-def test_rows_train_as_their_matches_did_without_a_trial(first, trained):
+def test_rows_train_as_their_matches_did_without_a_trial(first, trained, capsys):
     for source in first:
         again = compare(tuned=source)
         assert models(again) == models(first[0])
         assert [e.varying for e in again.entries] == [e.varying for e in first[0].entries]
     assert len(trained) == 2 * 4
+    assert "passes on only" not in capsys.readouterr().err
+    compare(tuned=first[1], optimizer=partial(torch.optim.SGD, momentum=0.5))
+    assert capsys.readouterr().err.count("optimizer.momentum was 0 and is now 0.5") == 1
 
 
 def test_values_of_the_optimizer_schedule_and_batch_size_are_exact():
@@ -152,3 +155,5 @@ def test_the_command_takes_the_earlier_directory(capsys, monkeypatch):
     assert main(f"{line} 64 --tuned a --out b".split()) == 0
     assert "come from an earlier comparison" in capsys.readouterr().out
     assert offbeat.load_run("b/SGD").description.learning_rate == 0.07
+    assert main(["compare", "--tuned", "a"]) == 2
+    assert "list the methods" in capsys.readouterr().err

@@ -134,7 +134,7 @@ def test_a_sweep_over_learning_rates_says_nothing_of_tuning(refined):
 @pytest.mark.parametrize(
     ("request_changes", "remedy"),
     [
-        ({}, "Finer rates that include the selected ones would help more than seeds."),
+        ({}, "Finer rates, including the selected ones and their neighbors, would help more"),
         ({"is_race": True}, "Finer rates, in a new directory, would"),
         ({"is_sampled": True}, "More trials, in a new directory, would"),
     ],

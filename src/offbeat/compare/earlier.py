@@ -14,8 +14,10 @@ from ..experiments.description import config_name
 from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
 from ..experiments.serialization import to_config
+from ..grid.manifest import config_changes
 from ..textio import yaml12
 from ..util.labels import label
+from ..util.notices import say
 from ..util.userfile import import_references
 from .ranking.results import Comparison
 from .rows.provenance import Values
@@ -42,7 +44,11 @@ def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[s
         ValueError: if `tuned` cannot be read, or a row cannot take the values of exactly one row.
     """
     earlier = _read(tuned)
-    return {name: _with_values(name, row, _match(name, row, earlier)) for name, row in rows.items()}
+    matches = {name: _match(name, row, earlier) for name, row in rows.items()}
+    selected = {name: _with_values(name, row, matches[name]) for name, row in rows.items()}
+    if changes := [text for name, row in rows.items() for text in _changes(row, matches[name])]:
+        say(f"tuned passes on only the values that it selected: {changes[0]}")
+    return selected
 
 
 def _read(tuned: object) -> list[_EarlierRow]:
@@ -51,8 +57,11 @@ def _read(tuned: object) -> list[_EarlierRow]:
             raise ValueError(f"tuned is {directory}, which has no comparison; pass its directory")
         manifest = saved_manifest(directory)
         if TUNED_KEY in manifest:  # It has the values even if no run has finished.
-            rows = manifest["rows"]
-            return [_EarlierRow._make([r["name"], *r["selection"], r["experiment"]]) for r in rows]
+            shared = {"problem": manifest["experiment"]["problem"]}
+            return [
+                _EarlierRow._make([row["name"], *row["selection"], shared | row["experiment"]])
+                for row in manifest["rows"]
+            ]
         tuned = compare_runs(directory, varying=["seed"])
     if not isinstance(tuned, Comparison):
         raise ValueError(
@@ -78,8 +87,8 @@ def _match(name: str, row: Candidate, earlier: Sequence[_EarlierRow]) -> _Earlie
     found = [e for e in earlier if e.label == row.label and e.varied.items() <= row.values.items()]
     if not found:
         raise ValueError(
-            f"tuned has no selection for {name}; use the names and the varied values of its "
-            f"rows, which are {'; '.join(each.name for each in earlier)}"
+            f"tuned has no selection for {name}; tune that row first, or pass the methods and "
+            f"the varying of these rows: {'; '.join(each.name for each in earlier)}"
         )
     if len(found) > 1:
         raise ValueError(f"{len(found)} rows of tuned match {name}; pass one finished comparison")
@@ -106,6 +115,15 @@ def _with_values(name: str, row: Candidate, match: _EarlierRow) -> Candidate:
             )
     values = tuple((setting, _value(match, setting)) for setting in sorted(match.tuned))
     return row._replace(selection=(settings(match.experiment)[LR_SETTING], values))
+
+
+def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
+    """Describe how a row's problem, optimizer and schedule differ, as they do if left out."""
+    before, now = (
+        {name: config[name] for name in ("problem", "optimizer", "schedule")}
+        for config in (match.experiment, to_config(row.experiment))
+    )
+    return config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values])
 
 
 def _optimizer_name(experiment: Mapping[str, Any]) -> str:

@@ -71,7 +71,7 @@ def tuning_advice(effects: Iterable[Effect], entries: Sequence[Entry]) -> list[s
     elif has_settings or any(request.is_race for request in requests):
         remedy = "Finer rates, in a new directory,"
     else:
-        remedy = "Finer rates that include the selected ones"
+        remedy = "Finer rates, including the selected ones and their neighbors,"
     return [f"{remedy} would help more than seeds"]
 
 
