@@ -22,8 +22,11 @@ SHORTER = {
     # Tuning for time cannot be combined with tune="none".
     'tune_for="time", seeds=seeds': 'tune_for="time", rates=[lr], seeds=[0]',
     "seeds=seeds, over=over": "rates=[lr / 2, lr], seeds=[0], over={n: over[n][-1:] for n in over}",
+    # `tuned` needs a comparison that selected its learning rates.
+    "[AsyncSGD()], problem, seeds=seeds": "[AsyncSGD()], problem, rates=[lr], seeds=[0]",
+    "seeds=[0]": "seeds=[0], tuning_seeds=[1000]",
     "seeds=seeds": "tune='none', seeds=seeds",
-    "seeds=range(10)": "tune='none', seeds=range(2)",
+    "seeds=range(10)": "seeds=range(2)",
     "Constant(), Cosine(), ": "Constant(), ",
     '"constant", "cosine", ': '"constant", ',
     "(0.5, 1, 2)": "(1, 2)",
@@ -33,6 +36,8 @@ SHORTER = {
     "warmup_epochs=2": "warmup_epochs=0.1",
     "[32, 128, 512]": "[128, 512]",
     "[0, 2, 8, 32]": "[0, 2]",
+    "workers=[2, 8]": "workers=[2]",
+    "workers=16": "workers=2",
     "(0.1, 0.3, 1, 3, 10)": "(0.1, 1)",
 }
 
