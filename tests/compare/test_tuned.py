@@ -66,6 +66,13 @@ def test_values_of_the_optimizer_schedule_and_batch_size_are_exact():
     assert models(compare(**one, tuned="earlier", optimizer=decayed)) == models(earlier)
 
 
+def test_the_optimizer_can_be_a_function(capsys):
+    one = {"methods": [AsyncSGD()], "optimizer": lambda params, lr: torch.optim.Adam(params, lr)}
+    earlier = compare(**one, rates=[0.02], tuning_seeds=[7], directory="earlier")
+    assert models(compare(**one, tuned="earlier")) == models(earlier)
+    assert "passes on only" not in capsys.readouterr().err
+
+
 def test_a_new_directory_reads_resumes_and_grows_without_the_earlier_one(first, trained):
     shutil.copytree(first[1], "earlier")
     varying = {"delay": [1], "cluster.bandwidth": [1e3, 1e8]}

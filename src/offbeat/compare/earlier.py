@@ -5,11 +5,12 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..experiments.config_diff import is_within, settings, without_addresses
+from ..experiments.config_diff import is_within, settings
 from ..experiments.description import config_name
 from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
@@ -96,7 +97,7 @@ def _match(name: str, row: Candidate, earlier: Sequence[_EarlierRow]) -> _Earlie
 
 
 def _with_values(name: str, row: Candidate, match: _EarlierRow) -> Candidate:
-    before, now = map(_optimizer_name, (match.experiment, to_config(row.experiment)))
+    before, now = (config_name(each["optimizer"]) for each in (match.experiment, _config_of(row)))
     if before != now:
         raise ValueError(
             f"{name} was tuned with the optimizer {before}, but now has {now}; pass the same "
@@ -121,13 +122,14 @@ def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
     """Describe how a row's problem, optimizer and schedule differ, as they do if left out."""
     before, now = (
         {name: config[name] for name in ("problem", "optimizer", "schedule")}
-        for config in (match.experiment, to_config(row.experiment))
+        for config in (match.experiment, _config_of(row))
     )
     return config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values])
 
 
-def _optimizer_name(experiment: Mapping[str, Any]) -> str:
-    return without_addresses(config_name(experiment["optimizer"])).strip("'<>")
+def _config_of(row: Candidate) -> Mapping[str, Any]:
+    """Return a row's settings as a final run saves them, whose optimizer is always a partial."""
+    return to_config(row.experiment) | {"optimizer": to_config(partial(row.experiment.optimizer))}
 
 
 def _value(match: _EarlierRow, setting: str) -> Any:
