@@ -424,6 +424,13 @@ def test_simulated_runs_quick_mode_reports_simulated_and_measured_times(
         assert seconds["measured"] > 0.8 * seconds["simulated"] > 0.1
 
 
+def test_false_effects_quick_mode_reports_each_search(tmp_path: Path):
+    figures = figures_of("accuracy.false_effects", ["--quick"], tmp_path)
+    assert list(figures) == ["coarse grid", "default grid", "race"]
+    assert [row["equal pairs"] for row in figures.values()] == [1, 1, 1]
+    assert figures["default grid"]["trials per row"] > figures["coarse grid"]["trials per row"]
+
+
 def test_message_latency_quick_mode_covers_unix_and_tcp(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
