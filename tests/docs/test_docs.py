@@ -86,10 +86,9 @@ def test_example_config_builds_an_experiment(example: Path):
 @pytest.mark.timeout(600)  # A page can have a dozen commands that train.
 def test_every_command_runs(page: str, workplace: Path):
     text = PAGES[page]
-    if (
-        page == "how-to/five-experiments.md"
-    ):  # Further seeds would take minutes, and run no new code.
-        text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", "--num_seeds 1")
+    if page == "how-to/five-experiments.md":
+        # Further seeds would take minutes, and run no new code.
+        text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", "--tuning_seeds 1")
     save_files(text)
     for command in runnable(text):
         assert main(command[1:]) in (0, None), shlex.join(command)
