@@ -2,9 +2,10 @@
 
     python -m benchmarks.speed.tuned_cnn --data-dir mnist
 
-The loops only train: every learning rate on three seeds, and three final runs. Their time is
-extrapolated from steps between the comparison's runs, so that the machine's load affects both
-equally. All comparisons must end with the same models.
+The loops only train: every learning rate that the full grid tried on three seeds, and three final
+runs. They are also the race's baseline. Their time is extrapolated from steps between the
+comparison's runs, so that the machine's load affects both equally. Comparisons that select the same
+learning rate must end with the same models.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import offbeat
 from benchmarks.common import figures, mnist, options
 from benchmarks.speed.simulator.workloads import one_core
 from offbeat import Budget, Cluster
+from offbeat.compare import Entry
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Supervised
 
@@ -65,8 +67,8 @@ class PlainLoop:
 
 def measure(
     train: TensorDataset, test: TensorDataset, gradients: int, **settings: Any
-) -> tuple[int, float, list[Tensor]]:
-    """Return a comparison's number of trials, time relative to the loops, and final tensors."""
+) -> tuple[Entry, float]:
+    """Return a comparison's only row, and its time relative to one loop."""
     problem = Supervised(
         model_factory=CNN,
         train=train,
@@ -87,10 +89,7 @@ def measure(
     seconds = time.process_time() - began - loop.seconds
     (entry,) = comparison.entries
     assert [run.error for run in entry.runs] == [None] * len(SEEDS)
-    loops = len(SEEDS) * (len({trial.rate for trial in entry.trials}) + 1)
-    ratio = seconds / (loops * gradients * loop.seconds / loop.steps)
-    tensors = [tensor for run in entry.runs for tensor in (run.vector, *run.buffers.values())]
-    return len(entry.trials), ratio, tensors
+    return entry, seconds / (gradients * loop.seconds / loop.steps)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -105,20 +104,26 @@ def main(arguments: Sequence[str] | None = None) -> None:
     intervals = {"default": None, "five": math.ceil(gradients * BATCH_SIZE / 5)}
     trials = figures.Part(name="trials", title="Trials")
     times = figures.Part(name="times", title="CPU time relative to the loops")
-    expected: list[Tensor] = []
+    selected = figures.Part(name="rates", title="Selected learning rate")
+    expected: dict[float, list[Tensor]] = {}
+    loops = 0
     with one_core():
         measure(train, test, 10, tune="none")  # Warm up.
         for _, evaluations, tune in itertools.product(range(rounds), intervals, ("grid", "race")):
             settings = {"tune": tune, "rates": rates, "evaluate_every": intervals[evaluations]}
-            count, ratio, tensors = measure(train, test, gradients, **settings)
-            expected = expected or tensors
-            torch.testing.assert_close(tensors, expected, rtol=0, atol=0)
+            entry, ratio = measure(train, test, gradients, **settings)
+            loops = loops or len(entry.trials) + len(SEEDS)  # The full grid comes first.
+            assert entry.rate is not None
+            tensors = [t for run in entry.runs for t in (run.vector, *run.buffers.values())]
+            first = expected.setdefault(entry.rate, tensors)
+            torch.testing.assert_close(tensors, first, rtol=0, atol=0)
             label = f"{tune}, {evaluations} evaluations"
-            trials.add(label, count)
-            times.add(label, ratio)
-    times.notes.append("all comparisons ended with equal models")
-    figures.show([trials, times])
-    options.write({part.name: part.as_json() for part in (trials, times)}, asked.out)
+            trials.add(label, len(entry.trials))
+            selected.add(label, entry.rate)
+            times.add(label, ratio / loops)
+    times.notes.append("equal learning rates ended with equal models")
+    figures.show([trials, selected, times])
+    options.write({part.name: part.as_json() for part in (trials, selected, times)}, asked.out)
 
 
 if __name__ == "__main__":
