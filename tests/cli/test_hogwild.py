@@ -136,7 +136,7 @@ def test_report_reads_saved_hogwild_results(unrendered, tmp_path, capsys):
 
 @pytest.mark.slow
 def test_a_problem_from_a_user_file_trains(unrendered, tmp_path, monkeypatch):
-    (tmp_path / "mine.py").write_text(
+    (tmp_path / "my_sparse_problem.py").write_text(
         "from dataclasses import dataclass\n"
         "from offbeat.hogwild import SparseProblem, SparseSVM\n"
         "@dataclass(frozen=True, kw_only=True)\n"
@@ -147,7 +147,7 @@ def test_a_problem_from_a_user_file_trains(unrendered, tmp_path, monkeypatch):
         "        return SparseSVM(rows=self.rows, features=90, nonzeros=3).build(precision)\n"
     )
     monkeypatch.chdir(tmp_path)
-    assert hogwild("mine.py:Mine(rows=60)", "--epochs", 1, "--out", "out") == 0
+    assert hogwild("my_sparse_problem.py:Mine(rows=60)", "--epochs", 1, "--out", "out") == 0
     assert load(tmp_path / "out")[0].problem == "Mine(rows=60)"
 
 
