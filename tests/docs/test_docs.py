@@ -87,8 +87,9 @@ def test_example_config_builds_an_experiment(example: Path):
 def test_every_command_runs(page: str, workplace: Path):
     text = PAGES[page]
     if page == "how-to/five-experiments.md":
-        # Further seeds would take minutes, and run no new code.
-        text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", "--tuning_seeds 1")
+        # Further seeds and rates would take minutes, and run no new code.
+        short_search = "--tuning_seeds 1 --rates 0.01,0.03 --extend 0"
+        text = text.replace("seed=0,1,2", "seed=0").replace("--num_seeds 3", short_search)
     save_files(text)
     for command in runnable(text):
         assert main(command[1:]) in (0, None), shlex.join(command)
