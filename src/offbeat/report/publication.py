@@ -84,13 +84,9 @@ def export_results(
     results, out = directory, Path(out)
     if isinstance(results, list | tuple) and len(results) == 1 and not isinstance(results, Rows):
         results = results[0]  # It may be the directory of a study or an analysis.
-    if format not in get_args(Format):
-        raise ValueError(f"format is {format!r:.200}; choose from {', '.join(get_args(Format))}")
-    if kind not in (None, "heatmap", "tuning"):
-        raise ValueError(f"kind is {kind!r:.200}; choose heatmap or tuning, or leave it out")
+    _check_choices(format, kind)
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
-    metrics = [metrics] if isinstance(metrics, str) else metrics
-    columns = [columns] if isinstance(columns, str) else columns
+    metrics, columns = _as_list(metrics), _as_list(columns)
     tuning: dict[str, Chart] = {}
     timelines: dict[str, Figure] = {}
     for_runs = {"x": x, "target": target, "baseline": baseline}
@@ -101,24 +97,56 @@ def export_results(
     elif exhibits := exhibits_of(results, metrics, kind, for_runs, y):
         exhibits = _restyle(exhibits, labels, columns, shortened_names(results))
         if format == "document" and is_sweep(results) and not (labels or metrics):
-            with suppress(ValueError):  # A light sweep has no runs to rank.
-                answers = [ranking.answer for ranking in rankings(cast("Sources", results))]
-                exhibits = replace(exhibits, answer="\n".join([*answers, exhibits.answer]))
+            exhibits = _with_ranking(exhibits, cast("Sources", results))
     else:
         by_problem = rankings(cast("Sources", results), target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x, columns)
-        tuning = {} if metrics else _tuning_charts(by_problem, is_required=False)
-        first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
-        traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
-        is_timed = len(by_problem) == 1 and by_problem[0].table.axis == "seconds"
-        if traced and is_timed and not metrics and format != "latex":
-            timelines["timeline"] = timeline_figure(traced)
-    charts = {name: look.apply(chart) for name, chart in exhibits.charts.items()}
-    for name, chart in tuning.items():  # The look was meant for the curves.
-        charts.setdefault(name, chart)
+        if not metrics:
+            tuning = _tuning_charts(by_problem, is_required=False)
+            timelines = {} if format == "latex" else _timelines(by_problem)
+    charts = _charts(exhibits, look, tuning)
     exhibits = replace(exhibits, charts={} if format == "latex" else charts)
     figures = {file_name(name): draw(chart) for name, chart in exhibits.charts.items()}
-    figures |= timelines
+    return _write(results, exhibits, figures | timelines, format, out)
+
+
+def _as_list(names: Sequence[str] | None) -> Sequence[str] | None:
+    return [names] if isinstance(names, str) else names
+
+
+def _check_choices(format: str, kind: str | None) -> None:
+    if format not in get_args(Format):
+        raise ValueError(f"format is {format!r:.200}; choose from {', '.join(get_args(Format))}")
+    if kind not in (None, "heatmap", "tuning"):
+        raise ValueError(f"kind is {kind!r:.200}; choose heatmap or tuning, or leave it out")
+
+
+def _with_ranking(exhibits: Exhibits, sweep: Sources) -> Exhibits:
+    """Start the text of a sweep's exhibits with the ranking of its runs."""
+    with suppress(ValueError):  # A light sweep has no runs to rank.
+        answers = [ranking.answer for ranking in rankings(sweep)]
+        return replace(exhibits, answer="\n".join([*answers, exhibits.answer]))
+    return exhibits
+
+
+def _timelines(by_problem: Sequence[Ranking]) -> dict[str, Figure]:
+    """Return the timeline of each series' first run, if there is one problem with timed runs."""
+    first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
+    traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
+    is_timed = len(by_problem) == 1 and by_problem[0].table.axis == "seconds"
+    return {"timeline": timeline_figure(traced)} if traced and is_timed else {}
+
+
+def _charts(exhibits: Exhibits, look: Look, tuning: dict[str, Chart]) -> dict[str, Chart]:
+    """Return the charts with their look, and then those of the tuning, which keep their own."""
+    charts = {name: look.apply(chart) for name, chart in exhibits.charts.items()}
+    return charts | {name: chart for name, chart in tuning.items() if name not in charts}
+
+
+def _write(
+    results: object, exhibits: Exhibits, figures: dict[str, Figure], format: Format, out: Path
+) -> list[Path]:
+    """Write the files of this format, or raise ValueError if there are none."""
     tex_files = _tex_files(exhibits, figures, format, out.name)
     if not figures and not tex_files:
         what = results if isinstance(results, Path | str) else "this result"

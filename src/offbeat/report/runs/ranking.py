@@ -16,7 +16,6 @@ from ...charts.look import Labels, resolve_labels
 from ...compare.ranking.answer import Standings
 from ...compare.ranking.results import Comparison, Entry, common_seconds
 from ...compare.ranking.table import ResultsTable
-from ...compare.rows.provenance import Record
 from ...compare.rows.target import Target, incomplete, usable_target
 from ...compare.saved import unexpected_differences
 from ...compare.storage.csv_tables import saved_entries_of, target_from_tables
@@ -136,44 +135,21 @@ def _rank_problem(
     split = runs[0].description.evaluate_on
     directories = [entry.directory for entry in named if entry.directory]
     preferred = given or (comparison.goal if comparison else target_from_tables(directories))
-    asked, notes = usable_target(preferred, runs), list[str]()
+    asked = usable_target(preferred, runs)
     target = asked.resolve(runs)
     tuned, tuning_of = find_tuning(named, directories, comparison)
     # Without a comparison, the order of the runs decides the baseline.
-    records = {
-        run: entry._record if comparison else replace(entry._record, position=())
-        for run, entry in tuning_of.items()
-    }
     entries = [
-        Entry(
-            label=name,
-            family=first.run.description.family,
-            rate=first.run.description.learning_rate,
-            at_edge=first.run in tuning_of and tuning_of[first.run].at_edge,
-            varying=tuning_of[first.run].tuned if first.run in tuning_of else {},
-            trials=tuning_of[first.run].trials if first.run in tuning_of else [],
-            _is_untuned=first.run in tuning_of and tuning_of[first.run]._is_untuned,
-            _record=records.get(first.run, Record()),
-            runs=[entry.run for entry in (first, *rest)],
-            error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
-            target=target.value,
-            metric=target.metric,
-            mode=target.mode,
-        )
-        for name, (first, *rest) in series.items()
+        _build_entry(name, members, target, tuning_of, keeps_position=comparison is not None)
+        for name, members in series.items()
     ]
     seconds = common_seconds(entries) if all(run.metrics for run in runs) else None
-    # Methods that failed without producing a run still get a row.
-    failed = [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
     firsts = (entry.runs[0] for entry in entries)
     methods = [tuning_of[r].label if r in tuning_of else r.description.method for r in firsts]
+    failed = _failed_entries(tuned, comparison)
     entries += [replace(e, label=e._shown_key, varying=e.tuned) for e in failed]
     methods += [entry.label for entry in failed]
-    # Add a note if the runs differ in settings that the table does not show.
-    shown_settings = [name for entry in (*entries, *tuned) for name in entry.varying]
-    if differences := unexpected_differences(runs, shown_settings):
-        notes.append(f"These runs also differ in {', '.join(differences)}.")
-    notes += edit_notes(runs, (note for entry in named for note in entry.group.notes))
+    notes = _difference_notes(named, [*entries, *tuned])
     is_chosen = math.isnan(asked.value)
     # A single run always reaches a target that was chosen from it, so omit the time to that.
     goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
@@ -183,6 +159,53 @@ def _rank_problem(
     return Ranking(
         named=named, table=table, target=target, tuned=tuned, is_chosen=is_chosen, notes=notes
     )
+
+
+def _build_entry(
+    name: str,
+    members: Sequence[NamedRun],
+    target: Target,
+    tuning_of: Mapping[Run, Entry],
+    *,
+    keeps_position: bool,
+) -> Entry:
+    """Return the row of a series, with what a comparison recorded about its tuning."""
+    runs = [member.run for member in members]
+    entry = Entry(
+        label=name,
+        family=runs[0].description.family,
+        rate=runs[0].description.learning_rate,
+        at_edge=False,
+        trials=[],
+        runs=runs,
+        error=next(filter(None, map(incomplete, runs)), None),
+        target=target.value,
+        metric=target.metric,
+        mode=target.mode,
+    )
+    if (tuning := tuning_of.get(runs[0])) is None:
+        return entry
+    return replace(
+        entry,
+        at_edge=tuning.at_edge,
+        varying=tuning.tuned,
+        trials=tuning.trials,
+        _is_untuned=tuning._is_untuned,
+        _record=tuning._record if keeps_position else replace(tuning._record, position=()),
+    )
+
+
+def _failed_entries(tuned: Sequence[Entry], comparison: Comparison | None) -> list[Entry]:
+    """Return the methods that failed without producing a run, which still get a row."""
+    return [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
+
+
+def _difference_notes(named: Sequence[NamedRun], entries: Sequence[Entry]) -> list[str]:
+    """Say how the runs differ in their code, and in settings that the entries do not show."""
+    runs = [each.run for each in named]
+    differences = unexpected_differences(runs, [name for e in entries for name in e.varying])
+    notes = [f"These runs also differ in {', '.join(differences)}."] if differences else []
+    return notes + edit_notes(runs, (note for each in named for note in each.group.notes))
 
 
 def find_tuning(
