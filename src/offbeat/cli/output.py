@@ -10,7 +10,7 @@ from rich.markup import escape
 
 from ..core.method import Method
 from ..experiments.description import has_staleness
-from ..experiments.notes import SCHEDULE_CHANGED
+from ..experiments.notes import Unrepeatable
 from ..experiments.outcome import stop_text
 from ..experiments.runs import Run
 from ..experiments.setting_text import gradient_text, problem_name
@@ -62,7 +62,7 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
     lines = summary_lines(run)
     if directory is not None:
         lines.append(("saved in", str(directory)))
-    if command is not None and not any(note.endswith(SCHEDULE_CHANGED) for note in run.notes):
+    if command is not None and not any(isinstance(note, Unrepeatable) for note in run.notes):
         lines.append(("repeat", command))
     print_named_lines(lines)
 

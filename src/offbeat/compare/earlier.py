@@ -124,7 +124,7 @@ def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
         {name: config[name] for name in ("problem", "optimizer", "schedule")}
         for config in (match.experiment, _config_of(row))
     )
-    return config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values])
+    return list(config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values]).values())
 
 
 def _config_of(row: Candidate) -> Mapping[str, Any]:

@@ -42,5 +42,5 @@ def _changes(task: FinalRun) -> str:
     if task.folder is not None:
         with suppress(ValueError):  # The run is missing or damaged.
             saved = read_document(task.folder / "experiment.yaml")
-            return "; ".join(config_changes(saved, to_config(task.experiment)))
+            return "; ".join(config_changes(saved, to_config(task.experiment)).values())
     return ""
