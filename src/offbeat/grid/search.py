@@ -82,6 +82,8 @@ class Search:
         space: the values of each setting. A range requires `samples`.
         samples: the number of TPE trials; None tries the whole grid.
         extend: how many times a list may be continued geometrically past a best value at its end.
+        refinements: how many last rounds of a grid try the midpoints around the best rate.
+        rate: the setting that is refined, normally the learning rate.
         seed: the seed of the TPE sampler.
         startup: the number of initial TPE trials that are drawn at random.
         coordinates: whether to search the lists one at a time. `samples` then limits the trials.
@@ -94,6 +96,8 @@ class Search:
     space: dict[str, list[Any] | Range]
     samples: int | None = None
     extend: int = 0
+    refinements: int = 0
+    rate: str = "rate"
     seed: int = 0
     startup: int = 6
     coordinates: bool = False
@@ -108,11 +112,16 @@ class Search:
 
     @property
     def size(self) -> int:
-        """The number of trials before any grid extension; an estimate for coordinate descent."""
+        """The number of trials before extension and refinement; an estimate for `coordinates`."""
         points = math.prod(map(len, self._lists.values())) if self.space else 0
         if self.coordinates:
             return min(points, self.samples or points, DESCENT_TRIALS_PER_SETTING * len(self.space))
         return (self.samples or points) if points else 0
+
+    @property
+    def planned(self) -> int:
+        """The number of trials with the midpoints, but before any grid extension."""
+        return self.size + 2 * self.refinements
 
     @property
     def selected(self) -> Values:
@@ -137,8 +146,34 @@ class Search:
         for _ in range(self.extend):
             self.extend_lists()
             if not (untried := self._untried_grid()):
-                return
+                break
             yield untried
+        for _ in range(self.refinements):
+            yield self.midpoints()
+
+    def along_rate(self) -> dict[float, int]:
+        """Return the index in `scores` of each rate tried with the other selected values."""
+        best = self.selected
+        return {
+            values[self.rate]: index
+            for index, (values, _) in enumerate(self.scores)
+            # `repr`, because the other values need not support `==`.
+            if repr(values | {self.rate: best[self.rate]}) == repr(best)
+        }
+
+    def midpoints(self) -> list[Values]:
+        """Return the best point with the rates halfway to its tried neighbors, on a log scale."""
+        if all(score.failed for _, score in self.scores):
+            return []
+        best, rates = self.selected, sorted(self.along_rate())
+        k = rates.index(best[self.rate])
+        near = itertools.pairwise(rates[max(0, k - 1) : k + 2])
+        midpoints = ((low, self.midpoint(low, high), high) for low, high in near if low > 0)
+        return [best | {self.rate: rate} for low, rate, high in midpoints if low < rate < high]
+
+    def midpoint(self, low: float, high: float) -> float:
+        """Return the geometric mean of two rates, rounded to two digits."""
+        return float(f"{math.sqrt(low * high):.2g}")
 
     def extend_lists(self) -> None:
         """Add a value to each list whose best value is at an end."""
@@ -217,8 +252,13 @@ def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
     """Return whether a number is at an end of the values searched. Zero is a natural limit."""
     if isinstance(space, Range):
         return space.is_edge(value)
-    numeric = all(not isinstance(v, bool) and isinstance(v, Real) for v in space)
-    return numeric and len(set(space)) > 1 and value != 0 and value in (min(space), max(space))
+    is_varied = are_numbers(space) and len(set(space)) > 1
+    return is_varied and value != 0 and value in (min(space), max(space))
+
+
+def are_numbers(values: Sequence[Any]) -> bool:
+    """Return whether all values are real numbers other than booleans."""
+    return all(not isinstance(value, bool) and isinstance(value, Real) for value in values)
 
 
 def _extend_list(values: list[float], edge: float) -> list[float]:

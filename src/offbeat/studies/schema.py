@@ -42,6 +42,7 @@ def as_list(value: Any) -> list[Any]:
 
 Names = Annotated[list[str], BeforeValidator(as_list)]
 FileName = Annotated[str, Field(pattern=r"^\w[\w-]*$", max_length=60)]
+MAX_REFINEMENTS = 10
 MAX_SEEDS = 1000
 Seeds = Annotated[int, Field(ge=1, le=MAX_SEEDS)]
 
@@ -73,8 +74,16 @@ class Tuning(Section):
     seeds: Seeds = 1
     trials: int | None = Field(default=None, ge=1)
     extend: int = Field(default=0, ge=0)
+    refine: int = Field(default=0, ge=0, le=MAX_REFINEMENTS)
     coordinates: bool = False
     settings: Settings = {}
+
+    @model_validator(mode="after")
+    def _check_refine(self) -> Self:
+        if self.refine and (self.trials or self.coordinates):
+            other = "trials" if self.trials else "coordinates"
+            raise ValueError(f"refine needs a full grid; remove either refine or {other}")
+        return self
 
     @property
     def sign(self) -> int:

@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from ..experiments.naming import LR_SETTING
 from ..grid import search as tuner
-from ..grid.search import FIRST_TUNING_SEED, Range, Score
+from ..grid.search import FIRST_TUNING_SEED, Range, Score, are_numbers
 from ..util.arguments import quoted
 from .cells import Planner, mapping_in
 from .grid import allowed_values, points
@@ -58,6 +59,12 @@ class Search(tuner.Search):
         edges = self.edges
         return f"{' and '.join(edges)} at the edge of the grid" if edges else ""
 
+    def midpoint(self, low: float, high: float) -> float:
+        is_count = all(isinstance(value, int) for value in self._lists[self.rate])
+        if is_count and self.rate != LR_SETTING:
+            return round(math.sqrt(low * high))
+        return super().midpoint(low, high)
+
     def record(
         self, values: Settings, measured: Sequence[float], failed: int, losses: Sequence[float] = ()
     ) -> Score:
@@ -92,8 +99,18 @@ def plan_searches(planner: Planner, name: str) -> list[Search]:
         # A setting is not tuned if its entry is null or the user has overridden it.
         overrides = planner.study.overrides
         tunable = {k: v for k, v in space.items() if v is not None and k not in overrides}
+        parsed = {key: _parse_space(key, values, part.tune) for key, values in tunable.items()}
+        rate = _rate_in(parsed)
+        # If the user has fixed the learning rate, the study file is not at fault.
+        if part.tune.refine and parsed and not rate and LR_SETTING not in space:
+            raise StudyError(
+                f"tune.refine needs {LR_SETTING} or a single list of numbers, but the search is "
+                f"over {', '.join(parsed)}; tune {LR_SETTING} too, or remove refine"
+            )
         search = Search(
-            space={key: _parse_space(key, values, part.tune) for key, values in tunable.items()},
+            space=parsed,
+            rate=rate,
+            refinements=part.tune.refine if rate else 0,
             samples=part.tune.trials,
             startup=startup,
             extend=part.tune.extend,
@@ -104,6 +121,15 @@ def plan_searches(planner: Planner, name: str) -> list[Search]:
         )
         by_point.setdefault(repr(point), search).targets.append(target)
     return list(by_point.values())
+
+
+def _rate_in(space: dict[str, list[Any] | Range]) -> str:
+    """Return the learning rate, or else the only list. Return "" if that is not numeric."""
+    lists = {name: values for name, values in space.items() if isinstance(values, list)}
+    if LR_SETTING not in space and len(lists) != 1:
+        return ""
+    name = LR_SETTING if LR_SETTING in space else next(iter(lists))
+    return name if are_numbers(lists.get(name, [])) else ""
 
 
 def _parse_space(name: str, values: Any, tuning: Tuning) -> list[Any] | Range:

@@ -120,7 +120,7 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
     while not sample_cells or any(cell.point.items() - covered for cell in cells):
         sample_cells.append(max(cells, key=lambda cell: len(cell.point.items() - covered)))
         covered.update(sample_cells[-1].point.items())
-    tuning_runs = sum(search.size * len(search.seeds) for search in part_searches)
+    tuning_runs = sum(search.planned * len(search.seeds) for search in part_searches)
     return (tuning_runs, len(cells) * len(study.seeds_of(name))), sample_cells
 
 

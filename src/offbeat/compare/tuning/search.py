@@ -5,10 +5,9 @@ A *trial* is one tuning run of a method, with one learning rate and one seed.
 
 from __future__ import annotations
 
-import itertools
 import math
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -72,7 +71,7 @@ class RateSearch(Search):
 
     def fewest_trials(self, seed_count: int) -> int:
         """Return the number of trials that are planned before any result is known."""
-        return self.size * seed_count
+        return self.planned * seed_count
 
     def next_seeds(self, values: Values, seeds: Sequence[int]) -> Sequence[int]:
         """Return the tuning seeds on which proposed values run in this round."""
@@ -86,33 +85,10 @@ class HalfDecadeSearch(RateSearch):
     Args:
         avoids_rising_loss: whether it grows downward while its lowest rate raises the loss.
         descends_if_flat: whether it also does while its lowest rate has about the lowest loss.
-        refinements: how many last rounds try the geometric midpoints around the best rate.
     """
 
     avoids_rising_loss: bool = True
     descends_if_flat: bool = False
-    refinements: int = 0
-
-    def fewest_trials(self, seed_count: int) -> int:
-        return (self.size + 2 * self.refinements) * seed_count
-
-    def rounds(self) -> Iterator[list[Values]]:
-        yield from super().rounds()
-        for _ in range(self.refinements):
-            yield self.midpoints()
-
-    def midpoints(self) -> list[Values]:
-        """Return the best point with the rates halfway to its tried neighbors, on a log scale."""
-        if not best_trial(self.trials):
-            return []
-        best = self.selected
-        # `repr`, because the other values need not support `==`.
-        alike = (v for v, _ in self.scores if repr(v | {"rate": best["rate"]}) == repr(best))
-        rates = sorted(values["rate"] for values in alike)
-        k = rates.index(best["rate"])
-        near = itertools.pairwise(rates[max(0, k - 1) : k + 2])
-        midpoints = {float(f"{math.sqrt(low * high):.2g}") for low, high in near}
-        return [best | {"rate": rate} for rate in sorted(midpoints - {*rates})]
 
     def extend_lists(self) -> None:
         """Add a rate at each end that may hide a better one, or a lower one if all diverged."""

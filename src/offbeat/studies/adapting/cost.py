@@ -93,7 +93,7 @@ def _planned_runs(planner: Planner, name: str, replicas: bool) -> list[_Runs]:
     planned = [
         _Runs(
             planner.cell(name, search.point, 0, search.example).settings,
-            search.size * len(search.seeds),
+            search.planned * len(search.seeds),
             _count_replicas(search) if replicas else 1,
         )
         for search in plan_searches(planner, name)
