@@ -126,6 +126,12 @@ class Method(ABC):
     """Field values that make one worker with zero latency match serial SGD, or None if none do."""
     ledger: ClassVar[Ledger | None] = None
     """The method's conservation invariant, `offbeat.testing.Ledger(held, carried)`, if any."""
+    _sends_after_updates: ClassVar[bool] = False
+    """Whether servers update the model without optimizer steps, and then send a message."""
+    _averages_in_groups: ClassVar[bool] = False
+    """Whether all workers average only after `local_steps * block_steps` steps."""
+    _wraps_inner: ClassVar[bool] = False
+    """Whether the method averages every `period` steps, in addition to its `inner` method."""
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
@@ -207,6 +213,21 @@ class Method(ABC):
         """
         values = (getattr(self, field.name) for field in dataclasses.fields(self))
         return any(getattr(value, "needs_whole_vector", False) for value in values)
+
+    @property
+    def _never_communicates(self) -> bool:
+        """Whether the workers train independent models."""
+        return False
+
+    @property
+    def _waits_for_messages(self) -> bool:
+        """Whether a simulation lasts until the messages after the last gradient have arrived."""
+        return True
+
+    @property
+    def _all_reduces_steps(self) -> bool:
+        """Whether workers differ only until each has applied the latest all-reduced step."""
+        return self.family == "all-reduce"
 
     def active_workers(self, workers: int) -> int:
         """Return how many workers train at a time.

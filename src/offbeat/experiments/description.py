@@ -34,6 +34,13 @@ SCRIPT_SPLIT = "training"
 """The `evaluate_on` of a job that trained the user's own script, which has only a training loss."""
 
 _RECORD_TYPES = {"label": str, "family": str, "servers": int, "colocated": bool, "problem": str}
+_DECLARATIONS = {
+    "_never_communicates": ("SGD",),
+    "_sends_after_updates": ("ElasticAveragingSGD", "DecoupledDiLoCo"),
+    "_averages_in_groups": ("HierarchicalLocalSGD",),
+    "_wraps_inner": ("SlowMo",),
+}
+"""The flags of `Method` that a run records, and the methods that had each up to release 0.15."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +68,8 @@ class Description:
     seed: int
     evaluate_on: Literal["validation", "test", "training"]
     batch_size: int | None = None
+    _declarations: tuple[str, ...] = field(default=(), repr=False)
+    """Those of `_DECLARATIONS` that hold for the method."""
 
     @property
     def method(self) -> str:
@@ -91,6 +100,7 @@ class Description:
         """Return the values that only the experiment's code can provide, for run.json."""
         rate = self.learning_rate if math.isfinite(self.learning_rate) else None
         record = {name: getattr(self, name) for name in _RECORD_TYPES}
+        record["declarations"] = list(self._declarations)
         return record | {"learning_rate": rate, "batch_size": self.batch_size}
 
 
@@ -117,6 +127,7 @@ def describe(experiment: Experiment) -> Description:
         seed=experiment.seed,
         evaluate_on=experiment.evaluate_on,
         batch_size=None if isinstance(size, Default) else int(size),
+        _declarations=tuple(name for name in _DECLARATIONS if getattr(method, name)),
     )
 
 
@@ -143,6 +154,8 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
         raise ValueError(
             f"evaluate_on must be validation or test, not {config['evaluate_on']!r:.200}"
         )
+    method = recorded["label"].partition("(")[0]
+    implied = [name for name, methods in _DECLARATIONS.items() if method in methods]
     return Description(
         config=config,
         workers=workers,
@@ -150,6 +163,7 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
         evaluate_on=config["evaluate_on"],
         learning_rate=math.nan if rate is None else float(rate),
         batch_size=record.get("batch_size", _arguments(config["problem"]).get("batch_size")),
+        _declarations=tuple(record.get("declarations", implied)),
         **recorded,
     )
 

@@ -105,6 +105,10 @@ class ADPSGD(Method):
         if self.blocking not in (True, False):
             raise ValueError(f"blocking is {self.blocking!r}; it must be True or False")
 
+    @property
+    def _waits_for_messages(self) -> bool:
+        return self.blocking  # The last exchanges do not change the mean model.
+
     def beside(self, node: Node) -> dict[str, Coroutine[Any, Any, None]]:
         roles = super().beside(node)
         return roles if self.blocking else roles | {"collect": self._repeat(node, "_collect")}

@@ -62,6 +62,11 @@ def is_one_of(method: Method, names: Collection[str]) -> bool:
     return is_built_in_type(type(method)) and type(method).__name__ in names
 
 
+def derives_from(method: Method, names: Collection[str]) -> bool:
+    """Like `is_one_of`, but also accept a subclass."""
+    return any(is_built_in_type(base) and base.__name__ in names for base in type(method).__mro__)
+
+
 def is_built_in_type(kind: type) -> bool:
     return kind.__module__.startswith(_PACKAGE)
 
@@ -110,8 +115,7 @@ def why_not_in_script(method: Method) -> str | None:
 
 def can_offload(method: Method) -> bool:
     """Return whether the method accepts `offload_outer`."""
-    bases = type(method).__mro__
-    return any(is_built_in_type(base) and base.__name__ in OFFLOADING_METHODS for base in bases)
+    return derives_from(method, OFFLOADING_METHODS)
 
 
 def never_blocks(method: Method) -> bool:

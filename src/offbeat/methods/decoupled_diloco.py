@@ -157,6 +157,7 @@ class DecoupledDiLoCo(ServerMethod):
     background: ClassVar[tuple[str, ...]] = ("reply",)
     messages: ClassVar[tuple[type, ...]] = (Report, FragmentRequest, FragmentUpdate)
     serial: ClassVar[dict[str, Any] | None] = None
+    _sends_after_updates: ClassVar[bool] = True
 
     def validate(self, workers: int) -> None:
         super().validate(workers)

@@ -61,6 +61,7 @@ class ElasticAveragingSGD(ServerMethod):
         held=lambda node: _sum(node.parameters), carried=_carried
     )
     supports_replicas: ClassVar[bool] = True
+    _sends_after_updates: ClassVar[bool] = True
 
     def validate(self, workers: int) -> None:
         super().validate(workers)

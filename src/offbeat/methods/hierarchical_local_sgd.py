@@ -41,6 +41,7 @@ class HierarchicalLocalSGD(LocalSGD):
     fixed_membership: ClassVar[str | None] = "its groups have fixed ranks; use LocalSGD"
     serial: ClassVar[dict[str, Any] | None] = {"local_steps": 1}
     supports_replicas: ClassVar[bool] = True
+    _averages_in_groups: ClassVar[bool] = True
 
     def validate(self, workers: int) -> None:
         super().validate(workers)

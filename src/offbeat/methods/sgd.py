@@ -27,6 +27,10 @@ class SGD(Method):
     survives_loss: ClassVar[bool] = True
     supports_replicas: ClassVar[bool] = True
 
+    @property
+    def _never_communicates(self) -> bool:
+        return type(self).step is SGD.step and not self.background
+
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
         node.apply(gradient)

@@ -73,6 +73,7 @@ class SlowMo(ElasticMethod):
     family: ClassVar[str] = "local updates"
     supports_replicas: ClassVar[bool] = True
     outer_steps: ClassVar[bool] = True
+    _wraps_inner: ClassVar[bool] = True
     serial: ClassVar[dict[str, Any] | None] = {
         "period": 1_000_000,
         "inner": LocalSGD(local_steps=1),

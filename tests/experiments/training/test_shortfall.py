@@ -56,6 +56,13 @@ def test_federated_run_without_a_complete_round_is_marked_never_updated(method):
     assert stop_text(run) == "sample budget reached before the first update"
 
 
+def test_budget_lost_to_a_join_after_the_end_is_blamed_on_the_absent_worker(tmp_path):
+    run = simulate(SyncSGD(), (Fault(kind="join", rank=1, at=50.0),), samples=1280)
+    run.save(tmp_path)
+    for each in (run, load_run(tmp_path)):
+        assert each.shortfall.text.endswith("workers were absent for part of the run")
+
+
 def test_budget_lost_to_a_crash_is_reported_but_rounding_to_whole_rounds_is_not(tmp_path):
     crash = (Fault(kind="crash", rank=1, at=1e-6),)
     simulate(SyncSGD(), crash, samples=1280).save(tmp_path)
