@@ -6,12 +6,13 @@ from functools import partial
 
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.cli import main
 from offbeat.methods import DPSGD, AsyncSGD, LocalSGD
-from offbeat.problems import LeastSquares
+from offbeat.problems import LeastSquares, Supervised
 from offbeat.report.runs.ranking import rankings
 from offbeat.schedule import TorchSchedule
 from offbeat.topology import Complete, Ring
@@ -147,12 +148,45 @@ def test_refusals_name_tuned(first):
     for changes in (
         {"budget": Budget(samples=64)},
         {"budget": Budget(samples=64, train_loss=0.1)},
+        {"budget": Budget(samples=64), "evaluate_every": 64},
+        {"cluster": Cluster(workers=2, bandwidth=1e6, latency=0.01)},
         {"rates": {"LocalSGD": 0.1}},
     ):
         with pytest.raises(ValueError, match="tuned="):
             compare(**same | changes)
-    with pytest.raises(ValueError, match=r"optimizer was SGD .*; choose another directory$"):
-        compare(**same, optimizer=torch.optim.Adam)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"optimizer": torch.optim.Adam},
+        {"optimizer": partial(torch.optim.SGD, lr=0.1, momentum=0.9)},
+        {"cluster": Cluster(workers=4)},
+        {"clip_norm": 1.0},
+        {"problem": LeastSquares(dimension=2, batch_size=8)},
+    ],
+)
+@pytest.mark.parametrize("budget", [Budget(samples=32), Budget(samples=64)])
+def test_a_refusal_omits_tuned_if_the_best_learning_rate_may_differ(first, changes, budget):
+    with pytest.raises(ValueError, match=r" was .*; choose another directory$"):
+        compare(rates=[0.0123456789], over=OVER, directory=first[1], budget=budget, **changes)
+
+
+def test_a_refusal_names_tuned_after_an_edit_of_the_code_but_not_of_the_data():
+    def call(loss, scale):
+        data = TensorDataset(scale * torch.eye(8), torch.ones(8, 1))
+        splits = {"train": data, "validation": data, "test": data}
+        model = partial(torch.nn.Linear, 8, 1)
+        problem = Supervised(model_factory=model, loss_function=loss, batch_size=4, **splits)
+        options = {"methods": [AsyncSGD()], "varying": None, "rates": [0.1], "tuning_seeds": [7]}
+        compare(problem=problem, directory="out", **options)
+
+    losses = [lambda x, y: (x - y).abs().mean(), lambda x, y: (x - y).square().mean()]
+    call(losses[0], 1)
+    with pytest.raises(ValueError, match=r'from before .* add tuned="out"'):
+        call(losses[1], 1)
+    with pytest.raises(ValueError, match=r"from before .*; choose another directory$"):
+        call(losses[0], 2)
 
 
 def test_the_command_takes_the_earlier_directory(capsys, monkeypatch):

@@ -21,6 +21,7 @@ from typing import Any, TypedDict
 
 import torch
 
+from ...util.file_cache import checksum
 from ...util.formats import FormatError, newer_format_message
 from ..config_diff import is_within, without_addresses, without_folders
 from ..experiment import Experiment
@@ -145,6 +146,18 @@ def check_inputs(
     added = [entry for entry, _ in described if _key(entry) not in known]
     added += [entry for entry, _ in fresh if entry not in (*kept, *added)]
     return {**saved, "parts": [*kept, *added]}, next(filter(None, changes), None)
+
+
+def has_same_data(saved: InputRecord, experiments: Iterable[Experiment]) -> bool:
+    """Return whether each problem has the tensors and files of a saved one, as far as is known."""
+    olds = [
+        old["state"] | old.get("data", {}) for old in saved["parts"] if old["name"] == "problem"
+    ]
+    for _, problem in distinct_parts({"problem": each.problem} for each in experiments):
+        files = {os.path.basename(os.path.normpath(p)): checksum(p) for p in paths_of(problem)}
+        if olds and all(_common_change(old, files | data_checksums(problem)) for old in olds):
+            return False
+    return True
 
 
 def without_unused(
