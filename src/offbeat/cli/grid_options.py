@@ -48,7 +48,11 @@ _RAY_OPTIONS: dict[str, tuple[str, type, str]] = {
 def add_execution_options(parser: Any) -> None:
     """Add the options that `execution_arguments` reads."""
     add = parser.add_argument
-    add("--jobs", type=int, help="Number of parallel processes. Default: one per core or GPU.")
+    add(
+        "--jobs",
+        type=int,
+        help="Number of parallel processes, or -1 to use every core or GPU, as is the default.",
+    )
     add(
         *_flag_spellings("early_stopping"),
         action="store_true",
@@ -66,8 +70,8 @@ def add_execution_options(parser: Any) -> None:
 
 def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
     """Return the keyword arguments for `compare`, `run_cells` or `run_study`."""
-    if parsed.jobs is not None and parsed.jobs < 1:
-        raise UsageError(f"--jobs is {parsed.jobs}; it must be at least 1")
+    if parsed.jobs is not None and parsed.jobs < 1 and parsed.jobs != -1:
+        raise UsageError(f"--jobs is {parsed.jobs}; it must be at least 1, or -1 for all cores")
     settings: dict[str, Any] = {}
     for key, (name, _, _) in _RAY_OPTIONS.items():
         settings[key] = getattr(parsed, name)

@@ -6,11 +6,13 @@ which share one simulation. Each such group goes to a process pool or to Ray as 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
+from numbers import Real
 from pathlib import Path
 from typing import Any, Self
 
@@ -22,7 +24,7 @@ from ..system.forks import exit_if_importing_main
 from ..util.arguments import quoted
 from ..util.file_cache import checksum
 from ..util.progress import Counter
-from .backends import Backend, Ray, Submit, local_pool, run_here
+from .backends import Backend, Ray, Submit, count_jobs, local_pool, run_here
 from .early_stopping import EarlyStopping
 from .storage import drop_partial
 from .tasks import Batch, Result, Task, TrialTask
@@ -38,15 +40,15 @@ class Execution:
     early_stopping: bool = False
 
     def __post_init__(self) -> None:
-        if self.jobs < 1:
-            raise ValueError(f"jobs is {self.jobs}; it must be at least 1")
+        if not (isinstance(self.jobs, Real) and (self.jobs == -1 or 1 <= self.jobs < math.inf)):
+            raise ValueError(f"jobs is {self.jobs!r}; it must be at least 1, or -1 for all cores")
         if not isinstance(self.backend, Ray) and self.backend not in ("local", "ray"):
             raise ValueError(
                 f"backend is {quoted(self.backend)}; use 'local', 'ray' or offbeat.grid.Ray(...)"
             )
-        if self.jobs > 1:
-            # Without a `__main__` guard, each pool process reruns the user's script. Stop it here,
-            # before it touches the output directory.
+        if self.jobs != 1:
+            # A pool process that imports a partly guarded script gets here. Stop it before it
+            # touches the output directory.
             exit_if_importing_main()
 
 
@@ -78,6 +80,8 @@ class Executor:
         """The folders that hold cells. Half-saved cells are deleted on first use and on exit."""
         self._data_checksums: dict[str, int] = {}
         self._stack = ExitStack()
+        self._jobs = 0
+        """The number of processes, which is chosen for the first tasks that run."""
         self._began, self._most_batches = time.monotonic(), 0
 
     def __enter__(self) -> Self:
@@ -104,10 +108,9 @@ class Executor:
 
     def advise_on_speed(self, experiment: Experiment) -> None:
         """Say if more jobs would speed up a long grid of such experiments."""
-        jobs = self.execution.jobs
-        could_use_more = self.execution.backend == "local" and jobs < self._most_batches
-        if self.computed and could_use_more:
-            advise_on_speed(experiment, self._began, jobs)
+        could_use_more = self.execution.backend == "local" and self._jobs < self._most_batches
+        if self.computed and could_use_more and self.execution.jobs != -1:
+            advise_on_speed(experiment, self._began, self._jobs)
 
     def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
@@ -148,6 +151,7 @@ class Executor:
             if not missing.isdisjoint(group)
         ]
         self._most_batches = max(self._most_batches, len(batches))
+        self._jobs = self._jobs or count_jobs(self.execution.jobs, experiments)
         submit = run_here if any(task.exclusive for task in missing) else self._submit
         for batch, results in submit(batches):
             self.computed += len(results)
@@ -164,7 +168,7 @@ class Executor:
 
     @cached_property
     def _submit(self) -> Submit:
-        jobs, backend = self.execution.jobs, self.execution.backend
+        jobs, backend = self._jobs, self.execution.backend
         if backend == "local":
             partly = self._progress.partly if isinstance(self._progress, Counter) else None
             return self._stack.enter_context(local_pool(jobs, partly))

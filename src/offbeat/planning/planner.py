@@ -28,6 +28,7 @@ from ..compare.rows.target import Target
 from ..core.method import Method
 from ..experiments.config import load_cluster
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
+from ..grid.backends import count_jobs
 from ..methods import (
     ADPSGD,
     AllReduceSGD,
@@ -158,7 +159,7 @@ def plan(
         partition: How the data of `problem` is partitioned. Default: IID.
         steps: Steps per worker to measure; see `predict`.
         seed: Seed for all random choices.
-        jobs: Number of parallel processes. The result does not depend on it.
+        jobs: Number of parallel processes, or -1 for all cores. The result does not depend on it.
         progress: True for a progress bar, or a callback given the name of each finished method.
 
     Raises:
@@ -167,7 +168,7 @@ def plan(
     methods_by_name = _by_name(default_methods() if methods is None else methods)
     if utilization is not None and not 0 < utilization < 1:
         raise ValueError(f"utilization is {utilization:g}; it must be between 0 and 1, such as 0.9")
-    require_at_least(1, steps=steps, jobs=jobs, gpus_per_machine=gpus_per_machine)
+    require_at_least(1, steps=steps, jobs=count_jobs(jobs), gpus_per_machine=gpus_per_machine)
     require_at_least(0, seed=seed)
     capacity = _parse_gpu_memory(gpu_memory)
     if problem is None and target is not None:
@@ -276,7 +277,7 @@ def _plan_methods(
     rows: list[Row] = []
     failures: dict[str, str] = {}
     map_predictions: dict[str, list[Prediction]] = {}
-    with parallel_map(min(jobs, len(tasks))) as map_tasks:
+    with parallel_map(min(count_jobs(jobs), len(tasks))) as map_tasks:
         for name, rows_or_error, grid in map_tasks(plan_method, tasks):
             if isinstance(rows_or_error, str):
                 failures[name] = rows_or_error

@@ -21,7 +21,4 @@ def advise_on_speed(first: Experiment, began: float, jobs: int) -> None:
         return
     cores = available_cores()
     if jobs < cores // first.threads and first.device == "cpu":
-        say_once(
-            f"some of the {cores} cores were idle; to use them, raise jobs (--jobs), and put a "
-            "script's calls under `if __name__ == '__main__':`"
-        )
+        say_once(f"some of the {cores} cores were idle; to use them, pass jobs=-1 (--jobs -1)")
