@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from offbeat.util.torch_private import tree_map
 
+from ..tensors.max_pool import SUITED_MODELS, PoolWithoutIndices
 from ..util.devices import is_out_of_memory
 from ..util.torch_private import unwrap_compiled
 
@@ -51,6 +52,9 @@ def call_model(model: nn.Module, inputs: Any) -> Any:
     it may differentiate in its forward pass. Its outputs are then detached.
     """
     try:
+        if not torch.is_grad_enabled() and model in SUITED_MODELS:
+            with PoolWithoutIndices():
+                return _forward(model, inputs)
         return _forward(model, inputs)
     except RuntimeError as error:
         if torch.is_grad_enabled() or is_out_of_memory(error):

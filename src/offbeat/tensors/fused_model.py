@@ -43,14 +43,22 @@ def fuse_conv(model: ModuleT) -> ModuleT:
     return model
 
 
+def unfused_convolutions(model: nn.Module) -> dict[str, nn.Conv2d]:
+    """Return the convolutions that are neither fused in a Sequential nor deferred, by name."""
+    fused = {conv for m in model.modules() if is_fused(m) for conv in fusable_convolutions(m)}
+    return {
+        name: conv
+        for name, conv in model.named_modules()
+        if isinstance(conv, nn.Conv2d) and conv not in fused and not _is_deferred(conv)
+    }
+
+
 def deferrable(model: nn.Module) -> list[str]:
     """Return the names of the convolutions that could be fused, but are not in a Sequential."""
-    fused = {conv for m in model.modules() if is_fused(m) for conv in fusable_convolutions(m)}
     return [
         name
-        for name, conv in model.named_modules()
+        for name, conv in unfused_convolutions(model).items()
         if type(conv) is nn.Conv2d
-        and conv not in fused
         and supported_padding(conv)
         and has_kernel(conv)
         and not is_customized(conv)
@@ -68,7 +76,7 @@ def defer(model: nn.Module, names: Iterable[str]) -> dict[str, Usage]:
 def stop_deferring(model: nn.Module) -> None:
     """Undo the deferral of all convolutions."""
     for module in model.modules():
-        if getattr(vars(module).get("forward"), "func", None) is _forward:
+        if _is_deferred(module):
             _restore(module)
 
 
@@ -85,6 +93,10 @@ def _defer(conv: nn.Module, usage: Usage, *, adapts: bool) -> None:
     assert isinstance(conv, nn.Conv2d)
     replace(conv, "forward", partial(_forward, conv, usage, adapts), "Defer the convolution")
     replace(conv, "__prepare_scriptable__", partial(_restore, conv), "Undo that for TorchScript")
+
+
+def _is_deferred(module: nn.Module) -> bool:
+    return getattr(vars(module).get("forward"), "func", None) is _forward
 
 
 def _restore(conv: nn.Module) -> nn.Module:

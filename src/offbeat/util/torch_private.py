@@ -23,6 +23,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.conv import _ConvNd
 from torch.nn.modules.dropout import _DropoutNd
 from torch.optim import Optimizer
+from torch.overrides import TorchFunctionMode
 
 from .private_names import Library
 
@@ -126,6 +127,7 @@ _INTERCEPTION_CHECKS = [
     _find(f"torch._C:{name}", lambda: True)
     for name in ("_len_torch_dispatch_stack", "_are_functorch_transforms_active", "_is_tracing")
 ]
+_function_modes = _find("torch.overrides:_get_current_function_mode_stack", list)
 is_profiling = _find("torch.autograd:_profiler_enabled", lambda: True)
 _has_storage = _find("torch._C:_has_storage", lambda _: False)
 _warn_in_vmap = _find("torch._C._functorch:_set_vmap_fallback_warning_enabled", lambda _: None)
@@ -214,11 +216,24 @@ def set_timeout(timeout: timedelta, group: Any) -> None:
     (public or _find("torch.distributed.distributed_c10d:_set_pg_timeout"))(timeout, group)
 
 
+class TransparentMode(TorchFunctionMode):
+    """A mode that changes no result, so that fast paths stay in use under it."""
+
+
+def _are_overridden(tensors: tuple[Tensor, ...]) -> bool:
+    """Return whether a tensor subclass or a mode other than a transparent one handles functions."""
+    if not torch.overrides.has_torch_function(tensors):
+        return False
+    modes = _function_modes()
+    is_transparent = bool(modes) and all(isinstance(mode, TransparentMode) for mode in modes)
+    return not (is_transparent and all(type(t) in (Tensor, nn.Parameter) for t in tensors))
+
+
 def are_unintercepted(*tensors: Tensor) -> bool:
     """Return whether tensors own memory, and no mode, transform or tracer sees their operators."""
     is_intercepted = (
         torch.compiler.is_compiling()
-        or torch.overrides.has_torch_function(tensors)
+        or _are_overridden(tensors)
         or any(is_active() for is_active in _INTERCEPTION_CHECKS)
         or getattr(forward_ad, "_current_level", 0) >= 0  # Forward-mode autograd is active.
     )

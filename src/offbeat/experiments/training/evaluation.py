@@ -26,6 +26,7 @@ from ...tensors.batch_norm import (
     estimation_batches,
     updated_layers,
 )
+from ...tensors.max_pool import pool_without_indices
 from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
 from ..metrics import COLUMNS
@@ -35,6 +36,7 @@ from .gradient_backends import EvaluationBuffer
 from .kept_batches import KeptBatches, batches_at
 from .models import Models
 from .policy import Policy
+from .thread_checks import is_compiled
 from .validation import require_evaluable
 
 MAX_TRAIN_SAMPLES = 1024
@@ -70,6 +72,8 @@ class Evaluation:
         batch_size: int | None = None,
     ) -> None:
         module = models.make()
+        if not (experiment.plain or is_compiled(module)):
+            pool_without_indices(module)
         self._models = models
         self._problem = problem = experiment.problem
         self.policy = policy
