@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 import numpy as np
@@ -18,10 +19,12 @@ from scipy import stats
 from ..compare.ranking.effects import MIN_SEEDS, Effect, Values, estimate
 from ..experiments.curves import OFF_TARGET, UNUSED_WORK
 from ..experiments.outcome import MISSED_TARGET
-from .formatting import finite_mean, number, summarize
+from .formatting import finite_mean, format_difference, number, summarize
 from .grid import axis_of, describe_point, select, short_name, varying
+from .grid_error import AT_THESE_RATES, GridError, grid_error
 from .measures import Measurements, Observation
 from .schema import MAX_SEEDS, Claim, Point, Study, StudyError
+from .tuning import Search
 
 Group = list[tuple[str, Point]]
 """The (part, point) pairs of one comparison: a single point, two points, or a trend."""
@@ -46,6 +49,8 @@ class Check:
         slack: how far the estimate lies inside the claim's range; negative if it is outside.
         seeds_needed: if inconclusive, about how many seeds would decide; may be infinite.
         advice: what to change if it is inconclusive because runs have no value.
+        grid: what the tuning adds to the uncertainty. `interval` does not include it.
+        widened: the verdict with `grid`, if that changes it.
     """
 
     verdict: Verdict
@@ -54,6 +59,8 @@ class Check:
     slack: float
     seeds_needed: float | None = None
     advice: str = ""
+    grid: GridError = field(default_factory=GridError)
+    widened: Verdict | None = None
 
 
 @dataclass(frozen=True)
@@ -74,7 +81,7 @@ class Finding:
     @property
     def weakest(self) -> Check:
         """The comparison that is least favorable to the claim."""
-        return min(self.checks, key=lambda check: (list(Verdict).index(check.verdict), check.slack))
+        return min(self.checks, key=_favorability)
 
     @property
     def verdict(self) -> Verdict:
@@ -88,13 +95,19 @@ class Finding:
         return f"{text} (provisional)" if self.caveats else text
 
     @property
+    def effect(self) -> str:
+        """The interval of the weakest comparison, and whether it may depend on the grid."""
+        lacks_step = any(check.grid.lacks_step for check in self.checks)
+        return self.weakest.interval + (f", {AT_THESE_RATES}" if lacks_step else "")
+
+    @property
     def details(self) -> str:
         """The numbers that decided the verdict, the seeds it still needs, and its caveats."""
         text = self.weakest.evidence
         if (count := len(self.checks)) > 1:
             held = sum(check.verdict is Verdict.HELD for check in self.checks)
             text = f"{held} of {count} comparisons held. In the least favorable one, {text}"
-        text += f"; {self.weakest.interval}."
+        text += f"; {self.effect}."
         needed = [check.seeds_needed for check in self.checks if check.seeds_needed]
         if self.weakest.advice:
             text += f" {self.weakest.advice}"
@@ -135,10 +148,11 @@ def comparisons(study: Study, claim: Claim) -> list[Group]:
     return list(groups.values())
 
 
-def decide(data: Measurements, claim: Claim) -> Finding:
-    """Apply a claim's criterion to the data."""
+def decide(data: Measurements, claim: Claim, searches: Sequence[Search] = ()) -> Finding:
+    """Apply a claim's criterion to the data, whose points were tuned by `searches`."""
     differences_of = _paired_differences if claim.along is None else _trend_changes
     measure = data.study.measure(data.study.part_of(claim.of), claim.measure)
+    factors = (1, claim.factor) if claim.along is None else ()
     checks: list[Check] = []
     caveats: list[str] = []
     for group in comparisons(data.study, claim):
@@ -148,6 +162,9 @@ def decide(data: Measurements, claim: Claim) -> Finding:
             evidence = f"{measure.label} {evidence}"
             effect = estimate(differences)
             check = _check_effect(claim, effect, seeds, evidence, measure.unit)
+            grid = grid_error(data.study, searches, group, claim.measure, factors)
+            widened = judge(claim, estimate(differences, grid.size))
+        check = replace(check, grid=grid, widened=None if widened is check.verdict else widened)
         if check.verdict is Verdict.INCONCLUSIVE and not math.isfinite(effect.upper - effect.lower):
             check = replace(check, advice=_advice(data, group, claim.measure))
         checks.append(check)
@@ -155,9 +172,23 @@ def decide(data: Measurements, claim: Claim) -> Finding:
         shortfalls = {run.record.shortfall for point in group for run in data.runs(*point)}
         shortfalls -= {MISSED_TARGET, OFF_TARGET, UNUSED_WORK}
         caveats += [f"some runs {text}" for text in sorted(shortfalls, key=str) if text]
+    caveats += _grid_caveats(checks)
     criterion = _describe_criterion(claim, measure.unit)
-    negligible = _format_difference(claim.negligible, measure.unit) if claim.negligible else ""
+    negligible = format_difference(claim.negligible, measure.unit) if claim.negligible else ""
     return Finding(claim.claim, criterion, checks, tuple(dict.fromkeys(caveats)), negligible)
+
+
+def _favorability(check: Check) -> tuple[int, float]:
+    return list(Verdict).index(check.verdict), check.slack
+
+
+def _grid_caveats(checks: list[Check]) -> list[str]:
+    """Return a caveat if the steps of the grids could undo the verdict on the whole claim."""
+    checks = sorted(checks, key=_favorability)
+    widened = min((check.widened or check.verdict for check in checks), key=list(Verdict).index)
+    if checks[0].verdict in (widened, Verdict.INCONCLUSIVE):
+        return []
+    return [next(check.grid.caveat for check in checks if check.widened)]
 
 
 def _describe_criterion(claim: Claim, unit: str) -> str:
@@ -225,13 +256,6 @@ def _allowed_range(claim: Claim) -> tuple[float, float]:
     return (-claim.margin, claim.margin) if claim.relation == "close" else (claim.margin, math.inf)
 
 
-def _format_difference(value: float, unit: str) -> str:
-    if unit != "%":
-        return number(value, unit)
-    points = number(100 * value)
-    return f"{points} point" if points in ("1", "-1") else f"{points} points"
-
-
 def _check_effect(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -> Check:
     """Return the verdict on one comparison, with its interval as text."""
     verdict, (low, high) = judge(claim, effect), _allowed_range(claim)
@@ -265,7 +289,7 @@ def _describe_effect(claim: Claim, effect: Effect, unit: str) -> str:
     name += "" if claim.factor == 1 else f" (first minus {claim.factor:g} times second)"
     name = name if effect.statistic == "mean" else f"{effect.statistic} {name}"
     values = (effect.estimate, effect.lower, effect.upper)
-    center, lower, upper = (_format_difference(value, unit) for value in values)
+    center, lower, upper = (format_difference(value, unit) for value in values)
     name += f" {center}" if math.isfinite(effect.estimate) else ""
     span = f"{lower} to {upper}"
     if math.isinf(effect.lower) or math.isinf(effect.upper):

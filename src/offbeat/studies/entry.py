@@ -23,6 +23,7 @@ from .cells import Planner, mapping_in
 from .execute import run_part
 from .formatting import number, setup_caption, summarize
 from .grid import describe_point, select
+from .grid_error import AT_THESE_RATES, GridError, grid_error
 from .loading import load_study, study_names
 from .measures import Measurements
 from .results import StudyResult, reported_measures
@@ -177,22 +178,34 @@ def ranking(result: StudyResult) -> list[Table]:
         values = {point["arm"]: data.values(name, point, tuning.by) for point in rivals}
         rivals.sort(key=lambda p: np.nan_to_num(sign * values[p["arm"]].mean(), nan=np.inf))
         rows: list[list[str]] = []
+        caveats: list[str] = []
         for rank, point in enumerate(rivals, 1):
             search, pair = searches.get(repr(point)), (values[point["arm"]], values[ENTRY_ARM])
             trials = f"{len(search.trials)}; {search.warning}".removesuffix("; ") if search else "0"
             cells = [summarize(data, name, point, measure) for measure in measures]
-            difference = "" if point == entry else _format_difference(*pair, ranked_by.unit)
+            grid = grid_error(study, result.searches, [(name, point), (name, entry)], tuning.by)
+            difference = "" if point == entry else _format_difference(*pair, ranked_by.unit, grid)
+            if _could_be_undone(*pair, grid):
+                difference += ", provisional"
+                caveats.append(f"The difference to {point['arm']} is provisional: {grid.caveat}.")
             rows.append([str(rank), point["arm"], *cells, difference, trials])
-        tables.append(
-            Table(describe_point(study, entry, axes) or name, head, rows, setup_caption(data, name))
-        )
+        note = " ".join([setup_caption(data, name), *caveats])
+        tables.append(Table(describe_point(study, entry, axes) or name, head, rows, note))
     return tables
 
 
-def _format_difference(values: Values, entry: Values, unit: str) -> str:
+def _format_difference(values: Values, entry: Values, unit: str, grid: GridError) -> str:
     with np.errstate(invalid="ignore"):
         effect = estimate(values - entry)
     if not np.isfinite(effect.estimate):
         return "n/a"
     interval = f" ({number(effect.lower, unit)} to {number(effect.upper, unit)})"
+    interval += f", {AT_THESE_RATES}" if grid.lacks_step else ""
     return number(effect.estimate, unit) + (interval if len(entry) >= MIN_SEEDS else "")
+
+
+def _could_be_undone(values: Values, entry: Values, grid: GridError) -> bool:
+    """Return whether a difference is clear from the seeds, but not with the steps of the grids."""
+    with np.errstate(invalid="ignore"):
+        effect, widened = estimate(values - entry), estimate(values - entry, grid.size)
+    return widened.lower <= 0 <= widened.upper and not effect.lower <= 0 <= effect.upper

@@ -87,6 +87,14 @@ def shortfalls(data: Measurements, part: str) -> str:
     return f"Of {len(labels)} {noun}, {' and '.join(counts)}" if counts else ""
 
 
+def format_difference(value: float, unit: str) -> str:
+    """Format a difference, in points if the unit is percent."""
+    if unit != "%":
+        return number(value, unit)
+    points = number(100 * value)
+    return f"{points} point" if points in ("1", "-1") else f"{points} points"
+
+
 def summarize(
     data: Measurements, part: str, point: Point, measure: str, *, spread: bool = True
 ) -> str:

@@ -152,7 +152,7 @@ class StudyResult:
             [
                 finding.claim,
                 finding.label,
-                f"{finding.weakest.evidence}; {finding.weakest.interval}",
+                f"{finding.weakest.evidence}; {finding.effect}",
             ]
             for finding in self.findings
         ]

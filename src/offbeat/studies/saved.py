@@ -132,7 +132,8 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
         planner, data = Planner(study), Measurements(study)
         tuned = _load_searches(planner, _read_csv(study, manifest, folder / "tuning.csv"))
         _load_runs(planner, data, manifest, folder)
-        findings = [decide(data, claim) for claim in study.claims if study.scale != "smoke"]
+        claims = study.claims if study.scale != "smoke" else []
+        findings = [decide(data, claim, tuned) for claim in claims]
     except (ValueError, KeyError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else error
         raise StudyError(

@@ -59,6 +59,17 @@ class Search(tuner.Search):
         edges = self.edges
         return f"{' and '.join(edges)} at the edge of the grid" if edges else ""
 
+    def step(self) -> tuple[float, float] | None:
+        """Return the nearest lower rate that has a value, and how much it changes the measure."""
+        if not self.rate:
+            return None
+        best, value = self.best
+        values = {rate: self.trials[index][1] for rate, index in self.along_rate().items()}
+        lower = [rate for rate in values if rate < best[self.rate] and math.isfinite(values[rate])]
+        if not lower or not math.isfinite(value):
+            return None
+        return max(lower), abs(values[max(lower)] - value)
+
     def midpoint(self, low: float, high: float) -> float:
         is_count = all(isinstance(value, int) for value in self._lists[self.rate])
         if is_count and self.rate != LR_SETTING:
