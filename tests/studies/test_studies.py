@@ -243,7 +243,7 @@ def test_a_non_empty_or_locked_output_directory_is_rejected(write, tmp_path):
 def test_documented_example_is_valid(write):
     page = (ROOT / "docs/reference/studies.md").read_text(encoding="utf-8")
     text = "".join(re.findall(r"```yaml\n(.*?)```", page, re.DOTALL))
-    assert check_study(load_study(write(text))) == {"main": (18, 12)}
+    assert check_study(load_study(write(text))) == {"main": (42, 12)}
 
 
 def test_arms_derive_their_workers_from_an_override_that_sets_a_variable():
