@@ -28,7 +28,7 @@ EXAMPLE_WORKERS = 4
 WIDE_TERMINAL = 124
 """The terminal width from which the table includes roles and paper titles."""
 LEGEND = f"""\
-Synchronous: each step waits for every worker.
+Synchronous: all workers take the same number of steps.
 Stale: maximum staleness of an applied gradient, in steps, with {EXAMPLE_WORKERS} workers.
 Tolerant: training continues when a worker fails; opt-in requires min_workers.
 All values are for the default settings."""
