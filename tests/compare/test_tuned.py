@@ -72,6 +72,24 @@ def test_the_optimizer_can_be_a_function(capsys):
     earlier = compare(**one, rates=[0.02], tuning_seeds=[7], directory="earlier")
     assert models(compare(**one, tuned="earlier")) == models(earlier)
     assert "passes on only" not in capsys.readouterr().err
+    one["optimizer"] = lambda params, lr: torch.optim.SGD(params, lr)
+    for source in (earlier, "earlier"):
+        compare(**one, tuned=source)
+        assert "selected: a lambda of the optimizer was changed\n" in capsys.readouterr().err
+
+
+def test_a_notice_lists_each_change_on_which_the_selection_depends(capsys):
+    search = {"rates": [0.02], "tuning_seeds": [7]}
+    earlier = compare(methods={"a": DPSGD(), "b": LocalSGD(local_steps=1)}, varying=None, **search)
+    methods = {"a": AsyncSGD(), "b": LocalSGD(local_steps=2)}
+    compare(methods=methods, varying=None, tuned=earlier, delay=2, clip_norm=1.0)
+    (notice,) = (line for line in capsys.readouterr().err.splitlines() if "passes on" in line)
+    assert notice.partition("selected: ")[2].split("; ") == [
+        "method was DPSGD and is now AsyncSGD in the row a",
+        "delay was 0 and is now 2",
+        "clip_norm was null and is now 1",
+        "method.local_steps was 1 and is now 2 in the row b",
+    ]
 
 
 def test_a_new_directory_reads_resumes_and_grows_without_the_earlier_one(first, trained):

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from ..experiments.config_diff import is_within, settings
 from ..experiments.description import config_name
+from ..experiments.identity.input_record import InputRecord, code_change, record_code
 from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
 from ..experiments.serialization import to_config
@@ -27,15 +28,22 @@ from .saved import compare_runs
 from .storage.directory import has_comparison, saved_manifest
 from .storage.growth import TUNED_KEY
 
+_MENTIONED = (
+    *("method", "problem", "optimizer", "schedule"),
+    *("delay", "delay_std", "clip_norm", "clip_mean"),
+)
+"""Settings on which the best learning rate depends, and which a call may change unawares."""
+
 
 class _EarlierRow(NamedTuple):
-    """A row with a selection. `experiment` is the config of its final runs."""
+    """A row with a selection. `experiment` is the config of its final runs, which have `inputs`."""
 
     name: str
     label: str
     varied: Values
     tuned: Values
     experiment: Mapping[str, Any]
+    inputs: InputRecord | None = None
 
 
 def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[str, Candidate]:
@@ -48,7 +56,9 @@ def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[s
     matches = {name: _match(name, row, earlier) for name, row in rows.items()}
     selected = {name: _with_values(name, row, matches[name]) for name, row in rows.items()}
     if changes := [text for name, row in rows.items() for text in _changes(row, matches[name])]:
-        say(f"tuned passes on only the values that it selected: {changes[0]}")
+        say(
+            f"tuned passes on only the values that it selected: {'; '.join(dict.fromkeys(changes))}"
+        )
     return selected
 
 
@@ -60,7 +70,7 @@ def _read(tuned: object) -> list[_EarlierRow]:
         if TUNED_KEY in manifest:  # It has the values even if no run has finished.
             shared = {"problem": manifest["experiment"]["problem"]}
             return [
-                _EarlierRow._make([row["name"], *row["selection"], shared | row["experiment"]])
+                _EarlierRow(row["name"], *row["selection"], experiment=shared | row["experiment"])
                 for row in manifest["rows"]
             ]
         tuned = compare_runs(directory, varying=["seed"])
@@ -75,6 +85,7 @@ def _read(tuned: object) -> list[_EarlierRow]:
             varied={name: entry.varying[name] for name in entry.varied},
             tuned=entry.tuned,
             experiment=entry.runs[0].description.config,
+            inputs=entry.runs[0].inputs,
         )
         for entry in tuned.entries
         if entry.runs and entry._is_tuned
@@ -119,17 +130,24 @@ def _with_values(name: str, row: Candidate, match: _EarlierRow) -> Candidate:
 
 
 def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
-    """Describe how a row's problem, optimizer and schedule differ, as they do if left out."""
+    """Describe how a row differs from its match in `_MENTIONED` and in its optimizer's code."""
     before, now = (
-        {name: config[name] for name in ("problem", "optimizer", "schedule")}
+        {name: config[name] for name in _MENTIONED if name in config}
         for config in (match.experiment, _config_of(row))
     )
-    return list(config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values]).values())
+    changes = config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values])
+    texts = [
+        f"{text} in the row {row.label}" if is_within(name, "method") else text
+        for name, text in changes.items()
+    ]
+    edit = code_change(match.inputs, record_code(row.experiment, only="optimizer"))
+    return [*texts, edit] if edit else texts
 
 
 def _config_of(row: Candidate) -> Mapping[str, Any]:
     """Return a row's settings as a final run saves them, whose optimizer is always a partial."""
-    return to_config(row.experiment) | {"optimizer": to_config(partial(row.experiment.optimizer))}
+    own = {"method": row.method, "optimizer": partial(row.experiment.optimizer)}
+    return to_config(row.experiment) | {name: to_config(value) for name, value in own.items()}
 
 
 def _value(match: _EarlierRow, setting: str) -> Any:
