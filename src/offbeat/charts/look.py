@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from ..util.notices import join_names
 from .model import Chart, Exhibits, Mark, Series, Table, position_text
 
 Scale = Literal["linear", "log"]
@@ -73,7 +74,7 @@ def resolve_labels(names: Sequence[str], labels: Labels | None) -> dict[str, str
             new_prefixes = dict(zip(prefixes, labels, strict=True))
             labels = [_rename_text(name, new_prefixes) for name in names]
         if len(labels) != len(names):
-            listed = "; ".join(names) or "the only series"
+            listed = join_names(names) or "the only series"
             raise ValueError(f"expected {len(names)} labels, for {listed}; got {len(labels)}")
         labels = dict(zip(names, labels, strict=True))
     # Replace each key of the form SETTING=VALUE with the name of its series.
@@ -84,10 +85,10 @@ def resolve_labels(names: Sequence[str], labels: Labels | None) -> dict[str, str
             labels = {series if old == setting else old: label for old, label in labels.items()}
     if unknown := labels.keys() - set(names):
         name = next(iter(unknown))
-        raise ValueError(f"no series is named {name!r}; choose from {'; '.join(names)}")
+        raise ValueError(f"no series is named {name!r}; choose from {join_names(names)}")
     renamed = {name: str(labels.get(name, name)) for name in names}
     if len(set(renamed.values())) < len(names):
-        raise ValueError(f"the labels must differ, got {'; '.join(renamed.values())}")
+        raise ValueError(f"the labels must differ, got {join_names(renamed.values())}")
     return renamed
 
 

@@ -19,7 +19,7 @@ from ..experiments.serialization import to_config
 from ..grid.manifest import config_changes
 from ..textio import yaml12
 from ..util.labels import label
-from ..util.notices import say
+from ..util.notices import join_names, say
 from ..util.userfile import import_references
 from .ranking.results import Comparison
 from .rows.provenance import Values
@@ -100,7 +100,7 @@ def _match(name: str, row: Candidate, earlier: Sequence[_EarlierRow]) -> _Earlie
     if not found:
         raise ValueError(
             f"tuned has no selection for {name}; tune that row first, or pass the methods and "
-            f"the varying of these rows: {'; '.join(each.name for each in earlier)}"
+            f"the varying of these rows: {join_names(each.name for each in earlier)}"
         )
     if len(found) > 1:
         raise ValueError(f"{len(found)} rows of tuned match {name}; pass one finished comparison")

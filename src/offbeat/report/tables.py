@@ -18,6 +18,7 @@ from ..compare.rows.target import METRIC_MODES
 from ..compare.storage.directory import write_csv as write_csv
 from ..experiments.curves import EPOCHS_NOTE
 from ..experiments.naming import LR_SETTING
+from ..util.notices import join_names
 from .columns import Column, fit_tables
 
 _COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
@@ -81,7 +82,7 @@ def footnotes(comparison: Comparison) -> list[str]:
     if table.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
         named = list(zip(printed_names(entries), entries, strict=True))
-        if never := "; ".join(name for name, e in named if e.runs and not e.reached):
+        if never := join_names(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
         if never and not any(entry.reached for entry in entries):
             advice = "use --target to choose another target"
@@ -90,7 +91,7 @@ def footnotes(comparison: Comparison) -> list[str]:
                     f"; --target {table.measure} selects the best value that every run reaches"
                 )
             notes.append(advice)
-        if sometimes := "; ".join(name for name, e in named if 0 < e.reached < len(e.runs)):
+        if sometimes := join_names(name for name, e in named if 0 < e.reached < len(e.runs)):
             notes.append(f"{sometimes} reached {goal}, but not on every seed")
     if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
         notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")

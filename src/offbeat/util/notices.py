@@ -8,7 +8,7 @@ import json
 import os
 import sys
 import threading
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -50,6 +50,12 @@ def format_numbered(unit: str, numbers: Collection[int]) -> str:
     """Return text such as "rank 1" or "ranks 1, 2"."""
     noun = f"{unit}s" if len(numbers) > 1 else unit
     return f"{noun} {', '.join(map(str, sorted(numbers)))}"
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Join names with commas, or with semicolons if one of them contains a comma."""
+    names = list(names)
+    return ("; " if any("," in name for name in names) else ", ").join(names)
 
 
 @contextmanager

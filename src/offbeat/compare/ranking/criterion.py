@@ -98,10 +98,12 @@ class Contest(ABC):
 
 
 def listed(entries: Sequence[Entry], most: int = MAX_NAMED_ROWS) -> str:
-    """Return "A", "A and B" or "A; B; C; and 2 more". A name may contain commas."""
+    """Return "A", "A and B" or "A, B, C and 2 more", with semicolons if a name has a comma."""
     names = [entry.label for entry in entries[:most]]
     if len(entries) > most:
         names.append(f"{len(entries) - most} more")
     if len(names) <= 2:
         return " and ".join(names)
-    return f"{'; '.join(names[:-1])}; and {names[-1]}"
+    if any("," in name for name in names):
+        return f"{'; '.join(names[:-1])}; and {names[-1]}"
+    return f"{', '.join(names[:-1])} and {names[-1]}"

@@ -30,6 +30,7 @@ from ...experiments.runs import Run
 from ...experiments.setting_text import setup_text, training_text, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
 from ...util.errors import Failure, failure_of
+from ...util.notices import join_names
 from ..rows.baselines import choose_baseline, matching_rows
 from ..rows.entries import Entry, evaluation_at, final_metrics, printed_names
 from ..rows.inference import fixed_value
@@ -265,7 +266,7 @@ class ResultsTable:
     def seeds(self) -> str:
         """Text such as "3 seeds" or "3 seeds (SGD: 1 seed)", or "" for a single seed."""
         most = max(len(entry.runs) for entry in self.entries)
-        fewer = "; ".join(
+        fewer = join_names(
             f"{entry._shown_key}: {count} seed{'s' * (count > 1)}"
             for entry in self.entries
             if 0 < (count := len(entry.runs)) < most

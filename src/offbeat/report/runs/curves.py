@@ -25,6 +25,7 @@ from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.setting_text import legend_label, setup_text, with_units
 from ...sweep import Row, Rows
 from ...sweep.results import row_fields, swept_values
+from ...util.notices import join_names
 from .ranking import Ranking
 from .setting_axis import against_setting
 
@@ -160,7 +161,7 @@ def _with_caption(sweep: Rows, ranking: Ranking) -> Rows:
     if all(entry._record.is_searched for entry in ranking.table.entries):
         sweep.setup += " Learning rates are tuned for each point."
     if edges := [entry.label for entry in ranking.table.entries if entry._record.edges]:
-        sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
+        sweep.setup += f" The best is at the edge of the grid for {join_names(edges)}."
     notes = [*ranking.table.unfinished, *ranking.table.comparison_notes]
     sweep.setup += "".join(f" {note}." for note in notes)
     return sweep
