@@ -1,6 +1,7 @@
 """Saved and joined comparisons have the rows, order and names of the call that would make them."""
 
 import pickle
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -8,6 +9,7 @@ import torch
 
 import offbeat
 from offbeat import Budget, Cluster
+from offbeat.compare.ranking.criterion import listed
 from offbeat.methods import DPSGD, AllReduceSGD, LocalSGD
 from offbeat.problems import LeastSquares, Split, Supervised
 from offbeat.report.runs.ranking import rankings
@@ -52,8 +54,8 @@ def test_a_joined_comparison_ranks_and_pairs_like_one_that_varied_the_setting(fo
 
 
 def test_a_directory_keeps_the_listed_order(folders):
-    listed = ["LocalSGD(local_steps=2)", "AllReduceSGD", "SGD (one machine)"]
-    assert [entry.label for entry in offbeat.compare_runs(folders[0]).entries] == listed
+    labels = ["LocalSGD(local_steps=2)", "AllReduceSGD", "SGD (one machine)"]
+    assert [entry.label for entry in offbeat.compare_runs(folders[0]).entries] == labels
 
 
 def test_a_table_has_one_column_for_the_learning_rate(folders):
@@ -102,3 +104,25 @@ def test_the_beginning_of_a_row_does_not_leave_the_race_undecided(delay, is_unde
     varying = ["budget", "delay"][: 1 + delay]
     result = offbeat.compare_runs([short, whole], target=target, varying=varying)
     assert ("undecided" in result.answer) == is_undecided
+
+
+def test_runs_answers_in_and_get_for_each_name_that_it_accepts():
+    result = compare(tune="none", varying={"cluster.bandwidth": BANDWIDTHS})
+    runs, printed = result.runs, "AllReduceSGD, bandwidth 1 Gbit/s"
+    assert printed not in list(runs)
+    for name in (printed, *runs, *(entry.key for entry in result.entries)):
+        assert name in runs
+        assert runs.get(name) == runs[name]
+    for name in ("AllReduceSGD", "", None):  # The first names two rows.
+        assert name not in runs
+        assert (runs.get(name), runs.get(name, [])) == (None, [])
+
+
+def test_names_are_listed_with_commas_unless_one_has_a_comma():
+    entry = compare(tune="none").entries[0]
+    for names, text in [
+        ("ABC", "A, B and C"),
+        ("ABCDE", "A, B, C and 2 more"),
+        (["A", "B, delay 1", "C"], "A; B, delay 1; and C"),
+    ]:
+        assert listed([replace(entry, label=name) for name in names]) == text
