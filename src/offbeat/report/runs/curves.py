@@ -21,6 +21,7 @@ from ...experiments.curves import (
     not_recorded,
     recorded_columns,
 )
+from ...experiments.identity.edits import edit_notes
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.setting_text import legend_label, setup_text, with_units
 from ...sweep import Row, Rows
@@ -233,8 +234,12 @@ def chart_of(
 
 
 def mark_unfinished(chart: Chart, ranking: Ranking) -> Chart:
-    """Say above the panels if runs are missing or differ in data, since an image has no caption."""
-    marks = {"unfinished": ranking.table.unfinished, "different data": ranking.table.data_notes}
+    """Say above the panels if runs are missing or not alike, since an image has no caption."""
+    marks = {
+        "unfinished": ranking.table.unfinished,
+        "different data": ranking.table.data_notes,
+        "code changed between runs": edit_notes(ranking.table.runs, ()),
+    }
     if not (text := ", ".join(mark for mark, notes in marks.items() if notes)):
         return chart
     panels = [replace(p, title=f"{p.title} ({text})".lstrip()) for p in chart.panels]
