@@ -144,7 +144,7 @@ def test_a_selected_setting_is_no_condition_and_the_first_value_stays_the_refere
             {"of": "seed"},
             "'seed' names no varied setting; these results vary problem.batch_size, delay$",
         ),
-        ({"of": "delay", "reference": 3}, "reference is 3; choose from 0; 4$"),
+        ({"of": "delay", "reference": 3}, "reference is 3; choose from 0, 4$"),
         (
             {"of": "delay", "on": "los"},
             "on is 'los'; choose from accuracy, loss, seconds; to compute",

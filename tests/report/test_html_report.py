@@ -371,7 +371,7 @@ def test_report_opens_with_a_sortable_ranking(opened, ranked):
     )
     assert page.locator(".setup").inner_text() == (
         "Problem: LeastSquares. Cluster: 4 simulated workers (1 of them 4 times slower), "
-        "10 ms per gradient, 1 Gbit/s links. Partition: IID. Budget: 1,600 samples. "
+        "10 ms per gradient (random times), 1 Gbit/s links. Partition: IID. Budget: 1,600 samples. "
         "Optimizer: SGD. Batch size per worker: 8. Schedule: Constant."
     )
     first, *_, last = (
@@ -415,7 +415,7 @@ def test_unreached_default_target_is_hidden_but_a_given_one_is_not(runs, tmp_pat
     result, path = compare_runs(tmp_path), tmp_path / "report.html"
     page = write_report(result, path).read_text("utf-8")
     assert '"answer">AsyncSGD ends at test accuracy' in page
-    assert "Cluster: 4 simulated workers (1 of them 4 times slower), 10 ms per gradient," in page
+    assert "Cluster: 4 simulated workers (1 of them 4 times slower), 10 ms per gradient " in page
     assert "seconds to" not in page
     page = write_report(result, path, target=0.93).read_text("utf-8")
     assert '"answer">No run reached 93% test accuracy' in page

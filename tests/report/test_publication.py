@@ -91,7 +91,9 @@ def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     )
     document, table = (Path("document", n).read_text("utf-8") for n in ("main.tex", "results.tex"))
     assert all(f"{{{name}.pdf}}" in document for name in figures)
-    assert "Problem: tiny. Cluster: 2 simulated workers, 10 ms per gradient," in table
+    assert (
+        "Problem: tiny. Cluster: 2 simulated workers, 10 ms per gradient (random times)," in table
+    )
     assert "1 Gbit/s links. Partition: IID." in table
     assert all(text in table for text in (r"\label{tab:document-results}", r"\midrule", "Spread"))
     assert not any(text in table + document for text in ("--", "-{}-", "accuracy"))
@@ -128,7 +130,7 @@ def test_a_sweep_over_categories_names_its_method_and_takes_labels():
     assert rows.exhibits().charts["sweep"].kind == "bar"
     assert {"a", "b"} <= texts(Path("svg", export("out", "svg", "--labels", "a,b")[0]))
     assert "Method: DPSGD. Problem" in Path("latex", *export("out", "latex")).read_text("utf-8")
-    with pytest.raises(ValueError, match="expected 2 labels, for Ring; Complete; got 3"):
+    with pytest.raises(ValueError, match="expected 2 labels, for Ring, Complete; got 3"):
         export_results("out", "svg", "svg", labels=["a", "b", "c"])
 
 

@@ -72,7 +72,10 @@ def test_categories_are_joined_by_seed_with_a_panel_for_each_metric():
     exhibits = rows.exhibits()
     assert exhibits.tables["sweep"].rows[0] == ["no slow workers", "2.00 ± 1.00"]
     caption = exhibits.charts["sweep"].caption
-    assert "Cluster: 4 simulated workers, 10 ms per gradient, 1 Gbit/s links." in caption
+    assert (
+        "Cluster: 4 simulated workers, 10 ms per gradient (random times), 1 Gbit/s links."
+        in caption
+    )
     assert caption.endswith(
         "for SGD. Points are means over 3 seeds, and each thin line is one seed."
     )

@@ -1,6 +1,6 @@
 """Describe the set-up of runs in words, for captions and reports.
 
-An example is "Problem: Digits. Cluster: 4 simulated workers, 10 ms per gradient, 1 Gbit/s links."
+An example is "Problem: Digits. Cluster: 4 simulated workers, 10 ms per gradient (random times)."
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from statistics import fmean
 
 from ..cluster import Cluster
 from ..cluster.units import format_bandwidth, format_seconds
-from .config_diff import is_within, settings, without_folders
-from .description import Description, config_label, config_name
+from ..util.notices import join_names
+from .config_diff import format_setting, is_within, settings, without_folders
+from .description import BUILTIN_PREFIXES, Description, config_label, config_name
 from .naming import LR_SETTING, value_label, without_replaced
 
 _LIMITS = {
@@ -25,6 +26,14 @@ _LIMITS = {
     "train_loss": ("training loss", "training loss {:g}"),
 }
 """For each limit of a budget, its name in words and the format of its value."""
+_SPREADS = {
+    "Normal": ["deviation"],
+    "Lognormal": ["sigma"],
+    "Stalling": ["sigma", "probability"],
+    "Exponential": ["seconds"],
+    "Pareto": ["seconds"],
+}
+"""The random distributions of compute times. Each is constant only if these settings are 0."""
 _GENERIC_NAME = re.compile(r"(make|build|create|get|load)?_?(problem|model)?")
 """Function names that say nothing about a problem, which is then named after its file."""
 _BANDWIDTH = re.compile(r"cluster\.((backbone\.)?bandwidth|access\.\d+\.(up|down))")
@@ -119,8 +128,7 @@ def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> s
 
     def class_text(run: Description, name: str) -> str:
         text = config_label(without_folders(run.config.get(name) or ""))
-        text = without_replaced(name, text, [LR_SETTING, *swept])
-        return re.sub(r"<function (?:\S*\.)?(\S+) at 0x\w+>| at 0x\w+", r"\1", text)
+        return _without_addresses(without_replaced(name, text, [LR_SETTING, *swept]))
 
     runs = [run for run in runs if not run.is_script]
     sizes = ["full" if run.config.get("full_batch") else run.batch_size for run in runs]
@@ -134,6 +142,34 @@ def training_text(runs: Sequence[Description], swept: Collection[str] = ()) -> s
         for (title, name), texts in parts.items()
         if any(texts) and name not in swept
     )
+
+
+def methods_text(rows: Sequence[tuple[str, Description, Collection[str]]]) -> str:
+    """Name the method of each row whose name does not show it, or return "".
+
+    A row is given by its name, one of its runs, and the settings that are shown elsewhere.
+    """
+    named = [
+        (name, without_replaced("method", run.label, [*shown, *_settings_in(name, run)]))
+        for name, run, shown in rows
+        if not run.is_script
+    ]
+    hidden = [(name, text) for name, text in dict.fromkeys(named) if not name.startswith(text)]
+    if not hidden:
+        return ""
+    if len({text for _, text in named}) == 1:
+        return _without_addresses(f"Method: {hidden[0][1]}.")
+    return _without_addresses(f"Methods: {join_names(f'{n} is {text}' for n, text in hidden)}.")
+
+
+def _settings_in(name: str, run: Description) -> list[str]:
+    """Return the method's settings whose values are a part of a name, as in "Ring, delay 2"."""
+    flat = settings({"method": run.config["method"]})
+    return [key for key in flat if value_label(key, format_setting(flat, key)) in name.split(", ")]
+
+
+def _without_addresses(text: str) -> str:
+    return re.sub(r"<function (?:\S*\.)?(\S+) at 0x\w+>| at 0x\w+", r"\1", text)
 
 
 def rates_text(runs: Sequence[Description]) -> str:
@@ -169,8 +205,11 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
         parts[0] += f" ({len(factors)} of them {span} times slower)"
     shows_time = simulated or (swept and run.config.get("inject") and "inject" not in swept)
     time_settings = {"cluster.compute", "cluster.compute.seconds", "cluster.computes"}
+    is_random = shows_time and _has_random_times(run, swept)
     if shows_time and time_settings.isdisjoint(swept):
-        parts.append(gradient_text(run))
+        parts.append(gradient_text(run) + (" (random times)" if is_random else ""))
+    elif is_random:
+        parts.append("random gradient times")
     if simulated:
         has_links = cluster.get("workers") != 1 or run.servers > 0
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float) and has_links:
@@ -188,6 +227,23 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
     if faults := len(cluster.get("faults") or ()):
         parts.append("1 fault" if faults == 1 else f"{faults} faults")
     return ", ".join(parts)
+
+
+def _has_random_times(run: Description, swept: Collection[str]) -> bool:
+    """Return whether a built-in distribution draws gradient times, whatever the swept values."""
+    names = {*swept} - {"cluster.compute.seconds"}
+    if any(is_within(name, f"cluster.{key}") for name in names for key in ("compute", "computes")):
+        return False
+    cluster = run.config["cluster"]
+    own = cluster.get("computes") or {}
+    shared = [cluster.get("compute")] if len(own) < run.workers else []
+    for compute in (*shared, *own.values()):
+        flat = settings({"compute": compute})
+        if str(flat["compute"]).startswith(BUILTIN_PREFIXES):
+            spreads = _SPREADS.get(config_name(compute), ())
+            if any(flat.get(f"compute.{name}") != 0 for name in spreads):
+                return True
+    return False
 
 
 def _delay_text(runs: Sequence[Description], swept: Collection[str]) -> str:

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.cli import main
-from offbeat.cluster import Cluster, Constant, Lognormal, Recorded
+from offbeat.cluster import Cluster, Constant, Lognormal, Recorded, Stalling
 from offbeat.experiments.description import describe
 from offbeat.experiments.parsing.command_options import Arguments
 from offbeat.experiments.setting_text import setup_text
@@ -117,10 +117,15 @@ def test_commands_state_the_time(command, chosen, tmp_path, capsys, monkeypatch)
 @pytest.mark.parametrize(
     ("cluster", "swept", "expected"),
     [
-        ({}, ["cluster.compute.sigma"], "10 ms per gradient"),
-        ({}, ["cluster.compute.seconds"], "1 Gbit/s"),
-        ({"compute": Recorded(seconds=(1, 2))}, [], "1.50 s per gradient"),
-        ({"computes": {0: Constant(seconds=0.05)}}, [], "custom times per gradient"),
+        ({}, ["cluster.compute.sigma"], "10 ms per gradient,"),
+        ({}, [], "10 ms per gradient (random times),"),
+        ({"compute": Constant()}, [], "10 ms per gradient,"),
+        ({"compute": Lognormal(sigma=0)}, [], "10 ms per gradient,"),
+        ({"compute": Stalling(sigma=0)}, [], "10 ms per gradient (random times),"),
+        ({}, ["cluster.compute.seconds"], "random gradient times, 1 Gbit/s"),
+        ({"compute": Recorded(seconds=(1, 2))}, [], "1.50 s per gradient,"),
+        ({"computes": {0: Constant(seconds=0.05)}}, [], "custom times per gradient (random times)"),
+        ({"computes": dict.fromkeys([0, 1], Constant())}, [], "custom times per gradient,"),
     ],
 )
 def test_captions_state_the_time_of_simulated_runs(cluster, swept, expected):

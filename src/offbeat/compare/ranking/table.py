@@ -21,13 +21,13 @@ from ...experiments.curves import (
     metric_label,
     progress_axis,
 )
-from ...experiments.description import has_staleness
+from ...experiments.description import Description, has_staleness
 from ...experiments.identity.edits import data_notes
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.naming import LR_SETTING, setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
 from ...experiments.runs import Run
-from ...experiments.setting_text import setup_text, training_text, with_unit
+from ...experiments.setting_text import methods_text, setup_text, training_text, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
 from ...util.errors import Failure, failure_of
 from ...util.notices import join_names
@@ -227,12 +227,26 @@ class ResultsTable:
 
     @property
     def setup(self) -> str:
-        """The problem, cluster, partition and budget, in sentences."""
-        # The label of the baseline on one machine already describes its cluster.
-        others = [e for e in self.entries if e.runs and not e.label.startswith(ONE_MACHINE)]
-        entries = others or self.entries
-        descriptions = [(run.description, run.mode) for entry in entries for run in entry.runs]
-        return setup_text(descriptions, labels=[entry.label for entry in entries])
+        """The methods behind custom names, and the problem, cluster, partition and budget."""
+        runs = [(run.description, run.mode) for entry in self._described for run in entry.runs]
+        return f"{self.methods_note} {setup_text(runs)}".lstrip()
+
+    @property
+    def _described(self) -> list[Entry]:
+        """The rows with runs, without the baseline on one machine, which its label describes."""
+        rows = [entry for entry in self.entries if entry.runs]
+        return [entry for entry in rows if not entry.label.startswith(ONE_MACHINE)] or rows
+
+    @property
+    def methods_note(self) -> str:
+        """The sentence that gives the method of each row whose name does not, or ""."""
+        rows: list[tuple[str, Description, list[str]]] = []
+        for entry in self._described:
+            # Rows that differ only in a varied setting share the start of their names.
+            starts = (name for name in self.methods if entry.label.startswith(f"{name}, "))
+            name = next(starts, entry.label) if entry._record.varied else entry.label
+            rows.append((name, entry.runs[0].description, [*entry.varying, *entry._record.varied]))
+        return methods_text(rows)
 
     @property
     def training(self) -> str:

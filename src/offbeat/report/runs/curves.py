@@ -158,6 +158,8 @@ def _with_caption(sweep: Rows, ranking: Ranking) -> Rows:
     descriptions = [(run.description, run.mode) for run in ranking.table.runs]
     sweep.split, sweep.stops_at_loss = ranking.table.split, bool(ranking.table.stopped_at)
     sweep.setup = setup_text(descriptions, sweep[0].values)
+    if "method" in sweep[0].values or "" in sweep[0].values:
+        sweep.setup = f"{ranking.table.methods_note} {sweep.setup}"
     sweep.setup = f"{sweep.setup} {ranking.table.training}".strip()
     if all(entry._record.is_searched for entry in ranking.table.entries):
         sweep.setup += " Learning rates are tuned for each point."
