@@ -24,6 +24,7 @@ from ..experiments.setting_text import problem_name
 from ..sweep import Rows
 from ..util.files import write_text
 from ..util.labels import file_name
+from ..util.notices import without_advice
 from .plots import timeline_figure
 from .ready_made import exhibits_of
 from .runs.curves import chart_of, default_figures, final_exhibits, is_final
@@ -124,7 +125,7 @@ def _check_choices(format: str, kind: str | None) -> None:
 def _with_ranking(exhibits: Exhibits, sweep: Sources) -> Exhibits:
     """Start the text of a sweep's exhibits with the ranking of its runs."""
     with suppress(ValueError):  # A light sweep has no runs to rank.
-        answers = [ranking.answer for ranking in rankings(sweep)]
+        answers = [ranking.findings for ranking in rankings(sweep)]
         return replace(exhibits, answer="\n".join([*answers, exhibits.answer]))
     return exhibits
 
@@ -226,11 +227,12 @@ def _run_exhibits(
             charts["-".join(names) + suffix] = chart_of(ranking, names, axis)
         notes = [CHOSEN_TARGET_NOTE] if ranking.is_chosen else []
         table = ranking.table.table(columns, notes)
-        tables[f"results{suffix}"] = replace(table, note=" ".join([table.note, *ranking.notes]))
+        facts = (f"{note.rstrip('.')}." for note in without_advice(ranking.notes))
+        tables[f"results{suffix}"] = replace(table, note=" ".join([table.note, *facts]))
         curves = [names[0] for names in requested if len(names) == 1]
         finals = final_exhibits(ranking, [n for n in curves if not is_final(ranking, n)], x)
         charts |= {name + suffix: chart for name, chart in finals.charts.items()}
         tables |= {name + suffix: table for name, table in finals.tables.items() if not columns}
     problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in by_problem)
-    answer = "\n".join(f"{ranking.answer}\n{ranking.training}" for ranking in by_problem)
+    answer = "\n".join(f"{ranking.findings}\n{ranking.training}" for ranking in by_problem)
     return Exhibits(charts, tables, f"Results on {' and '.join(problems)}", answer)

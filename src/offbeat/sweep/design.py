@@ -31,12 +31,12 @@ def design_of_sweep(sweep: Rows) -> Design:
         work = sweep._works.get(group.rows[0].cell) if group.rows else None
         variants.append(Variant(record, outcomes, work))
     titles = {name: metric_label(name, sweep.split) for name in names}
-    notes = (f"{note}." for note in sweep._staleness_notes)
-    caption = " ".join(filter(None, [sweep.setup, sweep._training, sweep._selection.note, *notes]))
+    caption = " ".join(filter(None, [sweep.setup, sweep._training, sweep._selection.note]))
     return Design(
         variants=variants,
         titles=titles,
         caption=caption,
+        notes=sweep._staleness_notes,
         main=names[0],
         is_simulated=not sweep._is_real,
     )

@@ -28,6 +28,24 @@ class Printed(str):
     """A note of a run that was printed when it arose, and must not be printed again."""
 
 
+class Advice(str):
+    """A note that says what to call or set next. An exported document has only its `fact`."""
+
+    fact = ""
+
+
+def with_advice(fact: str, advice: str) -> Advice:
+    note = Advice(f"{fact}; {advice}")
+    note.fact = fact
+    return note
+
+
+def without_advice(notes: Iterable[str]) -> list[str]:
+    """Return what the notes state, for a reader who cannot act on their advice."""
+    facts = (note.fact if isinstance(note, Advice) else note for note in notes)
+    return [fact for fact in facts if fact]
+
+
 def say(text: str) -> None:
     """Print a status line to standard error, ignoring a closed terminal."""
     with suppress(OSError):

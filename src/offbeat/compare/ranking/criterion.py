@@ -10,6 +10,7 @@ from functools import cached_property
 from ...charts.summary import Summary
 from ...experiments.curves import UNMEASURED_MODES, metric_label
 from ...experiments.runs import Run
+from ...util.notices import Advice
 from ..rows.entries import Entry
 from .effects import Effect
 from .table import ResultsTable, format_duration
@@ -75,7 +76,7 @@ class Contest(ABC):
     def interval_notes(self, intervals: Sequence[tuple[Entry, Effect]]) -> list[str]:
         """Say which rivals' intervals omit the tuning, and whether finer tuning would help."""
         entries = self.table.entries
-        notes = tuning_advice((effect for _, effect in intervals), entries)
+        notes: list[str] = [*map(Advice, tuning_advice((each for _, each in intervals), entries))]
         limited = [rival for rival, effect in intervals if effect.tuning_error is None]
         if limited and have_own_rates(entries):
             which = f" for {listed(limited)}" if len(limited) < len(intervals) else ""

@@ -96,6 +96,7 @@ class Design:
 
     Args:
         titles: each available metric in words.
+        notes: the sentences that follow the `caption`.
         main: the default metric, if there is one.
         percent: the metrics that are fractions.
         baseline: the default reference among the methods.
@@ -107,6 +108,7 @@ class Design:
     variants: list[Variant]
     titles: dict[str, str]
     caption: str
+    notes: Sequence[str] = ()
     main: str | None = None
     percent: Collection[str] = PERCENT_METRICS
     baseline: str | None = None
@@ -154,7 +156,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
     methods = [record.varied["method"] for record in records]
     is_named = len(set(methods)) > 1 or table.setup.startswith("Method")
     method = "" if is_named else f"Method: {methods[0]}"
-    sentences = filter(None, [method, table.setup, table.training, *notes])
+    sentences = filter(None, [method, table.setup, table.training])
     main = table.measure
     if comparison.goal.is_default and all(record.is_swept for record in records):
         main = comparison.measure  # A sweep's main metric is the accuracy or the loss.
@@ -164,6 +166,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         variants=variants,
         titles=titles,
         caption=" ".join(f"{text.rstrip('.')}." for text in sentences),
+        notes=notes,
         main=main,
         percent=[name for name in titles if is_percent(name, table.runs)],
         baseline=baseline_method(entries, records),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import replace
 from itertools import starmap
 from pathlib import Path
@@ -21,6 +22,7 @@ from ...experiments.naming import setting_label, value_words
 from ...experiments.setting_text import legend_label, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
 from ...sweep import Rows
+from ...util.notices import Advice, with_advice, without_advice
 from .design import design_of
 from .pairing import Line, Pairing, is_ratio, joined
 
@@ -29,7 +31,9 @@ if TYPE_CHECKING:
 
     from ..analysis import Results
 
-_OVERSHOOT_NOTE = 'Runs stopped at an accuracy, so they end near it; try on="seconds" or "epoch".'
+_OVERSHOOT_NOTE = with_advice(
+    "Runs stopped at an accuracy, so they end near it", 'try on="seconds" or "epoch"'
+)
 
 
 def effect(
@@ -78,7 +82,7 @@ class Effects:
 
     def __init__(self, pairing: Pairing, lines: dict[str, list[Line]]) -> None:
         self._pairing, self._design, self._of = pairing, pairing.design, pairing.of
-        self._lines = lines
+        self._lines, self._advises = lines, True
 
     def to_dataframe(self) -> DataFrame:
         """Return one row per line and metric.
@@ -109,11 +113,13 @@ class Effects:
     def _exhibits(self, figures: Sequence[str] | None) -> Exhibits:
         """Return the tables, and one chart of all metrics or one for each of `figures`."""
         named = {f"effect-{text}": text.split("+") for text in figures or ()}
+        exported = copy(self)
+        exported._advises = False
         charts = {
-            stem: self._chart(metrics)
+            stem: exported._chart(metrics)
             for stem, metrics in (named or {"effect": list(self._lines)}).items()
         }
-        tables = {f"effect-{metric}": self._table(metric) for metric in self._lines}
+        tables = {f"effect-{metric}": exported._table(metric) for metric in self._lines}
         return Exhibits(charts, tables, f"Effect of {setting_label(self._of)}")
 
     def _title(self, metrics: Sequence[str]) -> str:
@@ -133,22 +139,24 @@ class Effects:
         is_overshoot = "accuracy" in self._lines and any(each.met_accuracy for each in outcomes)
         sentences = [
             self._design.caption,
-            f"{EQUAL_TIME_NOTE}." if has_seconds and untimed_differences(works) else "",
+            *self._design.notes,
+            EQUAL_TIME_NOTE if has_seconds and untimed_differences(works) else "",
             _OVERSHOOT_NOTE if is_overshoot else "",
-            *(f"{note}." for note in self._design.time_notes if is_timed),
+            *(self._design.time_notes if is_timed else ()),
             statistics.format(seeds) if seeds > 1 else "",
             f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
-            *(f"{note}." for note in self._interval_notes()),
+            *self._interval_notes(),
             "If a setting has no effect, about one row in ten is still marked higher or lower.",
             "An interval needs three shared seeds." if seeds < MIN_SEEDS else "",
         ]
-        return " ".join(filter(None, sentences))
+        sentences = sentences if self._advises else without_advice(sentences)
+        return " ".join(f"{text.rstrip('.')}." for text in sentences if text)
 
     def _interval_notes(self) -> list[str]:
         """Say whether intervals omit the tuning, and whether finer tuning would help."""
         found = [line.interval for lines in self._lines.values() for line in lines if line.interval]
         entries = [variant.entry for variant in self._design.variants if variant.entry]
-        notes = tuning_advice(found, entries)
+        notes: list[str] = [*map(Advice, tuning_advice(found, entries))]
         limited = [effect.tuning_error is None for effect in found]
         if any(limited) and self._design.has_own_rates:
             notes.insert(0, f"{'Intervals' if all(limited) else 'Some intervals'} {ONLY_SEEDS}")
