@@ -48,8 +48,8 @@ def with_record(entry: Entry, position: int, request: Request) -> Entry:
         notes=notes,
         request=request,
     )
-    for run in entry.runs:
-        set_origin(run, row_origin(id(request), record))
+    for run in entry.runs:  # The source holds the request, so that no later one reuses its id.
+        set_origin(run, row_origin((id(request), request), record))
     is_untuned = entry._is_untuned and _SCHEDULER_RATES.isdisjoint(entry.tuned)
     return replace(entry, _record=record, _is_untuned=is_untuned)
 
