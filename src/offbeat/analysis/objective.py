@@ -324,7 +324,7 @@ def objective(
         stack.enter_context(seeded_generators(seed, accelerators_of(model)))
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.enable_grad())
-        stack.enter_context(without_tf32())
+        stack.enter_context(without_tf32(on_cuda=any(p.is_cuda for p in model.parameters())))
         for parameter in model.parameters():
             override(parameter, "data", parameter.data)  # Restore it on exit.
         for buffer in model.buffers():

@@ -2,6 +2,7 @@
 
 PyTorch has two interfaces for it: `allow_tf32`, and since 2.9 a tree of `fp32_precision` settings,
 in which "none" inherits from the parent. Reading the first raises if the second contradicts it.
+cuDNN's layers start in a state that inherits too, but defaults to TF32. No assignment restores it.
 """
 
 from collections.abc import Generator
@@ -12,7 +13,7 @@ import torch
 
 
 @contextmanager
-def without_tf32() -> Generator[None]:
+def without_tf32(*, on_cuda: bool) -> Generator[None]:
     """Compute float32 convolutions and matrix products in full precision inside a block."""
     backends: Any = torch.backends
     cudnn, parents, leaves = backends.cudnn, [], []
@@ -24,9 +25,16 @@ def without_tf32() -> Generator[None]:
             stack.callback(_set_precision, node, node.fp32_precision)
             if node in parents and node.fp32_precision == "tf32":
                 node.fp32_precision = "none"
-        # Prefer the older interface, which sets both. A model's `cudnn.flags()` reads it.
+        is_initial = bool(parents) and _has_initial_state(cudnn)
+        if is_initial and on_cuda:
+            stack.callback(setattr, cudnn, "fp32_precision", "none")
+            cudnn.fp32_precision = "ieee"
+        elif is_initial:
+            leaves = [backends.cuda.matmul, backends.mkldnn.matmul]
+        # Prefer the older interface, which sets both. A model's `cudnn.flags()` reads it, and has
+        # ended the initial state if it was called before.
         with suppress(RuntimeError):
-            if cudnn.allow_tf32:
+            if not is_initial and cudnn.allow_tf32:
                 stack.callback(setattr, cudnn, "allow_tf32", True)
                 cudnn.allow_tf32 = False
         with suppress(RuntimeError):
@@ -37,6 +45,17 @@ def without_tf32() -> Generator[None]:
             if node.fp32_precision == "tf32":
                 node.fp32_precision = "none"
         yield
+
+
+def _has_initial_state(cudnn: Any) -> bool:
+    """Return whether one of cuDNN's layers uses TF32 only because no parent has a precision."""
+    if cudnn.fp32_precision != "none":
+        return False
+    layers = [layer for layer in (cudnn.conv, cudnn.rnn) if layer.fp32_precision == "tf32"]
+    cudnn.fp32_precision = "ieee"
+    inherits = any(layer.fp32_precision == "ieee" for layer in layers)
+    cudnn.fp32_precision = "none"
+    return inherits
 
 
 def _set_precision(node: Any, precision: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from itertools import islice
 
@@ -383,7 +383,10 @@ def _eval_mode(module: nn.Module) -> Generator[None]:
 def _differentiable(module: nn.Module) -> Generator[None]:
     """Enable gradients. cuDNN cannot differentiate a recurrent layer in eval mode, so avoid it."""
     is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
-    with torch.enable_grad(), cudnn.flags(enabled=False) if is_recurrent else nullcontext():
+    with torch.enable_grad(), ExitStack() as stack:
+        if is_recurrent:  # `cudnn.flags()` conflicts with `torch.backends.fp32_precision`.
+            stack.callback(setattr, cudnn, "enabled", cudnn.enabled)
+            cudnn.enabled = False
         yield
 
 
