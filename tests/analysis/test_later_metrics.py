@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat.analysis import Settings
 from offbeat.methods import SGD
-from offbeat.problems import Supervised, evaluate_model
+from offbeat.problems import CSV, Split, Supervised, evaluate_model
 from offbeat.report.analysis import Results, measuring
 from offbeat.report.analysis.figures import analysis_exhibits
 
@@ -108,6 +108,44 @@ def test_metrics_of_a_directory_are_saved_plotted_and_paired(directory, tmp_path
     assert "whole test split" in chart.caption
     estimate = offbeat.effect(tmp_path, "delay", "peak").to_dataframe()["estimate"][1]
     assert estimate == pytest.approx(peaks["2"] - peaks["0"])
+
+
+def test_metrics_of_a_table_are_in_the_units_of_its_target(tmp_path):
+    path = tmp_path / "table.csv"
+    path.write_text("x,y\n" + "".join(f"{x},{1e9 + 50 * x}\n" for x in X[:, 0].tolist()))
+    run = offbeat.simulate(SGD(), CSV(path=path, target="y"), **SETTINGS)
+    metrics = {"mae": F.l1_loss, "mean": lambda outputs, targets: outputs.mean()}
+    columns = offbeat.analyze(run, metrics=metrics).columns()
+    assert columns["mae"] == pytest.approx([run.metrics[-1]["mae"]], rel=1e-5)
+    assert columns["mean"] == pytest.approx([1e9], abs=100)
+
+
+def test_means_over_batches_are_named_and_checked(directory, tmp_path):
+    def whole_batches(outputs, targets):
+        return 1 / (len(targets) // 5)
+
+    metrics = METRICS | {"largest": lambda outputs, targets: outputs.max()}
+    tensors = problem(test=Split(X[40:], Y[40:]))
+    in_memory = offbeat.analyze(directory, problem=tensors, metrics=metrics)
+    assert "batch" not in in_memory.table_note + "".join(in_memory.notes)
+    dataset = problem(test=list(zip(X[40:], Y[40:], strict=True)))
+    offbeat.analyze(directory, problem=dataset, metrics=metrics).save(tmp_path)
+    found = Results.load(tmp_path)
+    for text in (found.table_note, analysis_exhibits(found).charts["largest"].caption):
+        assert "Averaged over batches: peak, largest." in text
+    (note,) = found.notes
+    assert note.startswith("evaluation depends on the batch size: largest is")
+    fives = replace(dataset, batch_size=5)
+    assert not offbeat.analyze(directory, problem=fives, metrics={"n": whole_batches}).notes
+
+
+def test_an_effect_warns_of_models_that_lost_their_loss(directory, tmp_path):
+    found = offbeat.analyze(directory, problem=problem(test=TensorDataset(-X, Y)), metrics=METRICS)
+    assert "problem=" not in "".join(found.notes)
+    found.save(tmp_path)
+    for results in (found, tmp_path):
+        text = " ".join(repr(offbeat.effect(results, "delay", "peak")).split())
+        assert "in 4 of 4 runs, the final model no longer has its recorded loss" in text
 
 
 def test_a_diverged_run_does_not_set_the_scale_of_a_figure():

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ..experiments.runs import Run
-from ..experiments.saved import experiment_for_model
+from ..experiments.saved import experiment_for_model, has_given_problem
 from ..experiments.training.evaluation import training_sample
 from ..problems.evaluation import SeparateBatches, evaluation_batch_size, mean_metrics
 from ..problems.problem import Problem
@@ -28,6 +28,8 @@ DRAWS = 8
 """The evaluations that measure how much a random loss varies."""
 DEVIATIONS = 8
 """The standard deviations by which a random loss may differ from their mean."""
+CHANGED = "the code or data has changed since the run"
+"""The start of the warning. A saved analysis has it in its notes."""
 
 
 class ChangedProblemWarning(AnalysisWarning):
@@ -78,10 +80,12 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
                 continue
             if found is None:
                 break
+            advice = "restore them, pass the original to analyze(..., problem=...), or train again"
+            if has_given_problem(run):
+                advice = "the given problem must have the model and data that this run trained"
             misses.append(
-                f"the code or data has changed since the run: its final model now has {name} loss "
-                f"{found:.5g}, but it recorded {recorded:.5g}; restore them, pass the original to "
-                "analyze(..., problem=...), or train again"
+                f"{CHANGED}: its final model now has {name} loss {found:.5g}, but it recorded "
+                f"{recorded:.5g}; {advice}"
             )
         else:
             return misses[0]

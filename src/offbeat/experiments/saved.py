@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from ..util.notices import say, say_once
 from ..util.userfile import import_references, is_reference
@@ -35,6 +35,9 @@ _MODEL_SETTINGS = ("problem", "data_version", "seed", "device", "evaluate_on", "
 @dataclass(frozen=True, eq=False)
 class SavedExperiment:
     """The experiment of a loaded run, which was read from `path`."""
+
+    has_given_problem: ClassVar[bool] = False
+    """Whether `for_model` has a problem that the caller passed, instead of the saved one."""
 
     path: Path
     description: Description
@@ -68,6 +71,11 @@ class LazyExperiment:
 def held_experiment(instance: object) -> Experiment | SavedExperiment:
     """Return the value of a `LazyExperiment` field without importing it."""
     return vars(instance)["experiment"]
+
+
+def has_given_problem(run: object) -> bool:
+    held = held_experiment(run)
+    return isinstance(held, SavedExperiment) and held.has_given_problem
 
 
 def experiment_for_model(run: object) -> Experiment:

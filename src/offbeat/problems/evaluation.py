@@ -132,14 +132,19 @@ def mean_metrics(
             "one, and at least one target must not be ignored"
         )
     if notes is not None and len(parts) > 1:
-        size = checked_size or batch_size
-        checked = samples.sample(CHECKED_BATCHES * size).batches(size)
-        if reason := batch_dependence(model, problem.evaluate, checked):
-            notes.append(
-                f"evaluation depends on the batch size: {reason}; return a mean instead of a sum, "
-                "override Problem.evaluation_weight, or use an accumulator"
-            )
+        notes += batch_notes(problem, model, samples, checked_size or batch_size)
     return means
+
+
+def batch_notes(problem: Problem, model: nn.Module, samples: Samples, size: int) -> list[str]:
+    """Return a note if the means of `problem.evaluate` depend on the batch size."""
+    checked = samples.sample(CHECKED_BATCHES * size).batches(size)
+    if not (reason := batch_dependence(model, problem.evaluate, checked)):
+        return []
+    return [
+        f"evaluation depends on the batch size: {reason}; return a mean instead of a sum, "
+        "override Problem.evaluation_weight, or use an accumulator"
+    ]
 
 
 def device_of(outputs: Any) -> torch.device | None:

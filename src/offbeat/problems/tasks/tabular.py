@@ -181,7 +181,13 @@ class CSV(UserData, Problem):
         outputs = model(inputs.to(next(model.parameters()).device)).cpu()
         if classes := fitted.target.classes:
             return [classes[label] for label in outputs.argmax(1).tolist()]
-        return (outputs.flatten().cpu().double() * fitted.scale + fitted.mean).tolist()
+        return in_target_units(self, outputs.flatten()).tolist()
+
+
+def in_target_units(problem: CSV, values: Tensor) -> Tensor:
+    """Undo the standardization of a regression's outputs or targets, in float64 on the CPU."""
+    fitted = _load.latest(problem)
+    return values.cpu().double() * fitted.scale + fitted.mean
 
 
 class _R2:

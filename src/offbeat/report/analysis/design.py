@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from ...analysis.recorded_loss import CHANGED
 from ...compare import Comparison
 from ...compare.ranking.design import Design, Outcome, Variant
 from ...compare.rows.entries import in_listed_order
@@ -89,8 +90,18 @@ def design_of_analysis(results: Results) -> Design:
     return Design(
         variants=list(variants.values()),
         titles=titles,
-        caption=f"{results.setup} {results._split_note('Measured')}",
+        caption=f"{results.setup} {results._split_note('Measured')}{_change_warning(results)}",
         baseline=results._baseline,
         has_own_rates=any(LR_SETTING in each.record.tuned for each in variants.values()),
         doubt="" if is_named else f"; this analysis does not record what was tuned, so {again}",
+    )
+
+
+def _change_warning(results: Results) -> str:
+    """Return a sentence to append if models no longer had their recorded loss, or else ""."""
+    if not (count := sum(CHANGED in note for note in results.notes)):
+        return ""
+    return (
+        f" Warning: in {count} of {len(results.members)} runs, the final model no longer has its "
+        "recorded loss. The code or data has changed, so these results may be wrong."
     )

@@ -29,6 +29,7 @@ def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
     charts: dict[str, Chart] = {}
     caption = _caption(results, f"the whole {results._evaluated_on}")
+    caption = f"{caption} {results._batch_note}".strip()
     for key, title in results._metric_titles.items():
         values = {name: (m.metrics or {}).get(key, np.nan) for name, m in results.members.items()}
         charts[key] = replace(_by_group(results, title, values), caption=caption)

@@ -17,6 +17,8 @@ from ...problems import Problem
 
 @dataclass(frozen=True, eq=False)
 class _GivenProblem(SavedExperiment):
+    has_given_problem = True
+
     problem: Problem
 
     @cached_property

@@ -48,6 +48,7 @@ class Member(NamedTuple):
         edges: the tuned settings whose values are at the edge of their grids.
         metrics: the values of the `metrics` that were passed to `analyze`, if any.
         evaluated_on: the split that they are measured on.
+        batch_means: those of them that are means over batches.
     """
 
     group: str
@@ -61,6 +62,7 @@ class Member(NamedTuple):
     edges: list[str] | None = None
     metrics: dict[str, float] | None = None
     evaluated_on: str = ""
+    batch_means: list[str] | None = None
 
 
 @dataclass
@@ -106,6 +108,12 @@ class Results:
         return " or ".join(sorted({m.evaluated_on for m in self.members.values() if m.metrics}))
 
     @property
+    def _batch_note(self) -> str:
+        """A sentence that names the added metrics that are means over batches, or ""."""
+        names = dict.fromkeys(name for m in self.members.values() for name in m.batch_means or ())
+        return f"Averaged over batches: {', '.join(names)}." if names else ""
+
+    @property
     def _metric_titles(self) -> dict[str, str]:
         """The title of each added metric, such as "test f1"."""
         split, members = self._evaluated_on, self.members.values()
@@ -118,8 +126,8 @@ class Results:
         sampled = "training" if self.settings.split == "train" else self.settings.split
         return (
             f"Added metrics are measured on the whole {self._evaluated_on} split, and other "
-            f"measures on a sample of the {sampled} split."
-        )
+            f"measures on a sample of the {sampled} split. {self._batch_note}"
+        ).strip()
 
     @property
     def table_note(self) -> str:
