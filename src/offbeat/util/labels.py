@@ -25,7 +25,8 @@ def label(value: Any, fallback: Callable[[Any], str] = str, opaque: type | None 
         return fallback(value)
     if isinstance(value, functools.partial):  # An optimizer class with its settings.
         settings: Mapping[str, Any] = value.keywords
-        return _format_call(optimizer_class(value).__name__, settings, text)
+        function = optimizer_class(value)  # It may be a callable object, which has no name.
+        return _format_call(getattr(function, "__name__", type(function).__name__), settings, text)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _format_call(type(value).__name__, changed_settings(value), text)
     if isinstance(value, type):

@@ -136,6 +136,8 @@ def reference(target: Any) -> str:
 
     It is `package.module.Name` for installed code, and `/folder/my_file.py:Name` otherwise.
     """
+    if not (hasattr(target, "__qualname__") or is_importable_by_name(target)):
+        return f"{reference(type(target))}.__call__"  # Like a lambda, it cannot be imported.
     # Prefer `__name__`: the `__qualname__` of `torch.relu` names a class that does not exist.
     return reference_to(
         target.__module__, target.__name__ if is_importable_by_name(target) else target.__qualname__
