@@ -21,11 +21,12 @@ from ..config_diff import (
 )
 from ..description import default_of
 from ..outcome import History
-from .input_record import InputRecord, code_change
+from .input_record import InputRecord, code_change, loss_change
 from .origins import origin_of
 
 _VERSIONS = "Runs with equal settings are separate versions, since {}."
 _BY_CODE = _VERSIONS.format("their code or parameter shapes differ")
+_BY_LOSS = _VERSIONS.format("the settings of their loss modules differ")
 ORDER_NOTE = _VERSIONS.format("one seed gave different results") + (
     " Their order decided which are averaged; to name the groups yourself, pass a dict from names "
     "to lists of runs."
@@ -45,14 +46,16 @@ def split_at_edits(
     for k in members:
         rows[tuple(map(origins[k].values.get, varied))].append([k])
     by_code = [part for row in rows.values() for part in _join(runs, row, _differ_in_code)]
+    by_loss = [p for part in by_code for p in _join(runs, ([k] for k in part), _differ_in_loss)]
     versions = [
         version
-        for part in by_code
+        for part in by_loss
         for version in _join(runs, _repetitions(runs, part), _differ_in_result)
     ]
     notes = [_VERSIONS.format(f"they differ in {', '.join(varied)}")] if varied else []
     notes += [_BY_CODE] if len(by_code) > len(rows) else []
-    notes += [ORDER_NOTE] if len(versions) > len(by_code) else []
+    notes += [_BY_LOSS] if len(by_loss) > len(by_code) else []
+    notes += [ORDER_NOTE] if len(versions) > len(by_loss) else []
     starts = {origins[k].source: k for k in reversed(members) if origins[k].source}
 
     def place(version: list[int]) -> tuple[int, int, int]:
@@ -176,6 +179,10 @@ def _differ_in_code(one: History, other: History) -> bool:
     if any(codes[0][python] != codes[1][python] for python in codes[0].keys() & codes[1].keys()):
         return True
     return _shapes_of(one) != _shapes_of(other)
+
+
+def _differ_in_loss(one: History, other: History) -> bool:
+    return loss_change(_record_of(one), _record_of(other)) is not None
 
 
 def _differ_in_result(one: History, other: History) -> bool:

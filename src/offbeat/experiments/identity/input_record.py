@@ -2,7 +2,8 @@
 
 Its "parts" have an entry for each part of an experiment that its settings do not describe fully.
 They decide whether saved work is reused, and are computed only where it may be. A run's record also
-has "code", which decides whether runs are averaged, and "data", its sampled `data_checksums`.
+has "code" and "loss", which decide whether runs are averaged, and "data", its sampled
+`data_checksums`. Releases up to 0.15 did not record "loss".
 
 Releases up to 0.6 stored the result of `inputs_of` instead.
 In version 2, files had their base names, and a part's "state" could be empty.
@@ -39,6 +40,7 @@ from .inputs import (
     is_own_problem,
     paths_of,
 )
+from .loss_settings import loss_settings
 
 VERSION = 3
 _DIGESTERS = {2: PortableDigester, VERSION: ModuleDigester}
@@ -72,7 +74,8 @@ def record_code(
     """
     code = {sys.implementation.cache_tag: definitions_of(experiment, only)}
     data = data_checksums(experiment.problem, sampled=True)
-    return {"version": VERSION, "parts": [], "code": code, "model": dict(model), "data": data}
+    record = {"version": VERSION, "parts": [], "code": code, "model": dict(model), "data": data}
+    return record | {"loss": loss_settings(experiment.problem)}
 
 
 def code_change(before: InputRecord | None, after: InputRecord | None) -> str | None:
@@ -82,12 +85,17 @@ def code_change(before: InputRecord | None, after: InputRecord | None) -> str | 
     return next(changes, None)
 
 
+def loss_change(before: InputRecord | None, after: InputRecord | None) -> str | None:
+    """Name the settings of the loss module that both runs recorded, with different values."""
+    return _common_change(*((record or {}).get("loss", {}) for record in (before, after)))
+
+
 def run_change(before: InputRecord | None, after: InputRecord) -> str | None:
-    """Like `code_change`, but also name other data. A missing checksum is no change."""
+    """Like `code_change`, but also name another loss or data. A missing checksum is no change."""
     old = (before or {}).get("data", {})
     names = [name for name, value in after["data"].items() if old.get(name, value) != value]
     data = f"the data in {' and '.join(names)} changed (random data needs a fixed seed)"
-    return code_change(before, after) or (data if names else None)
+    return code_change(before, after) or loss_change(before, after) or (data if names else None)
 
 
 def record_inputs(experiments: Iterable[Experiment]) -> InputRecord:

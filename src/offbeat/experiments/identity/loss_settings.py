@@ -1,0 +1,33 @@
+"""Checksums of the settings of a loss module, which its `repr` omits."""
+
+from __future__ import annotations
+
+import inspect
+
+from torch import Tensor, nn
+
+from ...problems import Problem, Supervised
+from .digest import Digester
+from .inputs import Inputs
+
+_SETTING_TYPES = (type(None), int, float, str, tuple, list, Tensor)
+
+
+def loss_settings(problem: Problem) -> Inputs:
+    """Return a checksum for each setting, by a name such as "HuberLoss.delta".
+
+    A setting is an attribute with the name of an argument of `__init__`. Other attributes, such as
+    a counter, may change during training.
+    """
+    loss = problem.loss_function if isinstance(problem, Supervised) else None
+    checksums: Inputs = {}
+    for path, module in loss.named_modules() if isinstance(loss, nn.Module) else ():
+        bases = type(module).__mro__
+        for name in sorted(
+            {n for cls in bases for n in inspect.signature(cls.__init__).parameters}
+        ):
+            if isinstance(value := getattr(module, name, module), _SETTING_TYPES):
+                key = ".".join(filter(None, (type(loss).__name__, path, name)))
+                value = float(value) if isinstance(value, int | float) else value
+                checksums[key] = Digester().digest(value, files=False)
+    return checksums
