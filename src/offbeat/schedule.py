@@ -11,13 +11,14 @@ import math
 import pkgutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, NewType, Self
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from .util.fields import OMIT_DEFAULT
+from .util.plain_classes import rebuild
 
 SCHEDULER_ADVICE = (
     "for a torch scheduler, pass "
@@ -70,7 +71,7 @@ class _WithWarmup(Schedule):
     def in_samples(self, epoch_size: int, budget: int | None) -> Self:
         if not self.warmup_epochs:
             return self
-        return replace(self, warmup=round(self.warmup_epochs * epoch_size), warmup_epochs=0.0)
+        return rebuild(self, warmup=round(self.warmup_epochs * epoch_size), warmup_epochs=0.0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,7 +116,7 @@ class _Decay(_WithWarmup):
             total = round(self.epochs * epoch_size)
         else:
             total = self.total or _require_budget(budget, "total")
-        return replace(super().in_samples(epoch_size, budget), total=total, epochs=None)
+        return rebuild(super().in_samples(epoch_size, budget), total=total, epochs=None)
 
     def _progress(self, samples: int) -> float:
         if self.total is None:
@@ -178,7 +179,7 @@ class Steps(_WithWarmup):
         elif milestones is None:
             total = _require_budget(budget, "milestones")
             milestones = (total // 2, 3 * total // 4)
-        return replace(super().in_samples(epoch_size, budget), milestones=milestones, epochs=None)
+        return rebuild(super().in_samples(epoch_size, budget), milestones=milestones, epochs=None)
 
     def _after_warmup(self, samples: int) -> float:
         if self.milestones is None:

@@ -11,12 +11,12 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
 import torch
 from torch import Tensor
 
 from ..tensors.parameters import Layout
+from ..util.plain_classes import part_cache
 from .blocks import Blocks, blocks_of
 from .compressor import Compressed, Compressor
 from .packing import BitFields
@@ -154,7 +154,7 @@ class _Entries:
     """The number of the entry's tensor."""
 
 
-@lru_cache(maxsize=16)
+@part_cache(maxsize=16)
 def _entries(compressor: BlockTopK, layout: Layout, device: torch.device) -> _Entries:
     # One column per entry: the width of its field, the start of its block, and its tensor's number.
     columns = [torch.empty(3, 0, dtype=torch.int64)]

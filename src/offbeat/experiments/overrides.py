@@ -11,8 +11,11 @@ import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from torch import nn
+
 from ..util.arguments import shortened
 from ..util.labels import label
+from ..util.plain_classes import rebuild
 
 
 def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
@@ -44,6 +47,12 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         if unknown is not None:
             hint = full_name_hint(unknown, current)
             raise ValueError(f"{type(part).__name__} has no setting {unknown!r}{hint}")
+    elif isinstance(part, nn.Module):
+        name, kind = next(iter(changes)), type(part).__name__
+        raise ValueError(
+            f"cannot vary {name} of a {kind} module; pass a function with that argument instead, "
+            f"as in `lambda outputs, targets, {name}: {kind}({name}={name})(outputs, targets)`"
+        )
     elif callable(part):
         part = functools.partial(part)
         current: dict[str, Any] = dict(part.keywords)
@@ -58,7 +67,7 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         direct[field] = replaced(direct.get(field, current.get(field)), field_changes)
     if isinstance(part, functools.partial):
         return functools.partial(part.func, *part.args, **{**current, **direct})
-    return dataclasses.replace(part, **direct)
+    return rebuild(part, **direct)
 
 
 def full_name_hint(name: str, *experiments: Mapping[str, Any]) -> str:

@@ -6,7 +6,7 @@ The period is observed in a small dry run, so this also works for the user's own
 from __future__ import annotations
 
 import contextlib
-import functools
+import inspect
 import math
 from collections import defaultdict
 from collections.abc import Awaitable
@@ -24,6 +24,7 @@ from ..methods import SparseLoCo, StreamingDiLoCo
 from ..methods.capabilities import FIXED_INTERVAL_METHODS, is_one_of
 from ..tensors.parameters import Dense
 from ..topology import Topology
+from ..util.plain_classes import part_cache
 from .dry_run import DryRun, largest_setting, settings_of
 
 MAX_PROBE_STEPS = 1 << 14
@@ -71,7 +72,7 @@ def cycle_of(method: Method, cluster: Cluster) -> Cycle:
     try:
         hash(method)
     except TypeError:  # Bypass the cache for an unhashable method.
-        cycle = _observe_cycle.__wrapped__(method, workers)
+        cycle = inspect.unwrap(_observe_cycle)(method, workers)
     else:
         cycle = _observe_cycle(method, workers)
     period = cycle.period
@@ -115,7 +116,7 @@ class _Probe(DryRun):
         return super().all_reduce(node, values, group, tag)
 
 
-@functools.lru_cache(maxsize=256)
+@part_cache(maxsize=256)
 def _observe_cycle(method: Method, workers: int) -> Cycle:
     """Simulate longer and longer runs until the second half of a run is periodic."""
     if workers == 1 and not method.server_count:

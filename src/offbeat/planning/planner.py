@@ -46,6 +46,7 @@ from ..system.parallel import parallel_map
 from ..util.arguments import require_at_least, require_instance
 from ..util.errors import RunError
 from ..util.labels import label, optimizer_class
+from ..util.plain_classes import rebuild
 from ..util.progress import count_runs
 from . import clusters, links, loss
 from .assumptions import assumptions
@@ -228,6 +229,10 @@ def plan(
                 partition=partition or IID(),
                 seed=seed,
             )
+            for row in rows:  # A deployment may hold a copy, which must not lose a setting.
+                given = methods_by_name.get(row.name)
+                if given is not None and given is not row.deployment.method:
+                    rebuild(given)
             rows, goal, caveats = train_proxy(rows, problem, experiment, goal, rates, jobs, done)
             notes += caveats
             target_text = f"{goal.describe('test')} on {type(problem).__name__}"

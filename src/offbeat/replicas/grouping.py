@@ -28,6 +28,7 @@ from ..schedule import TorchSchedule
 from ..tensors.parameters import trained_parameters
 from ..util.devices import using_threads
 from ..util.labels import optimizer_class
+from ..util.plain_classes import identities
 from .model import StackedModel
 
 MAY_DIFFER = ("lr", "momentum", "betas", "weight_decay")
@@ -124,9 +125,10 @@ def _hashable(value: Any) -> Hashable:
             bool(value == copy.copy(value))
     except (TypeError, RuntimeError):
         if is_dataclass(value):
-            return type(value), _hashable([getattr(value, field.name) for field in fields(value)])
+            items = [getattr(value, field.name) for field in fields(value)]
+            return type(value), identities(value), _hashable(items)
         return type(value), id(value)
-    return value
+    return value, identities(value)
 
 
 def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:

@@ -43,6 +43,7 @@ EXPECTED_NOTES = (
     "if shares arrive late",
     "data may never be used",
     "nothing was averaged",
+    "has no @dataclass",
 )
 """Substrings of the notes that a paused run may report."""
 

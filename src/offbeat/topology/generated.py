@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass
-from functools import lru_cache
 
 import networkx as nx
 
+from ..util.plain_classes import part_cache
 from .base import Topology, require_minimum
 
 MAX_SEEDS_TRIED = 100
@@ -116,7 +116,7 @@ class SmallWorld(Generated):
 
 
 # Cached because `neighbors` is called at every step, and large graphs take seconds to generate.
-@lru_cache(maxsize=64)
+@part_cache(maxsize=64)
 def _adjacency(topology: Generated, size: int) -> tuple[tuple[int, ...], ...]:
     graph = topology.generate(size)
     return tuple(tuple(sorted(graph.adj[rank])) for rank in range(size))

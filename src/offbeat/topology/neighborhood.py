@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from types import MappingProxyType
 
+from ..util.plain_classes import part_cache
 from .base import Topology
 
 
@@ -62,4 +62,4 @@ def _neighbors(topology: Topology, size: int, rank: int, round: int) -> Neighbor
 
 
 # Room for 4096 workers times the 12 rounds of the one-peer exponential graph.
-_cached_neighbors = lru_cache(maxsize=1 << 16)(_neighbors)
+_cached_neighbors = part_cache(maxsize=1 << 16)(_neighbors)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
+from ..util.plain_classes import part_cache
 from .base import Topology
 from .listed import EdgeList
 
@@ -117,7 +117,7 @@ class SelfWeight(_Reweighted):
 
 # Cache many rounds, because asynchronous workers are at different ones. The cache is bounded
 # because a random topology never repeats a round.
-@lru_cache(maxsize=256)
+@part_cache(maxsize=256)
 def _degrees(topology: Topology, size: int, round: int) -> tuple[int, ...]:
     """Return each worker's degree in a round, or raise ValueError if an edge has no reverse."""
     degrees: list[int] = []

@@ -29,6 +29,7 @@ import torch
 
 from ...util.fields import is_overridden
 from ...util.file_cache import checksum
+from ...util.plain_classes import is_cache
 from ...util.user_code import is_user_file, source_checksum, user_sources
 
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
@@ -141,7 +142,7 @@ class Digester:
         return [contents, self.digest(state, files=files)]
 
     def _digest_attributes(self, values: Mapping[Any, Any]) -> list[object]:
-        kept = sorted((name for name in values if not _is_cache(name, values[name])), key=str)
+        kept = sorted((name for name in values if not is_cache(name, values[name])), key=str)
         return [(str(name), self.digest(values[name])) for name in kept]
 
     def _definition_components(self, value: type | FunctionType) -> Iterator[object]:
@@ -163,7 +164,7 @@ class Digester:
         yield self.digest(value.__bases__)
         for name, member in self._members(value).items():
             is_special = name.startswith("__") and not isinstance(member, FunctionType)
-            if not (is_special or name in _CLASS_METADATA or _is_cache(name, member)):
+            if not (is_special or name in _CLASS_METADATA or is_cache(name, member)):
                 yield name, self.digest(member, files=False)
 
     def _members(self, cls: type) -> Mapping[str, Any]:
@@ -195,7 +196,7 @@ class Digester:
     def _digest_global(self, name: str, namespace: Mapping[str, Any]) -> int:
         """Return the checksum of a global variable, or 0 if it is skipped."""
         value = namespace[name]
-        if name.startswith("__") or _is_cache(name, value):
+        if name.startswith("__") or is_cache(name, value):
             return 0
         if namespace.get("__name__") not in MAIN_NAMES:
             # Skip absolute paths: those derived from `__file__` differ after a project is moved.
@@ -324,10 +325,6 @@ def _non_default_fields(value: Any) -> dict[str, Any]:
         for field, item in items
         if not (isinstance(item, (*_SCALARS, str)) and repr(item) == repr(field.default))
     }
-
-
-def _is_cache(name: object, value: object) -> bool:
-    return "cache" in str(name).lower() and not (callable(value) or isinstance(value, bool))
 
 
 def _tensor_components(tensor: torch.Tensor) -> list[object]:

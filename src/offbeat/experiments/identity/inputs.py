@@ -21,6 +21,7 @@ from ...problems.seeding import GlobalRandomState
 from ...util.devices import using_threads
 from ...util.file_cache import checksum
 from ...util.notices import say
+from ...util.plain_classes import identities
 from ...util.userfile import import_path, is_reference
 from ..config_diff import settings
 from ..experiment import Experiment
@@ -129,7 +130,7 @@ def distinct_parts(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[
             key: object = name, id(part)  # Compare by identity, but problems by value if possible.
             if isinstance(part, Problem) and part.made_by is None:
                 with suppress(TypeError):  # It is unhashable.
-                    key = name, frozenset([part])  # This hashes the problem right away.
+                    key = name, identities(part), frozenset([part])  # This hashes it right away.
             if key not in seen:
                 seen[key] = part
                 yield name, part

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence
-from functools import lru_cache
 from textwrap import shorten
 from typing import Any
 
@@ -23,6 +22,7 @@ from ...tensors.missing import MISSING
 from ...tensors.parameters import Layout, trained_parameters
 from ...tensors.vectors import copy_into
 from ...util.devices import is_out_of_memory
+from ...util.plain_classes import part_cache
 from ...util.torch_private import quiet_vmap
 from .batched_terms import FunctionalPenalty, noise_of
 from .gradient_backends import (
@@ -60,7 +60,7 @@ def programs_of(problem: Hashable, seed: int) -> Programs:
 
 
 # The cache is small, because a problem may hold the user's tensors.
-@lru_cache(maxsize=4)
+@part_cache(maxsize=4)
 def _programs_of(problem: Hashable, seed: int) -> Programs:
     return Programs()
 
