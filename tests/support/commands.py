@@ -114,7 +114,6 @@ def _carry_out(
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    forks.clear_server_environment()
     # The command's own fork server must import this module again.
     sys.modules.pop("offbeat.system.fork_server", None)
     sys.argv = ["offbeat", *arguments]

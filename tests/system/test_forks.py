@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
-from multiprocessing import forkserver, reduction
+from multiprocessing import reduction
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -44,7 +44,7 @@ from offbeat.runtime import forks
 
 def begun(what, device="cpu"):
     forks.start_fork_server_early(device)
-    pid = forks.forkserver._forkserver._forkserver_pid
+    pid = forks.SERVER._forkserver_pid
     if sys.stdout is not None:
         print(what, pid is not None, flush=True)
 
@@ -84,7 +84,7 @@ if __name__ == "__main__":
     process.start()
     process.join()
     with open("listener", "w") as file:
-        file.write(forks.forkserver._forkserver._forkserver_address)
+        file.write(forks.SERVER._forkserver_address)
     os.kill(os.getpid(), 9)
 """
 
@@ -169,7 +169,7 @@ def closerange(first, last):
 if __name__ == "__main__":
     os.closerange = closerange
     forks.start_fork_server_early("cpu")
-    print(forks.forkserver._forkserver._forkserver_pid is not None)
+    print(forks.SERVER._forkserver_pid is not None)
     os.close(writing)
     print(os.read(reading, 1))
 """
@@ -271,7 +271,7 @@ def test_sigterm_during_the_fork_that_starts_the_fork_server_is_not_lost():
     process.join()
 
 
-SCRIPT_WITHOUT_GUARD = """
+PARTLY_GUARDED = """
 import offbeat
 from offbeat.methods import AsyncSGD
 from offbeat.system.parallel import parallel_map
@@ -283,11 +283,13 @@ except RunError as error:
     print(error)
 with parallel_map(2) as share:
     print(list(share(int, ["1", "2"])))
+if __name__ == "__main__":
+    pass
 """
 
 
-def test_script_without_a_main_guard_gets_a_short_error(tmp_path: Path) -> None:
-    ended = run_script(tmp_path, SCRIPT_WITHOUT_GUARD)
+def test_a_call_outside_the_main_guard_gets_a_short_error(tmp_path: Path) -> None:
+    ended = run_script(tmp_path, PARTLY_GUARDED)
     assert re.fullmatch(
         rf"node \d did not start: {re.escape(MISSING_GUARD_MESSAGE)}\n", ended.stdout
     )
@@ -295,12 +297,75 @@ def test_script_without_a_main_guard_gets_a_short_error(tmp_path: Path) -> None:
     assert ended.stderr.endswith(f"WorkerKilled: {MISSING_GUARD_MESSAGE}\n")
 
 
+OWN_SERVER = """
+import multiprocessing, os, signal
+from offbeat.system.forks import start_fork_server
+
+def show():
+    print(signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK, ()), os.getppid(), flush=True)
+
+if __name__ == "__main__":
+    ours, theirs = start_fork_server(), multiprocessing.get_context("forkserver")
+    for context in (theirs, ours, theirs):
+        process = context.Process(target=show)
+        process.start()
+        process.join()
+"""
+
+
+def test_the_program_has_another_fork_server_whose_children_get_interrupts(tmp_path: Path) -> None:
+    ended = run_script(tmp_path, OWN_SERVER, PYTHONPATH=without_torch(tmp_path))
+    first, ours, last = map(str.split, ended.stdout.splitlines())
+    assert first == last
+    assert first[0] == "False"
+    assert first[1] != ours[1]
+
+
+SLOW_IMPORT = """
+import os, signal, time
+from offbeat.system import forks
+from offbeat.system.parallel import parallel_map
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    forks.PRELOADED_MODULES = forks.PRELOADED_MODULES[:1]  # The others need the real torch.
+    os.environ["CALLER"] = str(os.getpid())
+    try:
+        with parallel_map(2) as share:
+            list(share(int, ["1"]))
+    except KeyboardInterrupt:
+        print("interrupted")
+else:
+    with open("imports", "a") as file:
+        file.write("x")
+    if os.path.getsize("imports") == int(os.environ["SLOW"]):
+        os.kill(int(os.environ["CALLER"]), signal.SIGINT)
+        time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("slow", ["1", "2"], ids=["probe", "worker"])
+def test_an_interrupt_does_not_wait_for_a_child_that_imports_the_script(tmp_path: Path, slow: str):
+    path = without_torch(tmp_path)
+    (tmp_path / "empty" / "torch.py").write_text("class Tensor: ...\nclass nn: Parameter = Tensor")
+    ended = run_script(tmp_path, SLOW_IMPORT, PYTHONPATH=path, SLOW=slow)
+    assert (ended.stdout, ended.stderr) == ("interrupted\n", "")
+
+
+def test_a_worker_starts_under_a_start_method_that_only_its_parent_knows(monkeypatch):
+    monkeypatch.setattr("multiprocessing.spawn.get_start_method", lambda: "loky")  # As in joblib.
+    process = start_fork_server().Process(target=int)
+    process.start()
+    process.join()
+    assert process.exitcode == 0
+
+
 def test_wait_for_fork_server_reads_its_challenge_before_disconnecting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Python 3.14's server sends a challenge, and dies if the connection is reset."""
     address = str(tmp_path / "server")
-    monkeypatch.setattr(forkserver._forkserver, "_forkserver_address", address)
+    monkeypatch.setattr(forks.SERVER, "_forkserver_address", address)
     accepted: list[socket.socket] = []
 
     def challenge() -> None:
@@ -321,7 +386,7 @@ def test_wait_for_fork_server_reads_its_challenge_before_disconnecting(
 
 def test_fork_server_survives_an_interrupt_during_a_request(monkeypatch: pytest.MonkeyPatch):
     start_fork_server()
-    before, send = forkserver._forkserver._forkserver_pid, reduction.sendfds
+    before, send = forks.SERVER._forkserver_pid, reduction.sendfds
 
     def interrupted(*arguments: Any) -> None:
         signal.raise_signal(signal.SIGINT)
@@ -332,7 +397,7 @@ def test_fork_server_survives_an_interrupt_during_a_request(monkeypatch: pytest.
         patch.setattr(reduction, "sendfds", interrupted)
         assert run_processes(planned).stop == "interrupted"
     assert run_processes(planned).stop == "samples"
-    assert forkserver._forkserver._forkserver_pid == before
+    assert forks.SERVER._forkserver_pid == before
 
 
 def test_remove_process_files_deletes_the_openmp_shared_memory_file():

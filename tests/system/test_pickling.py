@@ -1,15 +1,11 @@
 """Methods, messages, states, problems and models defined in a notebook work in child processes."""
 
-import io
 import json
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
-
-from offbeat.system.pickling import Pickler
 
 pytestmark = pytest.mark.slow
 
@@ -36,13 +32,3 @@ def test_notebook_definitions_work_in_child_processes(tmp_path):
     assert found["scale"] == 0.5
 
     assert "cannot be sent to worker processes (cannot pickle '_thread.lock'" in found["error"]
-
-
-@pytest.mark.parametrize(("file", "by_value"), [("train.py", []), (None, ["Model"])])
-def test_class_in_main_is_pickled_by_value_only_if_main_has_no_file(monkeypatch, file, by_value):
-    main = ModuleType("__main__")
-    main.__file__, main.Model = file, type("Model", (), {"__module__": "__main__"})
-    monkeypatch.setitem(sys.modules, "__main__", main)
-    pickler = Pickler(io.BytesIO())
-    pickler.dump(main.Model())
-    assert [definition.qualname for definition in pickler.definitions] == by_value

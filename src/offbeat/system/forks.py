@@ -12,16 +12,14 @@ import sys
 import traceback
 from collections.abc import Iterable, Sequence
 from multiprocessing import forkserver, resource_tracker, util
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import torch
 
 from ..util.patches import replace
 from .cores import count_open_files, count_threads
 from .platforms import is_linux
-
-if TYPE_CHECKING:
-    from multiprocessing.context import ForkServerContext
+from .workers import SERVER, ForkedWorker, WorkerContext
 
 _COMPILER_MODULE = "torch._dynamo"
 """PyTorch imports this when a process creates its first optimizer."""
@@ -34,8 +32,7 @@ PRELOADED_MODULES = (
 )
 """Modules imported once before forking. Otherwise each child would spend seconds on them."""
 _SAFE_PATH_VARIABLE = "PYTHONSAFEPATH"
-_FOR_SERVER = "offbeat"
-"""The value of PYTHONSAFEPATH when it is set only for the fork server. Children unset it."""
+"""It is set only for the fork server, since children get their parent's environment."""
 
 
 MISSING_GUARD_CODE = 97
@@ -52,7 +49,7 @@ def exit_if_importing_main() -> None:
         os._exit(MISSING_GUARD_CODE)
 
 
-def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
+def start_fork_server(imports: Iterable[str] = ()) -> WorkerContext:
     """Start the fork server and return a multiprocessing context that forks from it.
 
     Args:
@@ -61,8 +58,7 @@ def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
     """
     # multiprocessing reads this attribute, which IPython's %reset deletes.
     vars(sys.modules["__main__"]).setdefault("__spec__", None)
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([*PRELOADED_MODULES, *sorted(set(imports))])
+    SERVER.set_forkserver_preload([*PRELOADED_MODULES, *sorted(set(imports))])
     # The server inherits a mask that blocks interrupts, which are for this process to handle. An
     # exception raised by a handler during a fork would be lost. Start the resource tracker first,
     # because starting it unblocks the signals.
@@ -72,21 +68,21 @@ def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
         # Otherwise the user's modules in the current directory could shadow installed ones.
-        os.environ[_SAFE_PATH_VARIABLE] = previous_safe_path or _FOR_SERVER
-        forkserver.ensure_running()
+        os.environ[_SAFE_PATH_VARIABLE] = previous_safe_path or "1"
+        SERVER.ensure_running()
     finally:
         if previous_safe_path is None:
             os.environ.pop(_SAFE_PATH_VARIABLE, None)
         else:
             os.environ[_SAFE_PATH_VARIABLE] = previous_safe_path
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-    return context
+    return WorkerContext(ForkedWorker)
 
 
 def wait_for_fork_server() -> None:
     """Wait for the server to finish its imports. Unlike a fork request, this is interruptible."""
     with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(OSError):
-        probe.connect(forkserver._forkserver._forkserver_address)  # pyright: ignore[reportAttributeAccessIssue]
+        probe.connect(SERVER._forkserver_address)
         probe.shutdown(socket.SHUT_WR)
         # Since Python 3.14 the server sends an authentication challenge, and dies if it is unread.
         while probe.recv(1024):
@@ -99,7 +95,7 @@ def kill_fork_server() -> None:
     A server that is still importing does not notice the exit. It would keep this process's standard
     output open until its imports finish, and so block any program that reads that output.
     """
-    pid = forkserver._forkserver._forkserver_pid  # pyright: ignore[reportAttributeAccessIssue]
+    pid = SERVER._forkserver_pid
     if pid is not None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -120,12 +116,6 @@ def exit_immediately(code: int) -> NoReturn:
     """Exit without interpreter shutdown, which is slow once torch is loaded."""
     remove_process_files(os.getpid())
     os._exit(code)
-
-
-def clear_server_environment() -> None:
-    """In a forked child, unset the environment variable that was meant only for the server."""
-    if os.environ.get(_SAFE_PATH_VARIABLE) == _FOR_SERVER:
-        del os.environ[_SAFE_PATH_VARIABLE]
 
 
 _COUNTS_AT_IMPORT = count_threads(), count_open_files()
@@ -174,7 +164,8 @@ def _fork_instead_of_spawn(path: str, arguments: Sequence[str], passed: Sequence
                 os.close(fd)
         # If this process came from a fork server, `fork_server.py` must run again.
         sys.modules.pop(PRELOADED_MODULES[0], None)
-        # Reset the inherited server object: its lock is held and its state is the parent's.
+        # Reset the inherited server objects: a lock is held and their state is the parent's.
+        SERVER.__init__()
         forkserver._forkserver.__init__()
         _, code, *sys.argv[1:] = arguments[arguments.index("-c") :]
         exec(code, {})

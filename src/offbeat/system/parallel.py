@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import multiprocessing
 import os
 import shutil
 import signal
@@ -14,20 +13,22 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from .forks import (
     MISSING_GUARD_CODE,
     MISSING_GUARD_MESSAGE,
-    clear_server_environment,
     exit_if_importing_main,
     start_fork_server,
     wait_for_fork_server,
 )
 from .interrupts import when_not_deferred
+from .main_script import children_import_main
 from .pickling import Call
 from .platforms import is_linux
 from .shared_arrays import SharedArrays
+from .workers import WorkerContext
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -68,10 +69,11 @@ def parallel_map(
         wait_for_fork_server()
     else:
         # Windows cannot fork, and macOS system libraries are not safe to use after a fork.
-        context = multiprocessing.get_context("spawn")
+        context = WorkerContext()
     if sys.platform == "win32":
         jobs = min(jobs, 61)  # The limit of ProcessPoolExecutor.
-    _require_main_guard(context)
+    if children_import_main():
+        _require_main_guard(context)
     # These pipes carry no data. Workers detect when the write end is closed: that of the first pipe
     # when this process exits, and that of the second when the block raises.
     alive_reader, alive_writer = context.Pipe(duplex=False)
@@ -86,19 +88,32 @@ def parallel_map(
             yield functools.partial(_map_in_order, pool, arrays)
         except BaseException:
             stop_writer.close()
+            _kill_starting_workers(pool, folder.name)
             raise
         finally:
             pool.shutdown(cancel_futures=True)
 
 
 def _require_main_guard(context: Any) -> None:
-    """Start a process that does nothing, and raise if the script lacks a `__main__` guard."""
-    with _signals_blocked():
-        probe = context.Process(target=int)
-        probe.start()
+    """Start a process that does nothing, and raise if the script's guard misses this call."""
+    probe = context.Process(target=int)
+    try:
+        with _signals_blocked():
+            probe.start()
         probe.join()
+    finally:
+        if probe.is_alive():  # After an interrupt.
+            probe.kill()
+            probe.join()
     if probe.exitcode == MISSING_GUARD_CODE:
         raise WorkerKilled(MISSING_GUARD_MESSAGE)
+
+
+def _kill_starting_workers(pool: ProcessPoolExecutor, folder: str) -> None:
+    """Kill the workers that are still importing, and so do not yet notice a request to stop."""
+    for pid, process in list(pool._processes.items()):
+        if not Path(folder, f"started-{pid}").exists():
+            process.kill()
 
 
 @contextmanager
@@ -152,10 +167,11 @@ def _init_worker(
     for name in ("SIGINT", "SIGTERM", "SIGHUP"):
         if hasattr(signal, name):
             signal.signal(getattr(signal, name), signal.SIG_IGN)
-    clear_server_environment()
     threading.Thread(
         target=_exit_with_parent, args=(alive_reader, stop_reader, folder), daemon=True
     ).start()
+    with suppress(OSError):  # The disk may be full, or the parent may have exited.
+        Path(folder, f"started-{os.getpid()}").touch()
 
 
 def _exit_with_parent(alive_reader: Any, stop_reader: Any, folder: str) -> None:

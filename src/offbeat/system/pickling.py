@@ -11,6 +11,7 @@ import dataclasses
 import functools
 import io
 import marshal
+import os
 import pickle
 import sys
 import types
@@ -24,6 +25,7 @@ import cloudpickle
 import numpy as np
 import torch
 
+from .main_script import children_import_main, script_file
 from .shared_arrays import Reduced, SharedArrays
 
 _LRU_CACHE_TYPE: Any = type(functools.cache(len))
@@ -45,7 +47,9 @@ class Pickler(cloudpickle.Pickler):
     def __init__(self, file: IO[bytes], protocol: int = pickle.DEFAULT_PROTOCOL) -> None:
         super().__init__(file, protocol)
         self.definitions: list[_Definition] = []
-        self.imports_main = _children_import_main()
+        self.imports_main = children_import_main()
+        self.main_names: list[str] = []
+        """The names of the script's definitions that the child must find by importing it."""
 
     def dump(self, obj: Any) -> None:
         # Unpickling calls `_restore_names(obj, definitions)`. The list is still empty here, but it
@@ -60,8 +64,10 @@ class Pickler(cloudpickle.Pickler):
             return marshal.loads, (marshal.dumps(obj),)
         if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
             return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
-        if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__" and not self.imports_main:
-            return _rebuild_lru_cache, (obj.__wrapped__, obj.cache_parameters())
+        if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__":
+            if not self.imports_main:
+                return _rebuild_lru_cache, (obj.__wrapped__, obj.cache_parameters())
+            self.main_names.append(obj.__qualname__)
         reduced = super().reducer_override(obj)
         # cloudpickle returns NotImplemented for everything but the definitions it sends by value.
         if reduced is NotImplemented or obj.__module__ == "builtins":
@@ -70,6 +76,7 @@ class Pickler(cloudpickle.Pickler):
             return reduced  # A type such as that of `int | None`, which cannot be renamed.
         is_current = _lookup(obj) is obj
         if is_current and obj.__module__ == "__main__" and self.imports_main:
+            self.main_names.append(obj.__qualname__)
             return NotImplemented  # Pickle it by name, since the child imports the script.
         self.definitions.append(_Definition(obj, obj.__qualname__, is_current))
         return reduced
@@ -89,16 +96,28 @@ def _lookup(definition: type | FunctionType) -> object:
 
 def is_sent_by_name(definition: type | FunctionType) -> bool:
     """Return whether a child process gets a class or function by importing its module."""
-    is_importable = definition.__module__ != "__main__" or _children_import_main()
+    is_importable = definition.__module__ != "__main__" or children_import_main()
     return is_importable and _lookup(definition) is definition
 
 
-def _children_import_main() -> bool:
-    """Whether `multiprocessing` imports this program's main module in its children."""
-    main = sys.modules["__main__"]
-    if (spec := getattr(main, "__spec__", None)) is not None:
-        return spec.name.rpartition(".")[2] != "__main__"  # It skips a package's __main__.py.
-    return getattr(main, "__file__", None) is not None
+def require_picklable(value: object) -> None:
+    """Raise ValueError if a value cannot be pickled for worker processes."""
+    with open(os.devnull, "wb") as file, pickling_errors():
+        Pickler(file).dump(value)
+
+
+def needs_script(value: object) -> bool:
+    """Return whether importing a script without a guard is the only way left to send a value.
+
+    The script may have a guard that `children_import_main` does not recognize.
+    """
+    if script_file() is None or children_import_main():
+        return False
+    try:
+        require_picklable(value)
+    except ValueError:
+        return True
+    return False
 
 
 def _restore_names(value: Any, definitions: Sequence[_Definition]) -> Any:
@@ -117,7 +136,7 @@ def pickling_errors() -> Generator[None]:
     """Turn a failure to pickle an experiment into a one-line ValueError."""
     try:
         yield
-    except (pickle.PicklingError, AttributeError, TypeError) as error:
+    except (pickle.PickleError, AttributeError, RuntimeError, TypeError) as error:
         reason = " ".join(str(error).split())
         raise ValueError(
             f"the experiment cannot be sent to worker processes ({reason}): create locks, open "
@@ -143,7 +162,9 @@ class Call:
         # Pickle once now, so that a failure is raised here and not in the pool's thread. Discard
         # the bytes, since keeping them would hold a copy of the data for every call.
         with pickling_errors():
-            found = list(map(weakref.ref, self._dump(io.BytesIO()).tensors))
+            pickler = self._dump(io.BytesIO())
+        self.main_names, found = pickler.main_names, list(map(weakref.ref, pickler.tensors))
+        del pickler
         # The arrays that were created only for pickling are gone by now.
         values = [value for reference in found if (value := reference()) is not None]
         devices = {value.device.type for value in values if isinstance(value, torch.Tensor)}
@@ -236,8 +257,29 @@ class _ReplyPickler(cloudpickle.Pickler):
         return self._indices.get(id(obj))
 
 
+def clone(value: Any) -> Any:
+    """Copy a value as a child process would get it, but share its code, tensors and arrays."""
+    pickler = _CloningPickler(file := io.BytesIO())
+    with pickling_errors():
+        pickler.dump(value)
+        return _Unpickler(file.getvalue(), pickler.shared).load()
+
+
+class _CloningPickler(cloudpickle.Pickler):
+    def __init__(self, file: IO[bytes]) -> None:
+        super().__init__(file)
+        self.shared: list[Any] = []
+
+    def persistent_id(self, obj: Any) -> int | None:
+        is_shared = isinstance(obj, type | FunctionType | torch.Tensor | np.ndarray)
+        if not (is_shared or hasattr(type(obj), "__del__")):  # A copy could close a shared file.
+            return None
+        self.shared.append(obj)
+        return len(self.shared) - 1
+
+
 class _Unpickler(pickle.Unpickler):
-    """Replaces the indices from `_RequestPickler` or `_ReplyPickler` with `objects`."""
+    """Replaces the indices that the picklers above write with `objects`."""
 
     def __init__(self, data: bytes, objects: Sequence[Any]) -> None:
         super().__init__(io.BytesIO(data))

@@ -46,10 +46,10 @@ def fingerprint(problem: Problem) -> list[float]:
         return []
 
 
-def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
+def are_close(one: Sequence[float], other: Sequence[float], tolerance: float = TOLERANCE) -> bool:
     """Compare fingerprints: integers exactly, and other numbers up to rounding."""
     return len(one) == len(other) and all(
-        a == b if isinstance(a, int) else math.isclose(a, b, rel_tol=TOLERANCE, abs_tol=1e-7)
+        a == b if isinstance(a, int) else math.isclose(a, b, rel_tol=tolerance, abs_tol=1e-7)
         for a, b in zip(one, other, strict=True)
     )
 

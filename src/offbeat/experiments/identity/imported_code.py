@@ -2,6 +2,7 @@
 
 They import the user's files again. So they would train other code if a file has been edited since
 this process imported it, or if the program has assigned to a global variable that the code reads.
+If they do not import the script, they also lack its patches, which a fingerprint reveals.
 """
 
 from __future__ import annotations
@@ -17,14 +18,23 @@ from typing import Any
 import numpy as np
 import torch
 
-from ...system.pickling import is_sent_by_name
+from ...problems import Problem
+from ...system.main_script import children_import_main
+from ...system.pickling import clone, is_sent_by_name
 from ...util.notices import Printed, say
 from ...util.user_code import is_user_file, source_checksum
 from ..experiment import Experiment
 from .digest import Digester, written_members
+from .fingerprint import are_close, fingerprint
 
 Code = tuple[tuple[str, int], ...]
 """The names, as "module:name", and checksums of classes and functions."""
+ROUNDING = 1e-5
+"""The relative difference between fingerprints that two processes of one machine may have."""
+OTHER_PROBLEM = (
+    "the model or data differ in a new process; if you patch a library, do so in the module that "
+    'defines your model, or above an `if __name__ == "__main__":` guard'
+)
 
 
 class _DefinitionFinder(Digester):
@@ -79,12 +89,34 @@ def imported_checksums(names: Iterable[str]) -> dict[str, int]:
     return checksums
 
 
+def expected_fingerprint(problem: Problem) -> tuple[float, ...]:
+    """Return the fingerprint that workers must find; it is empty if there is no check."""
+    spec = getattr(sys.modules["__main__"], "__spec__", None)
+    is_command = spec is not None and spec.name == "offbeat.__main__"
+    return () if is_command or children_import_main() else _fingerprint_of_copy(problem)
+
+
+def _fingerprint_of_copy(problem: Problem) -> tuple[float, ...]:
+    """Leave the problem's caches, generators and unopened files as the runs would find them."""
+    try:
+        return tuple(fingerprint(clone(problem)))
+    except Exception:  # Sending the problem fails too, and reports why.
+        return ()
+
+
+def has_fingerprint(problem: Problem, expected: Sequence[float]) -> bool:
+    """In a child process, return whether a problem computes what it does in the parent."""
+    return not expected or are_close(_fingerprint_of_copy(problem), expected, ROUNDING)
+
+
 class WorkerCode:
     """Compares the code of real workers with this process's, and with that of earlier runs."""
 
     def __init__(self) -> None:
         self.expected: dict[str, int] = {}
         """The checksums of the current run's definitions in this process."""
+        self.fingerprint: tuple[float, ...] = ()
+        """The `expected_fingerprint` of the current run's problem."""
         self.has_changed = False
         """Whether a worker of the current run has other code than the first run's."""
         self._first: dict[str, int] = {}
@@ -95,19 +127,24 @@ class WorkerCode:
         self.expected, self.has_changed = {}, False
         with suppress(Exception):  # An object that cannot be hashed must not prevent the run.
             self.expected = dict(code_of([experiment]))
+        self.fingerprint = expected_fingerprint(experiment.problem)
 
-    def check(self, found: Mapping[str, int]) -> str | None:
-        """Print and return a note if a worker's `imported_checksums` are not the expected ones."""
+    def check(self, found: Mapping[str, int], has_same_problem: bool) -> str | None:
+        """Print and return a note if a worker's `imported_checksums` or fingerprint differ."""
         earlier = self.expected | self._first
         self.has_changed |= any(found[name] != earlier[name] for name in found)
         self._first = {**found, **self._first}
-        if not (names := [name for name in found if found[name] != self.expected[name]]):
+        if names := [name for name in found if found[name] != self.expected[name]]:
+            reason = (
+                f"{names[0]} differs when they import it, in its code or in a global variable "
+                "that it reads; pass values that change at run time as arguments "
+                "(functools.partial), and restart Python after editing a file"
+            )
+        elif not has_same_problem:
+            reason = OTHER_PROBLEM
+        else:
             return None
-        note = (
-            f"the workers may train other code, since {names[0]} differs when they import it, in "
-            "its code or in a global variable that it reads; pass values that change at run time "
-            "as arguments (functools.partial), and restart Python after editing a file"
-        )
+        note = f"the workers may train other code, since {reason}"
         self._say_once(f"warning: {note}")
         return Printed(note)
 

@@ -20,7 +20,9 @@ from torch import Tensor
 from ...problems import Data, Samples
 from ...problems.batch import Batch, to_device
 from ...problems.seeding import GlobalRandomState
-from ...system.pickling import Call
+from ...system.main_script import importing_main
+from ...system.pickling import Call, needs_script
+from ...system.workers import WorkerContext
 from .gradient_backends import seed_generators
 
 
@@ -38,6 +40,7 @@ class BatchLoader:
         self.processes = min(train.num_workers, 1) if train.sequential else train.num_workers
         """The number of reader processes. If it is 0, do not call `prefetch`."""
         self._pool: ProcessPoolExecutor | None = None
+        self._needs_script = False
         self._pending: dict[tuple[int, bytes], Future[bytes]] = {}
 
     def prefetch(self, indices: Tensor, seed: int) -> None:
@@ -48,12 +51,14 @@ class BatchLoader:
         if self._pool is None:
             samples = self._data.train.to("cpu")
             if sys.platform == "linux":
-                method, start = "fork", partial(_start_reader, samples)
+                context = multiprocessing.get_context("fork")
+                start = partial(_start_reader, samples)
             else:
-                method, start = "spawn", Call(_start_reader, samples)  # It can pickle lambdas.
-            context = multiprocessing.get_context(method)
+                context, self._needs_script = WorkerContext(), needs_script(samples)
+                with importing_main(self._needs_script):
+                    start = Call(_start_reader, samples)  # It can pickle lambdas.
             self._pool = ProcessPoolExecutor(self.processes, context, start)
-        with _forking_allowed(), suppress(BrokenExecutor):
+        with _forking_allowed(), importing_main(self._needs_script), suppress(BrokenExecutor):
             self._pending[key] = self._pool.submit(_read_pickled, indices.tolist(), seed)
 
     def read(self, indices: Tensor, seed: int) -> Batch:

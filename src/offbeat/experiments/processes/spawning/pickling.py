@@ -12,6 +12,7 @@ import torch
 
 from ....system import pickling
 from ....system.linux import memfd_create
+from ....system.main_script import importing_main
 from ...experiment import Experiment
 
 
@@ -33,15 +34,14 @@ class SharedExperiment:
             self.close()
             raise
 
-    def __reduce__(self) -> tuple[Callable[[Any, torch.dtype], Experiment], tuple[Any, ...]]:
-        return _load, (reduction.DupFd(self._fd), torch.get_default_dtype())
+    def __reduce__(self) -> tuple[Callable[[Any], Experiment], tuple[Any, ...]]:
+        return _load, (reduction.DupFd(self._fd),)
 
     def close(self) -> None:
         os.close(self._fd)
 
 
-def _load(duplicate_fd: Any, default_dtype: torch.dtype) -> Experiment:
-    torch.set_default_dtype(default_dtype)  # Build models with the parent's default dtype.
+def _load(duplicate_fd: Any) -> Experiment:
     fd = duplicate_fd.detach()
     try:
         return torch.load(f"/proc/self/fd/{fd}", mmap=True, weights_only=False)
@@ -51,5 +51,5 @@ def _load(duplicate_fd: Any, default_dtype: torch.dtype) -> Experiment:
 
 def require_sendable(experiment: Experiment) -> None:
     """Raise ValueError if the experiment cannot be pickled for worker processes."""
-    with open(os.devnull, "wb") as file, pickling.pickling_errors():
-        pickling.Pickler(file).dump(experiment)
+    with importing_main(pickling.needs_script(experiment)):
+        pickling.require_picklable(experiment)

@@ -20,7 +20,6 @@ from ....runtime.rendezvous.launchers import local_rank
 from ....system.forks import (
     MISSING_GUARD_CODE,
     MISSING_GUARD_MESSAGE,
-    clear_server_environment,
     remove_process_files,
     start_fork_server,
     wait_for_fork_server,
@@ -97,7 +96,6 @@ class _Child:
 
 
 def _main(experiment: Experiment, assignment: Assignment, lifeline: Any) -> None:
-    clear_server_environment()
     # Only children need this import, which takes a second. The fork server preloads it.
     from ..worker.child_process import main
 

@@ -1,0 +1,72 @@
+"""The `multiprocessing` context in which offbeat starts its processes."""
+
+from __future__ import annotations
+
+import multiprocessing
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from multiprocessing import forkserver, spawn
+from multiprocessing.context import SpawnContext, SpawnProcess
+from typing import Any
+
+from ..util.patches import wrap
+from .main_script import children_import_main, main_identity
+from .process_state import process_state
+
+SERVER: Any = forkserver.ForkServer()
+"""offbeat's own fork server. The program may use that of `multiprocessing`, with other settings."""
+_IS_STARTING = ContextVar("_IS_STARTING", default=False)
+"""Whether this thread is starting a worker, as opposed to one of the program's own processes."""
+
+
+class Worker(SpawnProcess):
+    """A process that has its parent's `process_state`, and imports only a guarded script."""
+
+    def start(self) -> None:
+        # multiprocessing reads this attribute, which IPython's %reset deletes.
+        vars(sys.modules["__main__"]).setdefault("__spec__", None)
+        token = _IS_STARTING.set(True)
+        try:
+            with wrap(spawn, "get_preparation_data", _prepare, "Do not rerun an unguarded script"):
+                super().start()
+        finally:
+            _IS_STARTING.reset(token)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # These take effect as they are unpickled: after the script's import, before the arguments.
+        return {"_setup": (process_state(), main_identity()), **vars(self)}
+
+
+class ForkedWorker(Worker):
+    """A worker that is forked from `SERVER`."""
+
+    _start_method = "forkserver"
+
+    @staticmethod
+    def _Popen(process_obj: Any) -> Any:  # noqa: N802
+        from multiprocessing.popen_forkserver import Popen  # Windows lacks it.
+
+        with wrap(forkserver, "connect_to_new_process", _connect, "Use offbeat's own fork server"):
+            return Popen(process_obj)
+
+
+class WorkerContext(SpawnContext):
+    """A context that starts processes of the given type."""
+
+    def __init__(self, process_type: type[Worker] = Worker) -> None:
+        self.Process: Any = process_type
+
+
+def _prepare(original: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
+    data = original(name)
+    if _IS_STARTING.get():
+        if not children_import_main():
+            data = {key: value for key, value in data.items() if not key.startswith("init_main")}
+        if data.get("start_method") not in multiprocessing.get_all_start_methods():
+            data.pop("start_method", None)  # Such as "loky", in a task of joblib.
+    return data
+
+
+def _connect(original: Callable[[Any], Any], fds: Any) -> Any:
+    return SERVER.connect_to_new_process(fds) if _IS_STARTING.get() else original(fds)

@@ -1,0 +1,221 @@
+"""Which scripts the workers import, and what they train if they do not."""
+
+import dataclasses
+import io
+import os
+import sys
+import threading
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+
+import pytest
+import torch
+
+import offbeat
+from offbeat.experiments.identity.imported_code import expected_fingerprint, has_fingerprint
+from offbeat.experiments.training import loading
+from offbeat.methods import SGD, AllReduceSGD
+from offbeat.system import parallel
+from offbeat.system.main_script import children_import_main
+from offbeat.system.pickling import Pickler, needs_script
+
+SMALL = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=32)}
+GUARD = 'if __name__ == "__main__":\n'
+DEFINITIONS = """
+import os
+import torch
+from torch import nn
+from offbeat.problems import Supervised
+
+with open("starts", "a") as file:
+    file.write("x")
+
+class Net(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(2, 4), nn.ReLU(), nn.Linear(4, 2))
+
+class Points(torch.utils.data.Dataset):
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.tensor([index / 16, 1.0]), index // 8
+
+def make(model=Net, **options):
+    data = {"train": Points(), "test": Points(), "batch_size": 4}
+    return Supervised(model_factory=model, loss_function=nn.CrossEntropyLoss(), **data, **options)
+"""
+LOCKED = "import threading\nLOCK = threading.Lock()\ndef locked():\n    with LOCK: return Net()\n"
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="real runs need Linux")
+
+
+@pytest.fixture
+def script(tmp_path, monkeypatch):
+    """Return a function that runs some text as this process's main script."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(text):
+        main = ModuleType("__main__")
+        main.__file__ = str(tmp_path / "train.py")
+        Path(main.__file__).write_text(text)
+        monkeypatch.setitem(sys.modules, "__main__", main)
+        exec(compile(text, main.__file__, "exec"), vars(main))
+        return main
+
+    return run
+
+
+def sweep(problem, jobs, seeds=(0, 1), directory=None, **settings):
+    over = {"seed": list(seeds)}
+    rows = offbeat.run_sweep(SGD(), problem, over, directory, jobs=jobs, **SMALL, **settings)
+    assert not any(row.error for row in rows)
+    return [row.loss for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_imported"),
+    [
+        (f"{GUARD}    pass", True),
+        ("def main():\n    if __name__ not in ('__main__', 'x'): return", True),
+        ("", False),
+        (f"'''Needs no {GUARD}'''\n# {GUARD}", False),
+    ],
+)
+def test_a_class_is_sent_by_name_only_if_the_code_has_a_guard(script, text, is_imported):
+    main = script(f"{text}\nclass Model: ...")
+    pickler = Pickler(io.BytesIO())
+    pickler.dump(main.Model())
+    by_value = [definition.qualname for definition in pickler.definitions]
+    assert (pickler.main_names, by_value) == ((["Model"], []) if is_imported else ([], ["Model"]))
+
+
+@pytest.mark.parametrize(
+    "names", [{"__file__": "<stdin>"}, {"__spec__": ModuleSpec("package.__main__", None)}]
+)
+def test_standard_input_and_a_package_are_never_imported(script, names):
+    vars(script(f"{GUARD}    pass")).update(names)
+    assert not children_import_main()
+    assert not needs_script(threading.Lock())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forked", [sys.platform == "linux", False], ids=["default", "spawn"])
+def test_jobs_do_not_run_a_script_without_a_guard(script, is_forked, monkeypatch, capsys):
+    monkeypatch.setattr(parallel, "is_linux", lambda: is_forked)
+    problem = script(DEFINITIONS).make()
+    assert sweep(problem, 2) == sweep(problem, 1)
+    assert Path("starts").read_text() == "x"
+    assert "one job" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("guard", ["", f"{GUARD}    pass"], ids=["unguarded", "guarded"])
+def test_a_directory_does_not_depend_on_who_wrote_it(script, guard):
+    problem = script(DEFINITIONS + guard).make()
+    for directory, jobs in (("a", 1), ("b", 2)):
+        first = sweep(problem, jobs, directory=directory)
+        assert sweep(problem, 3 - jobs, range(4), directory)[:2] == first
+    one, other = ([p.read_text() for p in sorted(Path(d).rglob("experiment.yaml"))] for d in "ab")
+    assert one == other != []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        (f"{LOCKED}model = locked", "the experiment cannot be sent"),
+        (f"{GUARD}    class model(Net): ...", "a new process cannot find model"),
+    ],
+    ids=["lock", "under the guard"],
+)
+def test_definitions_that_workers_cannot_get_use_one_job(script, text, reason, capsys):
+    main = script(DEFINITIONS + text)
+    assert sweep(main.make(main.model), 2) == sweep(main.make(main.model), 1)
+    assert capsys.readouterr().err.count(f"using one job, because {reason}") == 1
+
+
+@pytest.mark.slow
+@linux_only
+@pytest.mark.parametrize(("model", "starts"), [("Net", "x"), ("locked", "xx")])
+def test_a_real_run_imports_the_script_only_as_a_last_resort(script, model, starts):
+    main = script(DEFINITIONS + LOCKED)
+    run = offbeat.run(AllReduceSGD(), main.make(getattr(main, model)), **SMALL)
+    assert run.error is None
+    assert "other code" not in str(run.notes)
+    assert Path("starts").read_text() == starts
+
+
+@pytest.mark.slow
+def test_spawned_readers_do_not_run_a_script_without_a_guard(script, monkeypatch):
+    monkeypatch.setattr(loading, "sys", SimpleNamespace(platform="darwin"))
+    data = script(DEFINITIONS).make().data()
+    loader, indices = loading.BatchLoader(data, "cpu"), torch.arange(4)
+    loader.processes = 1
+    loader.prefetch(indices, 0)
+    (future,) = loader._pending.values()
+    error = future.exception()
+    loader.close()
+    assert error is None
+    assert Path("starts").read_text() == "x"
+
+
+@pytest.mark.slow
+@linux_only
+def test_a_patch_that_the_workers_lack_is_noticed(script, monkeypatch, capsys):
+    problem = script(DEFINITIONS).make()
+    monkeypatch.setattr(torch.nn.ReLU, "forward", lambda self, inputs: inputs.sin())
+    assert sweep(problem, 2, plain=True) == sweep(problem, 1, plain=True)
+    assert capsys.readouterr().err.count("using one job, because the model or data differ") == 1
+    run = offbeat.run(AllReduceSGD(), problem, **SMALL)
+    assert "may train other code, since the model or data differ" in str(run.notes)
+
+
+class Remembering(torch.utils.data.Dataset):
+    """Keeps the random sample that it first returns for each index."""
+
+    def __init__(self):
+        self.cache = {}
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return self.cache.setdefault(index, torch.randn(2)), index // 8
+
+
+def test_the_check_leaves_the_problem_as_it_was(script):
+    data = Remembering()
+    problem = script(DEFINITIONS).make()
+    problem = dataclasses.replace(problem, train=data, test=data)
+    data.cache.clear()
+    expected = expected_fingerprint(problem)
+    assert expected
+    assert has_fingerprint(problem, expected)
+    assert data.cache == {}
+
+
+def state(_):
+    flags = torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.deterministic
+    precision = torch.get_default_dtype(), torch.get_float32_matmul_precision()
+    return flags, precision, dict(os.environ), os.getcwd()
+
+
+@pytest.mark.slow
+def test_workers_have_the_current_state_of_the_caller(script, monkeypatch):
+    script(f"import os\nos.chdir({os.getcwd()!r})\nos.environ['OLD'] = '1'\n{GUARD}    pass")
+    del os.environ["OLD"]
+    monkeypatch.setenv("NEW", "1")
+    os.mkdir("inner")
+    monkeypatch.chdir("inner")
+    monkeypatch.setattr(torch.backends.cudnn, "deterministic", True)
+    torch.set_default_dtype(torch.float64)
+    torch.set_float32_matmul_precision("high")
+    torch.use_deterministic_algorithms(True)
+    try:
+        with parallel.parallel_map(2) as share:
+            assert list(share(state, [0])) == [state(0)]
+    finally:
+        torch.set_default_dtype(torch.float32)
+        torch.set_float32_matmul_precision("highest")
+        torch.use_deterministic_algorithms(False)
