@@ -31,6 +31,7 @@ from offbeat.experiments.simulator.gradient_time import dismiss_gradient_time
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import small_experiment
+from offbeat.util import progress
 from tests.support.releases import unpack
 
 pytest_plugins = ["pytester", "tests.support.selection"]
@@ -93,7 +94,7 @@ def no_gradient_notice():
     """The notice appears once per process, so it would reach whichever test runs first."""
     dismiss_gradient_time()
     # These notices depend on the machine's speed.
-    speed_advice.LONG_SECONDS = analysis_runs.LONG_SECONDS = math.inf
+    speed_advice.LONG_SECONDS = analysis_runs.LONG_SECONDS = progress.REPORT_SECONDS = math.inf
 
 
 @pytest.fixture(autouse=True)

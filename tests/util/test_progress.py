@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 import offbeat
+from offbeat.grid import tasks
 from offbeat.methods import AsyncSGD
 from offbeat.util import progress
 from offbeat.util.notices import say
@@ -97,3 +98,35 @@ def test_no_bar_is_added_to_one_that_is_open(no_delay):
             simulate()
 
     assert bars(nested)[0] == {"outer"}
+
+
+def test_the_remaining_time_comes_from_the_runs_that_train(monkeypatch, tmp_path):
+    clock, statuses, simulate_group = SimpleNamespace(now=0), [], tasks.simulate_group
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def slowly(*arguments, **options):
+        clock.now += 100
+        return simulate_group(*arguments, **options)
+
+    monkeypatch.setattr(tasks, "simulate_group", slowly)
+    for seeds in (3, 6):
+        counter = progress.Counter(lambda _, text: statuses.append(text), 0, "run", log=False)
+        over = {"seed": list(range(seeds))}
+        offbeat.run_sweep(AsyncSGD(), over, tmp_path, progress=counter, **SETTINGS)
+    assert "? remaining, run 3 of 6: seed=2" in statuses
+    assert "03:20 remaining, run 4 of 6: seed=3" in statuses
+
+
+def test_a_file_gets_one_line_a_minute(monkeypatch, capsys):
+    clock = SimpleNamespace(now=0)
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(progress, "REPORT_SECONDS", 60)
+    for choice in (None, False):
+        with progress.count_runs(choice, "sweep", 5) as advance:
+            for _ in range(5):
+                clock.now += 30
+                advance("cell")
+    assert capsys.readouterr().err.splitlines() == [
+        "offbeat: sweep: 2 of 5 runs done, about 01:30 remaining",
+        "offbeat: sweep: 4 of 5 runs done, about 00:30 remaining",
+    ]

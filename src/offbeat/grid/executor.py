@@ -79,6 +79,8 @@ class Executor:
         self._cell_parents = set[Path]()
         """The folders that hold cells. Half-saved cells are deleted on first use and on exit."""
         self._data_checksums: dict[str, int] = {}
+        self._reused = set[Task[Any]]()
+        """The tasks that were loaded, until their progress has been reported."""
         self._stack = ExitStack()
         self._jobs = 0
         """The number of processes, which is chosen for the first tasks that run."""
@@ -115,7 +117,11 @@ class Executor:
     def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
             yield task, result
-            self._progress(task.name)
+            if isinstance(self._progress, Counter):
+                self._progress(task.name, is_reused=task in self._reused)
+            else:
+                self._progress(task.name)
+            self._reused.discard(task)
 
     def _run(self, tasks: Sequence[Task[Any]]) -> Iterator[tuple[Task[Any], Any]]:
         for parent in {task.folder.parent for task in tasks if task.folder} - self._cell_parents:
@@ -135,6 +141,7 @@ class Executor:
             if task.folder is None or (saved := task.load(task.folder)) is None:
                 missing.add(task)
             else:
+                self._reused.add(task)
                 yield task, saved
         if not missing:
             return

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -48,14 +48,17 @@ class ParallelMap(Protocol):
 
 @contextmanager
 def parallel_map(
-    jobs: int, imports: Iterable[str] = (), environments: Sequence[Mapping[str, str]] = ()
+    jobs: int,
+    imports: Iterable[str] = (),
+    environments: Sequence[Mapping[str, str]] = (),
+    on_wait: Callable[[], None] | None = None,
 ) -> Generator[ParallelMap]:
     """Yield a parallel map over `jobs` worker processes. With one job, it runs in this process.
 
     Workers exit with this process, however it exits. If the block raises, for example on an
     interrupt, they exit immediately, or after a checkpoint if they defer signals. On Linux the fork
     server preloads `imports`. Workers get additional environment variables from `environments`,
-    assigned round-robin.
+    assigned round-robin. `on_wait` is called once a second while the map waits for a result.
 
     Raises:
         WorkerKilled: if a worker dies. Raised while iterating over the results.
@@ -85,7 +88,7 @@ def parallel_map(
     pool = ProcessPoolExecutor(jobs, context, _init_worker, arguments)
     with folder, alive_reader, alive_writer, stop_reader, stop_writer:
         try:
-            yield functools.partial(_map_in_order, pool, arrays)
+            yield functools.partial(_map_in_order, pool, arrays, on_wait)
         except BaseException:
             stop_writer.close()
             _kill_starting_workers(pool, folder.name)
@@ -136,6 +139,7 @@ def _signals_blocked() -> Generator[None]:
 def _map_in_order(
     pool: ProcessPoolExecutor,
     arrays: SharedArrays,
+    on_wait: Callable[[], None] | None,
     function: Callable[[Any], Any],
     items: Sequence[Any],
 ) -> Iterator[Any]:
@@ -145,6 +149,8 @@ def _map_in_order(
         with _signals_blocked():
             futures = [pool.submit(call) for call in calls]
         for call, future in zip(calls, futures, strict=True):
+            while on_wait is not None and not wait([future], timeout=1).done:
+                on_wait()
             yield call.result(future.result())
     except BrokenProcessPool:
         reason = "a worker process was killed; if it ran out of memory, use fewer jobs"

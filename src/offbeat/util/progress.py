@@ -12,12 +12,16 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from .notices import OPEN_BARS
+from .notices import OPEN_BARS, Routine, say
 
 LOG_SECONDS = 5.0
+REPORT_SECONDS = 60.0
+"""The time between the lines that replace an automatic bar without a terminal or notebook."""
 DELAY_SECONDS = 2.0
 """How long work takes before it gets a bar that was not asked for."""
 _FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {elapsed} elapsed, {remaining} remaining{postfix}"
+_COUNTER_FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {elapsed} elapsed{postfix}"
+"""A `Counter` puts its own estimate of the remaining time in the status."""
 
 Show = Callable[[float, str], None]
 """A callback that takes the completed fraction and a status text."""
@@ -33,23 +37,30 @@ def _bar_class() -> Any:
     return bar_class
 
 
+def _is_terminal() -> bool:
+    with suppress(AttributeError, OSError, ValueError):  # It may be closed, or a user's own logger.
+        return sys.stderr.isatty()
+    return False
+
+
+def _is_watched() -> bool:
+    """Return whether standard error is a terminal or a notebook."""
+    notebook_stream = getattr(sys.modules.get("ipykernel.iostream"), "OutStream", ())
+    return _is_terminal() or isinstance(sys.stderr, notebook_stream)
+
+
 def _may_draw(*, automatic: bool) -> bool:
     """Return whether to draw a bar that is erased at the end."""
-    is_terminal = False
-    with suppress(AttributeError, OSError, ValueError):  # It may be closed, or a user's own logger.
-        is_terminal = sys.stderr.isatty()
     if not automatic:
-        return is_terminal
-    notebook_stream = getattr(sys.modules.get("ipykernel.iostream"), "OutStream", ())
-    is_watched = is_terminal or isinstance(sys.stderr, notebook_stream)
+        return _is_terminal()
     # `_instances` has all open tqdm bars, including those of the user's program.
-    is_watched = is_watched and not multiprocessing.parent_process()
+    is_watched = _is_watched() and not multiprocessing.parent_process()
     return is_watched and not getattr(_bar_class(), "_instances", OPEN_BARS)
 
 
 @contextmanager
 def progress_bar(
-    label: str, *, transient: bool = False, automatic: bool = False
+    label: str, *, transient: bool = False, automatic: bool = False, layout: str = _FORMAT
 ) -> Generator[Show | None]:
     """Draw a progress bar, and yield a `Show` callback that updates it, or None without a bar.
 
@@ -63,7 +74,7 @@ def progress_bar(
     with suppress(AttributeError, OSError, ValueError):
         if not all(os.get_terminal_size(sys.stderr.fileno())):  # At size 0, tqdm draws nothing.
             options |= {"ncols": 79, "nrows": 24}
-    with _bar_class()(desc=label, total=1000, bar_format=_FORMAT, miniters=0, **options) as bar:
+    with _bar_class()(desc=label, total=1000, bar_format=layout, miniters=0, **options) as bar:
 
         def show(fraction: float, status: str) -> None:
             bar.set_postfix_str(status, refresh=False)
@@ -77,30 +88,59 @@ def progress_bar(
 
 
 class Counter:
-    """The callback of `counting_progress`, which can also show the progress within a unit."""
+    """The callback of `counting_progress`, which can also show the progress within a unit.
 
-    def __init__(self, show: Show | None, total: int, unit: str, log: bool) -> None:
+    Args:
+        report: the label of a line that is printed every `REPORT_SECONDS`, or None for no lines.
+    """
+
+    def __init__(
+        self, show: Show | None, total: int, unit: str, log: bool, report: str | None = None
+    ) -> None:
         self._show, self.total, self._unit, self._log = show, total, unit, log
+        self._report = report
         self._done, self._position, self._status = 0, 0.0, ""
-        self._logged_at = time.monotonic()
+        self._logged_at = self._moved_at = time.monotonic()
+        self._worked_units = self._worked_seconds = 0.0
+        """The progress so far without the reused units, and the time that it took."""
 
-    def __call__(self, name: str) -> None:
+    def __call__(self, name: str, *, is_reused: bool = False) -> None:
         self._done += 1
+        if is_reused:
+            self._position, self._moved_at = self._position + 1, time.monotonic()
         done, total = self._done, self.total
         # `done` can exceed `total`, because extending a tuning grid adds runs.
         count = f"{done}/{total}" if done <= total else f"{total} + {done - total} added"
-        if self._show is not None:
-            self._status = f"{self._unit} {count.replace('/', ' of ')}: {name}"
-            self.partly(0)
-        elif self._log and time.monotonic() - self._logged_at >= LOG_SECONDS:
+        self._status = f"{self._unit} {count.replace('/', ' of ')}: {name}"
+        self.partly(0)
+        if self._show is None and self._log and time.monotonic() - self._logged_at >= LOG_SECONDS:
             self._logged_at = time.monotonic()
             print(f"[{count}] {name}", file=sys.stderr, flush=True)
 
     def partly(self, units: float) -> None:
         """Move the bar forward to this many units beyond the finished ones."""
+        now = time.monotonic()
+        if (step := self._done + units - self._position) > 0:
+            self._worked_units += step
+            self._worked_seconds += now - self._moved_at
+            self._position, self._moved_at = self._done + units, now
         if self._show is not None:
-            self._position = max(self._position, self._done + units)
-            self._show(self._position / max(1, self.total), self._status)
+            status = ", ".join(
+                filter(None, [f"{self._remaining() or '?'} remaining", self._status])
+            )
+            self._show(self._position / max(1, self.total), status)
+        elif self._report is not None and now - self._logged_at >= REPORT_SECONDS:
+            self._logged_at = now
+            count = f"{self._done} of {max(self._done, self.total)} {self._unit}s done"
+            left = f", about {remaining} remaining" if (remaining := self._remaining()) else ""
+            say(Routine(f"{self._report}: {count}{left}"))
+
+    def _remaining(self) -> str | None:
+        """Return the time that the other units will take, or None if none has been worked on."""
+        if not self._worked_units:
+            return None
+        units = max(0.0, self.total - self._position)
+        return _bar_class().format_interval(units * self._worked_seconds / self._worked_units)
 
 
 @contextmanager
@@ -111,7 +151,7 @@ def counting_progress(
 
     If no bar is shown and `log` is set, a line is printed at most every `LOG_SECONDS`.
     """
-    with progress_bar(label, transient=True) as show:
+    with progress_bar(label, transient=True, layout=_COUNTER_FORMAT) as show:
         yield Counter(show, total, unit, log)
 
 
@@ -121,12 +161,13 @@ def count_runs(
 ) -> Generator[Callable[[str], None]]:
     """Turn a `progress` argument into a callback that takes the name of each finished run.
 
-    None selects an automatic bar.
+    None selects an automatic bar, or occasional lines without a terminal or notebook.
     """
     if isinstance(progress, Counter):  # A command has opened its own bar.
         progress.total = total
     if progress is True or progress is None:
-        with progress_bar(label, automatic=progress is None) as show:
-            yield Counter(show, total, "run", log=False)
+        reports = not (progress or _is_watched() or multiprocessing.parent_process())
+        with progress_bar(label, automatic=progress is None, layout=_COUNTER_FORMAT) as show:
+            yield Counter(show, total, "run", log=False, report=label if reports else None)
     else:
         yield progress if callable(progress) else lambda _: None

@@ -227,7 +227,12 @@ def _parser() -> ArgumentParser:
         default="grid",
         help="How to tune each method's learning rate; none uses --optimizer.lr.",
     )
-    add("--jobs", type=int, default=min(2, available_cores()), help="Number of parallel processes.")
+    add(
+        "--jobs",
+        type=int,
+        default=min(2, available_cores()),
+        help="Number of parallel processes, or -1 for all cores.",
+    )
     add("--out", type=str | None, help="Output directory. Defaults to runs/<time>-plan.")
     return parser
 
