@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -47,7 +48,7 @@ def final_metrics(run: Run, metrics: Mapping[str, Any], device: str) -> FinalMet
     split: Samples = getattr(problem.data(), experiment.evaluate_on).to(device)
     if isinstance(problem, CSV) and isinstance(split, Split) and not problem.classes:
         split = Split(split.inputs, in_target_units(problem, split.targets))
-        model.register_forward_hook(lambda _, __, outputs: in_target_units(problem, outputs))
+        model.register_forward_hook(partial(_outputs_in_units, problem))
     measured = Supervised(
         model_factory=problem.model,
         train=split,
@@ -82,3 +83,7 @@ def final_metrics(run: Run, metrics: Mapping[str, Any], device: str) -> FinalMet
             return evaluate(split)
         split = SeparateBatches(split.inputs, split.targets)
     return evaluate(split)
+
+
+def _outputs_in_units(problem: CSV, model: Any, inputs: Any, outputs: Any) -> torch.Tensor:
+    return in_target_units(problem, outputs)
