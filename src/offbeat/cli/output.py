@@ -10,6 +10,7 @@ from rich.markup import escape
 
 from ..core.method import Method
 from ..experiments.description import has_staleness
+from ..experiments.metrics import PENALTY
 from ..experiments.notes import Unrepeatable
 from ..experiments.outcome import stop_text
 from ..experiments.runs import Run
@@ -22,6 +23,7 @@ MODE_LABELS = {
     "loop": "run in a training loop",
     "replay": "replayed",
 }
+_TRAINING_METRICS = (PENALTY, "suboptimality", "gradient_norm")
 
 
 def nodes(method: Method, workers: int) -> str:
@@ -85,7 +87,7 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
         last = run.metrics[-1]
         accuracy = "" if math.isnan(last.accuracy) else f"accuracy {last.accuracy:.2%}, "
         texts = {name: f", {name} {value:.4g}" for name, value in last.extra.items()}
-        on_train = () if math.isnan(last.train_loss) else ("suboptimality", "gradient_norm")
+        on_train = () if math.isnan(last.train_loss) else _TRAINING_METRICS
         train = "".join(texts.pop(name, "") for name in on_train)
         extra = "".join(texts.values())
         lines.append((experiment.evaluate_on, f"{accuracy}loss {last.loss:.4g}{extra}"))

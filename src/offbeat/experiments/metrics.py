@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
 GAP = "generalization_gap"
-"""`loss` minus `train_loss`. It is derived on reading, and appears only where it is named."""
+"""`loss` minus `train_loss` without the penalty. It is derived on reading, unless it is stored."""
+PENALTY = "training_penalty"
+"""The part of `train_loss` that is the problem's penalty. Only a run with a penalty records it."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Metrics:
     """One evaluation. Read any metric as `row[name]`; unavailable values are NaN.
 
-    `row["generalization_gap"]` is `loss - train_loss`, unless `extra` has a metric of that name.
+    `row["generalization_gap"]` is `loss` minus `train_loss` without the problem's penalty, unless
+    `extra` has a metric of that name.
 
     Args:
         seconds: virtual or wall-clock time since the start.
@@ -75,7 +78,7 @@ class Metrics:
     def get(self, name: str, default: float = math.nan) -> float:
         """Return the metric `name`, or `default` if there is none."""
         if name == GAP:
-            default = self.loss - self.train_loss
+            default = derived_gap(self.as_dict())
         return getattr(self, name) if name in COLUMNS else self.extra.get(name, default)
 
     def __eq__(self, other: object) -> bool:
@@ -97,6 +100,21 @@ _MAXIMIZED = re.compile(
     r"(acc|accuracy|top|bleu|chrf|rougel?|f1|auc|auroc|ap|map|m?iou|dice|precision|recall|r2|psnr"
     r"|ssim|ndcg|mrr|mcc|correlation|reward|score)\d*"
 )
+
+
+def derived_gap(columns: Mapping[str, float]) -> float:
+    return columns["loss"] - (columns["train_loss"] - columns.get(PENALTY, 0.0))
+
+
+def making_room(columns: Mapping[str, float], names: Collection[str]) -> dict[str, float]:
+    """Return the columns of an evaluation, before the user's metrics of these names are added.
+
+    If one is named like the penalty, it gets that column, and the gap is stored instead.
+    """
+    if PENALTY not in names or GAP in columns:
+        return dict(columns)
+    others = {name: value for name, value in columns.items() if name != PENALTY}
+    return others if GAP in names else others | {GAP: derived_gap(columns)}
 
 
 def ceiling_of(name: str) -> float | None:

@@ -11,7 +11,8 @@ from typing import Any
 
 from ..charts.summary import Summary
 from ..experiments.curves import budget_miss
-from ..experiments.metrics import COLUMNS, GAP
+from ..experiments.earlier_gap import cell_gap
+from ..experiments.metrics import COLUMNS, GAP, PENALTY
 from ..experiments.naming import without_replaced
 from ..experiments.notes import other_notes
 from ..experiments.outcome import stop_text, summarize_labels
@@ -64,8 +65,10 @@ class Row:
         value = (
             getattr(self, metric) if metric in ROW_METRICS else self.others.get(metric, math.nan)
         )
-        if metric == GAP:
-            value = self.loss - self.get("train_loss")
+        if metric == GAP and GAP not in self.others:
+            # In sweep.csv, a cell without a penalty has NaN if other cells have one.
+            penalty = 0.0 if math.isnan(self.get(PENALTY)) else self.get(PENALTY)
+            value = self.loss - (self.get("train_loss") - penalty)
         return self.extra.get(metric, value)
 
     @property
@@ -119,6 +122,12 @@ def row_fields(run: Run) -> dict[str, Any]:
 
 def fill_missing_fields(row: Row, folder: Path) -> Row:
     """Fill in the fields that earlier releases did not save, from the cell's run directory."""
+    row = _with_later_fields(row, folder)
+    gap = cell_gap(folder, {"loss": row.loss, "train_loss": row.get("train_loss"), **row.extra})
+    return replace(row, others={**row.others, **gap})
+
+
+def _with_later_fields(row: Row, folder: Path) -> Row:
     if row.stop or not (folder / "metrics.csv").is_file():
         return row
     last = read_metrics(folder / "metrics.csv")[-1]

@@ -55,7 +55,15 @@ class Outcome:
         has_value = math.isfinite(self.metrics.get(metric, math.nan))
         if MISSED_TARGET in self.labels or (metric in _TO_TARGET.values() and not has_value):
             return MISSED_TARGET
+        if metric == GAP and not has_value and self.has_only_penalized_loss:
+            return "with an unrecorded penalty"
         return "" if has_value else "without a value"
+
+    @property
+    def has_only_penalized_loss(self) -> bool:
+        """Whether it has both losses but no gap, like a run with a penalty up to release 0.15."""
+        losses = (self.metrics.get(name, math.nan) for name in ("loss", "train_loss"))
+        return all(map(math.isfinite, losses)) and math.isnan(self.metrics.get(GAP, math.nan))
 
 
 @dataclass(frozen=True)

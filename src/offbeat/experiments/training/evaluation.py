@@ -29,7 +29,7 @@ from ...tensors.batch_norm import (
 from ...tensors.max_pool import pool_without_indices
 from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
-from ..metrics import COLUMNS
+from ..metrics import COLUMNS, PENALTY, making_room
 from .determinism import fork_generators, seeded
 from .forward_cost import ForwardCost, uncompiled
 from .gradient_backends import EvaluationBuffer
@@ -186,6 +186,9 @@ class Evaluation:
             loss = train["loss"] if sample is self._train else self._loss_on(self._train, vector)
             # A problem's own metric of this name keeps its column.
             columns["suboptimality"] = loss - self._optimal_loss
+        if self._penalty is not None and sample is not None:
+            columns[PENALTY] = train[PENALTY]
+        columns = making_room(columns, held_out)
         return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in held_out.items()}
 
     @property
@@ -265,7 +268,8 @@ class Evaluation:
     def _with_penalty(self, module: nn.Module, means: dict[str, float]) -> dict[str, float]:
         if self._penalty is None:
             return dict(means)
-        return means | {"loss": means["loss"] + self._penalty(module).item()}
+        penalty = self._penalty(module).item()
+        return means | {"loss": means["loss"] + penalty, PENALTY: penalty}
 
     def _batch_size_for(self, sample: Samples) -> int:
         problem = self._problem

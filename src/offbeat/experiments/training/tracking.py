@@ -17,7 +17,7 @@ from ...core.method import Holder
 from ...problems.evaluation import as_number
 from ...problems.seeding import GlobalRandomState
 from ...util.errors import user_code_location
-from ..metrics import Metrics
+from ..metrics import Metrics, making_room
 from ..tracked import TrainingState
 from .determinism import fork_generators, seeded
 from .experiment_setup import ExperimentSetup
@@ -72,6 +72,7 @@ class Tracker:
                 columns = {"learning_rate": self._rate * self._setup.schedule.factor(row.samples)}
             else:
                 columns = {"gradient_norm": self._setup.evaluation.gradient_norm(model)}
+            row = Metrics.from_dict(making_room(row.as_dict(), columns))
             for name, value in columns.items():
                 while name in row.as_dict():
                     name = f"track_{name}"

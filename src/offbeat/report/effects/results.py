@@ -17,7 +17,7 @@ from ...charts.summary import format_alike
 from ...compare import Comparison
 from ...compare.ranking.effects import MIN_SEEDS
 from ...compare.ranking.tuning_error import ONLY_SEEDS, tuning_advice
-from ...experiments.metrics import advice_on_computing
+from ...experiments.metrics import GAP, advice_on_computing
 from ...experiments.naming import setting_label, value_words
 from ...experiments.setting_text import legend_label, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
@@ -33,6 +33,10 @@ if TYPE_CHECKING:
 
 _OVERSHOOT_NOTE = with_advice(
     "Runs stopped at an accuracy, so they end near it", 'try on="seconds" or "epoch"'
+)
+_UNRECORDED_PENALTY = (
+    "the training loss of these runs includes a penalty, which releases up to 0.15 did not record "
+    "separately; train them again in a new directory"
 )
 
 
@@ -67,8 +71,11 @@ def effect(
     for metric in [on] if isinstance(on, str) else on or [design.main]:
         if metric is None or metric not in design.titles:
             advice = f"choose from {', '.join(design.titles)}"
+            outcomes = (each for variant in design.variants for each in variant.outcomes)
             if design.main and str(metric).endswith("_to_target"):
                 advice = f"set a target with compare_runs(results, target=...), or {advice}"
+            elif metric == GAP and any(each.has_only_penalized_loss for each in outcomes):
+                advice = f"{_UNRECORDED_PENALTY}, or {advice}"
             elif metric:
                 advice += advice_on_computing(metric)
             cause = f"on is {metric!r}" if metric else "an analysis requires the argument on"

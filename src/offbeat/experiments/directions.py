@@ -1,0 +1,26 @@
+"""Whether higher values are better, for metrics that declare it as those of torchmetrics do."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ..problems import Problem
+from .identity.inputs import is_own_problem
+from .metrics import higher_is_better
+
+
+def declared_directions(problem: Problem) -> dict[str, bool]:
+    """Return the `higher_is_better` of each of the problem's accumulators that has one."""
+    with suppress(Exception):  # The run has reported the error, and must still be saved.
+        metrics = problem.accumulators() if is_own_problem(problem) else {}
+        declared = {name: getattr(each, "higher_is_better", None) for name, each in metrics.items()}
+        return {name: value for name, value in declared.items() if isinstance(value, bool)}
+    return {}
+
+
+def is_maximized(column: str, declared: Mapping[str, bool]) -> bool:
+    """Return the direction of a column, which may be NAME_0 for one class, or judge by its name."""
+    names = (name for name in (column, re.sub(r"_\d+$", "", column)) if name in declared)
+    return next((declared[name] for name in names), higher_is_better(column))
