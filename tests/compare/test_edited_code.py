@@ -43,3 +43,11 @@ def test_printed_comparisons_and_figures_report_an_edit(capsys):
     assert "(code changed between runs)" in title(both)
     joined.plot()
     assert NOTE in capsys.readouterr().err
+
+
+def test_functions_that_one_comparison_varied_are_no_edit(tmp_path):
+    varying = {"optimizer": OPTIMIZERS}
+    result = offbeat.compare_methods([AsyncSGD()], varying=varying, directory=tmp_path, **SHARED)
+    for source in (result, tmp_path):
+        assert NOTE not in offbeat.compare_runs(source).notes
+        assert "changed" not in title(source)

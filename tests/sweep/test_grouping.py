@@ -12,6 +12,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat.methods import AsyncSGD
 from offbeat.report.runs.ranking import rankings
+from offbeat.util.notices import without_advice
 from tests.support.lines import SMALL, line, regression
 
 
@@ -97,3 +98,4 @@ def test_the_order_decides_among_loose_runs(order):
             offbeat.compare_runs(runs)
     else:
         assert "Their order decided" in str(offbeat.compare_runs(runs))
+        assert without_advice(ranking.notes)[-1].endswith("decided which are averaged")

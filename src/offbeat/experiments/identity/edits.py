@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from ...util.notices import with_advice
 from ..budget_rule import depends_on_rule
 from ..config_diff import (
     COMPUTATION_SETTINGS,
@@ -27,9 +28,9 @@ from .origins import origin_of
 _VERSIONS = "Runs with equal settings are separate versions, since {}."
 _BY_CODE = _VERSIONS.format("their code or parameter shapes differ")
 _BY_LOSS = _VERSIONS.format("the settings of their loss modules differ")
-ORDER_NOTE = _VERSIONS.format("one seed gave different results") + (
-    " Their order decided which are averaged; to name the groups yourself, pass a dict from names "
-    "to lists of runs."
+ORDER_NOTE = with_advice(
+    _VERSIONS.format("one seed gave different results") + " Their order decided which are averaged",
+    "to name the groups yourself, pass a dict from names to lists of runs.",
 )
 
 
@@ -68,11 +69,23 @@ def split_at_edits(
 def edit_notes(runs: Sequence[History], version_notes: Iterable[str]) -> list[str]:
     """Return the notes of `split_at_edits`, and name an edit between any two of the runs."""
     notes = list(dict.fromkeys(version_notes))
-    by_code = {repr((_record_of(run) or {}).get("code")): _record_of(run) for run in runs}
+    by_code = defaultdict[str, list[History]](list)
+    for run in runs:
+        by_code[repr((_record_of(run) or {}).get("code"))].append(run)
     for before, after in itertools.combinations(by_code.values(), 2):
-        if change := code_change(before, after):
+        change = code_change(_record_of(before[0]), _record_of(after[0]))
+        if change and not _are_rows_of_one_source(before, after):
             return [f"Between these runs, {change}.", *(n for n in notes if n != _BY_CODE)]
     return notes
+
+
+def _are_rows_of_one_source(ours: Sequence[History], theirs: Sequence[History]) -> bool:
+    """Return whether a sweep or comparison has both in separate rows, and so varied their code."""
+    one, other = (
+        {(origin.source, origin.position) for origin in map(origin_of, runs) if origin.source}
+        for runs in (ours, theirs)
+    )
+    return one.isdisjoint(other) and not dict(one).keys().isdisjoint(dict(other))
 
 
 def data_notes(
