@@ -134,7 +134,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     asked = parser.parse_args(arguments)
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    count, steps, loop_steps = (64, 2, 2) if asked.quick else (4000, 13, 1500)
+    count, steps, loop_steps = (320, 2, 2) if asked.quick else (4000, 13, 1500)
     images, labels = torch.randn(count * 5 // 4, 1, 28, 28), torch.randint(10, (count * 5 // 4,))
     problem = Supervised(
         model_factory=network,
