@@ -3,13 +3,15 @@
 import math
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from scipy import stats
 
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.compare import Entry, Trial
-from offbeat.compare.ranking.tuning_error import tuning_error
+from offbeat.compare.ranking.effects import estimate
+from offbeat.compare.ranking.tuning_error import tuning_advice, tuning_error
 from offbeat.compare.rows.build_provenance import with_record
 from offbeat.compare.rows.provenance import Request
 from offbeat.methods import AllReduceSGD, AsyncSGD
@@ -131,10 +133,18 @@ def test_a_sweep_over_learning_rates_says_nothing_of_tuning(refined):
         assert LIMITED not in text
 
 
+def test_the_advised_rates_refine_each_row_and_keep_its_neighbors():
+    undecided = estimate(np.array([0.01, 0.02, 0.03]), tuning_error=0.05)
+    rates = [0.075, 0.087, 0.1, 0.11, 0.13, 0.14, 0.2]
+    assert tuning_advice([undecided], [row(OURS), THEIRS]) == [
+        f"Finer rates would help more than seeds: try rates={rates}"
+    ]
+
+
 @pytest.mark.parametrize(
     ("request_changes", "remedy"),
     [
-        ({}, "Finer rates, including the selected ones and their neighbors, would help more"),
+        ({}, "Finer rates would help more than seeds: try rates=["),
         ({"is_race": True}, "Finer rates, in a new directory, would"),
         ({"is_sampled": True}, "More trials, in a new directory, would"),
     ],

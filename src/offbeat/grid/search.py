@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import statistics
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from numbers import Integral, Real
 from typing import Any, Self, TypeVar
@@ -165,15 +165,14 @@ class Search:
         """Return the best point with the rates halfway to its tried neighbors, on a log scale."""
         if all(score.failed for _, score in self.scores):
             return []
-        best, rates = self.selected, sorted(self.along_rate())
-        k = rates.index(best[self.rate])
-        near = itertools.pairwise(rates[max(0, k - 1) : k + 2])
+        best = self.selected
+        near = itertools.pairwise(with_neighbors(best[self.rate], self.along_rate()))
         midpoints = ((low, self.midpoint(low, high), high) for low, high in near if low > 0)
         return [best | {self.rate: rate} for low, rate, high in midpoints if low < rate < high]
 
     def midpoint(self, low: float, high: float) -> float:
-        """Return the geometric mean of two rates, rounded to two digits."""
-        return float(f"{math.sqrt(low * high):.2g}")
+        """Return the rate to try between two others."""
+        return log_midpoint(low, high)
 
     def extend_lists(self) -> None:
         """Add a value to each list whose best value is at an end."""
@@ -254,6 +253,18 @@ def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
         return space.is_edge(value)
     is_varied = are_numbers(space) and len(set(space)) > 1
     return is_varied and value != 0 and value in (min(space), max(space))
+
+
+def with_neighbors(rate: float, tried: Iterable[float]) -> list[float]:
+    """Return one of the tried rates with the next lower and higher ones, in ascending order."""
+    rates = sorted(tried)
+    k = rates.index(rate)
+    return rates[max(0, k - 1) : k + 2]
+
+
+def log_midpoint(low: float, high: float) -> float:
+    """Return the geometric mean of two rates, rounded to two digits."""
+    return float(f"{math.sqrt(low * high):.2g}")
 
 
 def are_numbers(values: Sequence[Any]) -> bool:

@@ -6,12 +6,14 @@ precisely, so an interval also includes what one step of the grid changes.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterable, Sequence
 from statistics import fmean
 
 from ...experiments.identity.origins import origin_of
 from ...experiments.naming import LR_SETTING
+from ...grid.search import log_midpoint, with_neighbors
 from ...util.labels import label
 from ..rows.entries import Entry, Trial, trials_by_point
 from ..rows.settings import settings_as_text
@@ -67,12 +69,20 @@ def tuning_advice(effects: Iterable[Effect], entries: Sequence[Entry]) -> list[s
     requests = [entry._record.request for entry in entries]
     has_settings = any(trial.settings for entry in entries for trial in entry.trials)
     if any(request.is_sampled for request in requests):
-        remedy = "More trials, in a new directory,"
-    elif has_settings or any(request.is_race for request in requests):
-        remedy = "Finer rates, in a new directory,"
-    else:
-        remedy = "Finer rates, including the selected ones and their neighbors,"
-    return [f"{remedy} would help more than seeds"]
+        return ["More trials, in a new directory, would help more than seeds"]
+    needs_directory = has_settings or any(request.is_race for request in requests)
+    where = ", in a new directory," if needs_directory else ""
+    return [f"Finer rates{where} would help more than seeds: try rates={_finer_rates(entries)}"]
+
+
+def _finer_rates(entries: Sequence[Entry]) -> list[float]:
+    """Return each row's selected rate, its tried neighbors, and the midpoints between them."""
+    rates = set[float]()
+    for entry in entries:
+        if entry.rate is not None and entry.rate in (tried := _points(entry)):
+            near = with_neighbors(entry.rate, tried)
+            rates.update(near, itertools.starmap(log_midpoint, itertools.pairwise(near)))
+    return sorted(map(float, rates))
 
 
 def _change_per_step(entry: Entry, metric: str) -> float | None:
