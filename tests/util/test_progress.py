@@ -105,8 +105,10 @@ def test_the_remaining_time_comes_from_the_runs_that_train(monkeypatch, tmp_path
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
     def slowly(*arguments, **options):
-        clock.now += 100
-        return simulate_group(*arguments, **options)
+        clock.now += 50
+        runs = simulate_group(*arguments, **options)
+        clock.now += 50
+        return runs
 
     monkeypatch.setattr(tasks, "simulate_group", slowly)
     for seeds in (3, 6):

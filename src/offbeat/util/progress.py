@@ -106,15 +106,19 @@ class Counter:
 
     def __call__(self, name: str, *, is_reused: bool = False) -> None:
         self._done += 1
+        now = time.monotonic()
         if is_reused:
-            self._position, self._moved_at = self._position + 1, time.monotonic()
+            self._position += 1
+        else:  # Work such as the last evaluation follows a unit's last call of `partly`.
+            self._worked_seconds += now - self._moved_at
+        self._moved_at = now
         done, total = self._done, self.total
         # `done` can exceed `total`, because extending a tuning grid adds runs.
         count = f"{done}/{total}" if done <= total else f"{total} + {done - total} added"
         self._status = f"{self._unit} {count.replace('/', ' of ')}: {name}"
         self.partly(0)
-        if self._show is None and self._log and time.monotonic() - self._logged_at >= LOG_SECONDS:
-            self._logged_at = time.monotonic()
+        if self._show is None and self._log and now - self._logged_at >= LOG_SECONDS:
+            self._logged_at = now
             print(f"[{count}] {name}", file=sys.stderr, flush=True)
 
     def partly(self, units: float) -> None:
