@@ -19,6 +19,7 @@ from offbeat.methods import SGD, AllReduceSGD
 from offbeat.system import parallel
 from offbeat.system.main_script import children_import_main
 from offbeat.system.pickling import Pickler, needs_script
+from offbeat.util.userfile import reference_to
 
 SMALL = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=32)}
 GUARD = 'if __name__ == "__main__":\n'
@@ -193,6 +194,13 @@ def test_the_check_leaves_the_problem_as_it_was(script):
     assert expected
     assert has_fingerprint(problem, expected)
     assert data.cache == {}
+
+
+def test_a_worker_names_the_definitions_of_python_m_as_the_caller_does(script, monkeypatch):
+    main = script("")
+    main.__spec__, main.__package__ = ModuleSpec("package.train", None), "package"
+    monkeypatch.setitem(sys.modules, "__mp_main__", main)
+    assert reference_to("__mp_main__", "Net") == reference_to("__main__", "Net")
 
 
 def state(_):

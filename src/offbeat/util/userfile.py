@@ -154,7 +154,7 @@ def reference_to(module_name: str, name: str) -> str:
     """Return the `reference` to attribute `name` of a module that has been imported."""
     module = sys.modules.get(module_name)
     spec = getattr(module, "__spec__", None)
-    if module_name == "__main__" and spec is not None:
+    if module_name in ("__main__", "__mp_main__") and spec is not None:
         module_name = spec.name
     file = getattr(module, "__file__", None)
     # A top-level file of the user's may not be importable elsewhere, so refer to it by path.
