@@ -46,7 +46,7 @@ def test_wall_time_on_two_cores():
         for data in ("tensors", "pictures")
     ]
     text = f"takes {min(ratios):.1f} to {max(ratios):.1f} times the"
-    assert text in page("docs/reference/performance")
+    assert text in page("benchmarks/results/README")
     assert 1 <= min(ratios) <= max(ratios) <= 3
     assert "one to three times as long" in page("README")
 

@@ -22,7 +22,7 @@ NOT_STORED = {
     "clock metrics costs post meetings fault_schedule replicas _shared _all_reduce _progress "
     "_initial _is_large _allowed _priced _tracker _experiments _should_stop _stacked _running "
     "_histories _losses _reductions _on_demand _drops_gradients _drops_in_transit "
-    "_counts_completed",
+    "_counts_completed _overlap",
     "scheduler": "executor method _ready _current _draining",
     "clock": "_tie_break",
     "trace": "rows",

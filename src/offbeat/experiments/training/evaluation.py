@@ -27,6 +27,7 @@ from ...tensors.batch_norm import (
     updated_layers,
 )
 from ...tensors.max_pool import pool_without_indices
+from ...util.patches import replace
 from ...util.random_state import keeping_random_state
 from ..experiment import Experiment
 from ..metrics import COLUMNS, PENALTY, making_room
@@ -389,8 +390,8 @@ def _differentiable(module: nn.Module) -> Generator[None]:
     is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
     with torch.enable_grad(), ExitStack() as stack:
         if is_recurrent:  # `cudnn.flags()` conflicts with `torch.backends.fp32_precision`.
-            stack.callback(setattr, cudnn, "enabled", cudnn.enabled)
-            cudnn.enabled = False
+            reason = "Differentiate a recurrent layer in eval mode"
+            stack.enter_context(replace(cudnn, "enabled", False, reason))
         yield
 
 
