@@ -1,38 +1,35 @@
 question: Is SGD an implicit regularizer, and is asynchronous SGD?
 description: >-
   Methods are compared where they first reach the same training loss, without weight decay.
-  {% if has('diagonal', 'diagonal-tuned', 'linear') %}The synthetic task has 40 samples and 100 coefficients, 5 of them nonzero, so many
+  {% if has('diagonal', 'linear') %}The synthetic task has 40 samples and 100 coefficients, 5 of them nonzero, so many
   solutions fit. A linear model cannot separate full-batch gradient descent (GD), SGD and asynchronous SGD (ASGD),
   because all three stay in the span of the data; it is the control. A diagonal network, with coefficients u² − v²,
   can. GD with delayed gradients separates the effect of delay from that of noise, and GD at a larger learning rate
-  separates it from that of the step size.{% endif %} {% if has('real', 'real-equal') %}Full-batch gradient descent (GD), SGD,
+  separates it from that of the step size.{% endif %} {% if has('real') %}Full-batch gradient descent (GD), SGD,
   asynchronous SGD (ASGD) and Adam train on {{ problem('real images') }} for up to {{ epochs }} epochs, or longer for
   GD, and are compared at training loss {{ target }}.{% endif %}
 notes:
   - >-
-    {% if has('diagonal', 'diagonal-tuned', 'linear') %}Each seed draws a new synthetic data set. Relative values are
-    ratios to GD with the same data, and with the same learning rate unless it is tuned.{% endif %}
+    {% if has('diagonal', 'linear') %}Each seed draws a new synthetic data set. Relative values are ratios to GD with
+    the same data and learning rate.{% endif %}
   - >-
-    Equal learning rates isolate the effect of gradient noise and staleness. Tuned ones show whether it remains when GD
-    may take larger steps.
-  - >-
-    {% if has('diagonal') %}In the first part the learning rate is an axis, since it sets the strength of the
+    {% if has('diagonal') %}On the diagonal network the learning rate is an axis, since it sets the strength of the
     noise. Adam uses a tenth of it.{% endif %}
   - >-
     {% if has('diagonal') %}A delay of τ steps should act as a learning rate 2τ + 1 times larger, which is 15 for
     delay 7. The study delay-rule tests this in depth.{% endif %}
   - >-
-    {% if has('diagonal', 'diagonal-tuned', 'linear') %}The synthetic task was sized in a pilot on other seeds, so that GD, SGD and ASGD
+    {% if has('diagonal', 'linear') %}The synthetic task was sized in a pilot on other seeds, so that GD, SGD and ASGD
     all fit the training data.{% endif %}
   - At equal training loss, the train-test gap in loss is the test loss minus a constant.
   - >-
     Values at the target are interpolated between two evaluations, which smooths the noise of single steps. They are less
     accurate if a run reaches the target within its first few evaluations, so avoid far more epochs than the target needs.
   - laptop: >-
-      {% if built_in and has('real', 'real-equal') %}The real data is 1,000 MNIST training images (2,000 for testing), and the
+      {% if built_in and has('real') %}The real data is 1,000 MNIST training images (2,000 for testing), and the
       network has one hidden layer of 64 units.{% endif %}
     paper: >-
-      {% if built_in and has('real', 'real-equal') %}This study reproduces no single paper. This scale has more seeds and uses
+      {% if built_in and has('real') %}This study reproduces no single paper. This scale has more seeds and uses
       LeNet-5 on all of MNIST.{% endif %}
 seeds: {smoke: 1, quick: 5, default: 10}
 first_seed: {quick: 0, laptop: 100}
@@ -40,9 +37,9 @@ settings: {method: SGD, workers: 1}
 labels: {rate: learning rate}
 parts:
   diagonal:
-    title: "Diagonal network at equal learning rates, at training loss {{ diagonal_target }}"
-    seeds: &diagonal_seeds {smoke: 1, quick: 10, laptop: 30, paper: 100}
-    settings: &diagonal
+    title: "Diagonal network, at training loss {{ diagonal_target }}"
+    seeds: {smoke: 1, quick: 10, laptop: 30, paper: 100}
+    settings:
       let: {diagonal_target: {smoke: 0.4, default: 0.001}, duration: {smoke: 2, default: 40}, batch: 2}
       problem: SparseRegression
       problem.seed: "{{ seed }}"
@@ -62,7 +59,7 @@ parts:
         budget.samples: "{{ int(duration / (15 * rate)) * batch }}"
     over:
       rate: {smoke: [0.08], default: [0.02, 0.04, 0.08]}
-    measures: &diagonal_measures
+    measures:
       test_loss: {value: "at('loss', 'train_loss', diagonal_target)", label: test loss}
       relative_loss: {value: "test_loss / ref('test_loss', arm='GD')", label: test loss relative to GD}
       l1: {value: "at('l1_norm', 'train_loss', diagonal_target)", label: L1 norm}
@@ -71,26 +68,6 @@ parts:
       distance:
         value: at('distance_to_minimum_norm', 'train_loss', diagonal_target)
         label: distance to the minimum-L2-norm solution
-  diagonal-tuned:
-    title: "Diagonal network at tuned learning rates, at training loss {{ diagonal_target }}"
-    seeds: *diagonal_seeds
-    settings:
-      <<: *diagonal
-      optimizer.lr: null
-      budget.samples: "{{ int(duration / lr) * batch }}"
-    arms:
-      GD: {let: {batch: 40}}
-      SGD: {}
-      ASGD (4 workers): {method: AsyncSGD, workers: 4}
-      ASGD (8 workers): {method: AsyncSGD, workers: 8}
-    tune:
-      over: {optimizer.lr: {smoke: [0.08], default: [0.04, 0.08, 0.16]}}
-      by: test_loss
-      # Each seed is another data set, with its own largest stable learning rate.
-      seeds: {smoke: 1, quick: 3, default: 10}
-      extend: {smoke: 0, default: 5}
-      refine: &refine {smoke: 0, quick: 0, default: 1}
-    measures: *diagonal_measures
   linear:
     title: "Linear model, at training loss {{ linear_target }}"
     settings:
@@ -112,9 +89,9 @@ parts:
         value: at('distance_to_minimum_norm', 'train_loss', linear_target)
         label: distance to the minimum-L2-norm solution
   real:
-    title: "{{ problem('Real data') }} at tuned learning rates, at training loss {{ target }}"
-    seeds: &real_seeds {smoke: 1, quick: 5, default: 30}
-    settings: &real
+    title: "{{ problem('Real data') }}, at training loss {{ target }}"
+    seeds: {smoke: 1, quick: 5, default: 30}
+    settings:
       let: {target: {smoke: 2.3, default: 0.05}, epochs: {smoke: 0.2, default: 30}, train_size: {paper: 54000, default: 1000}}
       problem: {smoke: Digits, laptop: "MNIST(network='mlp', limit=2000, validation=0.5)", paper: MNIST}
       problem.batch_size: 16
@@ -135,38 +112,19 @@ parts:
       by: test_loss
       seeds: {smoke: 1, quick: 1, default: 3}
       extend: {smoke: 0, quick: 2, default: 3}
-      refine: *refine
-    measures: &real_measures
+    measures:
       test_loss: {value: "at('loss', 'train_loss', target)", label: test loss}
       test_accuracy: {value: "at('accuracy', 'train_loss', target)", label: test accuracy, unit: "%"}
       gap: {value: "at('train_accuracy', 'train_loss', target) - test_accuracy", label: train-test accuracy gap, unit: "%"}
       norm: {value: "at('parameter_norm', 'train_loss', target)", label: parameter norm}
-  real-equal:
-    title: "{{ problem('Real data') }} at equal learning rates, at training loss {{ target }}"
-    seeds: *real_seeds
-    settings:
-      <<: *real
-      optimizer.lr: "{{ rate }}"
-    arms:
-      GD:
-        full_batch: true
-        # GD takes one step per epoch, so its budget grows as the learning rate falls.
-        budget.epochs: {default: "{{ 1.5 * epochs / rate }}", paper: "{{ 15 * epochs / rate }}"}
-        evaluate_every: {laptop: "{{ max(16, int(epochs * train_size / (60 * rate))) }}"}
-      SGD: {}
-      ASGD (8 workers): {method: AsyncSGD, workers: 8}
-    over:
-      rate: {smoke: [0.025], default: [0.025, 0.1]}
-    exclude: [{arm: ASGD (8 workers), rate: 0.1}]
-    measures: *real_measures
 entry: {parts: real, settings: {workers: "{{ 1 if serial else 8 }}"}}
 claims:
-  - claim: On the diagonal network, SGD generalizes better than GD at the same large learning rate
+  - claim: On the diagonal network, SGD at a large learning rate generalizes better than GD
     measure: relative_loss
     of: {arm: SGD, rate: max}
     is: lower
     than: 1
-  - claim: On the diagonal network, ASGD generalizes better than GD at the same large learning rate
+  - claim: On the diagonal network, ASGD at a large learning rate generalizes better than GD
     headline: true
     measure: relative_loss
     of: {arm: [ASGD (4 workers), ASGD (8 workers)], rate: max}
@@ -192,7 +150,7 @@ claims:
     is: lower
     than: {arm: GD with delay 7}
     negligible: 0.03
-  - claim: On the diagonal network, staleness adds regularization, so ASGD generalizes better than SGD at the same learning rate
+  - claim: On the diagonal network, staleness adds regularization, so ASGD generalizes better than SGD
     measure: relative_loss
     of: {arm: [ASGD (4 workers), ASGD (8 workers)], rate: max}
     is: lower
@@ -202,17 +160,6 @@ claims:
     of: {arm: SGD}
     is: decreasing
     along: rate
-  - claim: On the diagonal network, tuned SGD generalizes better than tuned GD
-    headline: true
-    measure: test_loss
-    of: {part: diagonal-tuned, arm: SGD}
-    is: lower
-    than: {arm: GD}
-  - claim: On the diagonal network, tuned ASGD generalizes better than tuned GD
-    measure: test_loss
-    of: {part: diagonal-tuned, arm: [ASGD (4 workers), ASGD (8 workers)]}
-    is: lower
-    than: {arm: GD}
   - claim: On the linear model, GD, SGD and ASGD all find the minimum-norm solution
     measure: distance
     of: {part: linear, arm: [GD, SGD, ASGD (8 workers)]}
@@ -223,22 +170,22 @@ claims:
     of: {part: linear, arm: Adam}
     is: higher
     than: 0.01
-  - claim: "On {{ problem('real data') }}, tuned SGD generalizes better than tuned GD"
-    otherwise: "On {{ problem('real data') }}, tuned SGD does not generalize better than tuned GD"
+  - claim: "On {{ problem('real data') }}, SGD generalizes better than GD"
+    otherwise: "On {{ problem('real data') }}, SGD does not generalize better than GD"
     headline: true
     measure: test_loss
     of: {part: real, arm: SGD}
     is: lower
     than: {arm: GD}
     negligible: 0.01
-  - claim: "On {{ problem('real data') }}, tuned ASGD generalizes better than tuned GD"
+  - claim: "On {{ problem('real data') }}, ASGD generalizes better than GD"
     headline: true
     measure: test_loss
     of: {part: real, arm: ASGD (8 workers)}
     is: lower
     than: {arm: GD}
     negligible: 0.01
-  - claim: "On {{ problem('real data') }}, tuned ASGD generalizes better than tuned SGD"
+  - claim: "On {{ problem('real data') }}, ASGD generalizes better than SGD"
     headline: true
     measure: test_loss
     of: {part: real, arm: ASGD (8 workers)}
@@ -250,26 +197,6 @@ claims:
     of: {part: real, arm: [SGD, ASGD (8 workers)]}
     is: lower
     than: {arm: Adam}
-  - claim: "On {{ problem('real data') }}, SGD generalizes better than GD if both use a learning rate of 0.1"
-    headline: true
-    measure: test_loss
-    of: {part: real-equal, arm: SGD, rate: max}
-    is: lower
-    than: {arm: GD}
-    negligible: 0.01
-  - claim: "On {{ problem('real data') }}, ASGD generalizes better than GD if both use a learning rate of 0.025"
-    headline: true
-    measure: test_loss
-    of: {part: real-equal, arm: ASGD (8 workers), rate: min}
-    is: lower
-    than: {arm: GD}
-    negligible: 0.01
-  - claim: "On {{ problem('real data') }}, ASGD generalizes better than SGD if both use a learning rate of 0.025"
-    measure: test_loss
-    of: {part: real-equal, arm: ASGD (8 workers), rate: min}
-    is: lower
-    than: {arm: SGD}
-    negligible: 0.01
 figures:
   regularization:
     title: Diagonal network at equal training loss
@@ -278,7 +205,5 @@ figures:
     x: rate
     y: [relative_loss, relative_l1]
     log: x
-  diagonal-tuned: {title: Diagonal network at tuned learning rates, kind: bar, of: {part: diagonal-tuned}, x: arm, y: [relative_loss, relative_l1]}
   linear: {title: Linear model at equal training loss, kind: bar, of: {part: linear}, x: arm, y: [distance, test_loss]}
-  real: {title: "{{ problem('Real data') }} at tuned learning rates", kind: bar, of: {part: real}, x: arm, y: [test_loss, gap, norm]}
-  real-equal: {title: "{{ problem('Real data') }} at equal learning rates", kind: bar, of: {part: real-equal}, x: rate, y: [test_loss, gap, norm]}
+  real: {title: "{{ problem('Real data') }} at training loss {{ target }}", kind: bar, of: {part: real}, x: arm, y: [test_loss, gap, norm]}
