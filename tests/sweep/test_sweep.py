@@ -363,6 +363,7 @@ def test_resuming_after_editing_the_method_file_is_rejected(capsys):
     assert main(["sweep", *options]) == 0
     before = tables("out")
     assert main(["sweep", *options]) == 0
+    assert "never communicate" in capsys.readouterr().err
     Path("changing.py").write_text(f"{own}    edited = True\n")
     assert refusal(capsys, *options) == (
         "out contains a sweep from before changing.py was changed; choose another directory"
