@@ -57,10 +57,7 @@ parts:
     tune:
       over: &rates {optimizer.lr: {smoke: [0.5], default: [0.5, 1.0, 2.0]}}
       at: {slowdown: min}
-      <<: &search
-        seeds: {smoke: 1, quick: 1, default: 3}
-        extend: {smoke: 0, default: 3}
-        refine: {smoke: 0, quick: 0, default: 1}
+      <<: &search {seeds: {smoke: 1, quick: 1, default: 3}, extend: {smoke: 0, default: 3}}
   stalls:
     title: Equal workers stall at random, in one of 16 gradients
     settings:
@@ -92,6 +89,7 @@ parts:
   backups:
     title: The number of backup workers
     settings:
+      reuse: {part: main, arm: Backup workers, slowdown: min}
       method: BackupSyncSGD
       method.backups: "{{ round(share * group) }}"
     over:
@@ -100,12 +98,6 @@ parts:
         One is 4 times slower: {cluster.slow: {0: 4}}
         Half are twice as slow: {cluster.slow: *half}
         Stalls of 10 times: {cluster.compute: "Stalling(probability=0.0625, factor=10, seconds=0.015625)"}
-    tune:
-      <<: *search
-      over: *rates
-      # Each share is tuned once, without slow workers.
-      at: {slow: One is 4 times slower}
-      settings: {cluster.slow: null}
   steady:
     title: One worker is always slow, and compute times have no jitter
     settings:
@@ -136,17 +128,6 @@ claims:
     is: lower
     than: {arm: Backup workers}
     factor: 0.5
-  - claim: When random stalls make gradients 10 times slower, asynchronous methods reach the target accuracy sooner than a step that waits for half of the workers
-    headline: true
-    measure: time
-    of: {part: stalls, arm: *asynchronous, slowdown: 10}
-    is: lower
-    than: &half_as_backups {part: backups, share: 0.5, slow: Stalls of 10 times}
-  - claim: When random stalls make gradients 10 times slower, a step that waits for half of the workers ends with a higher accuracy than asynchronous methods
-    measure: accuracy
-    of: {part: stalls, arm: *asynchronous, slowdown: 10}
-    is: lower
-    than: *half_as_backups
   - claim: With half of the workers twice as slow, asynchronous methods reach the target accuracy sooner than balanced all-reduce, a few backup workers and the fast half alone
     headline: true
     measure: time
