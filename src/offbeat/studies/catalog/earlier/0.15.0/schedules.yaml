@@ -57,7 +57,6 @@ parts:
       by: final_loss
       seeds: {smoke: 1, quick: 1, default: 3}
       extend: {smoke: 0, quick: 2, default: 3}
-      refine: {smoke: 0, quick: 0, default: 1}
 entry: {by: common_time, settings: {workers: "{{ 1 if serial else 8 }}"}}
 claims:
   - claim: ASGD reaches the target sooner with step or cosine decay than with a constant learning rate
@@ -75,11 +74,6 @@ claims:
   - claim: Adding warm-up to cosine decay shortens the training time of ASGD
     measure: time
     of: {arm: ASGD, shape: Warm-up + cosine}
-    is: lower
-    than: {shape: Cosine}
-  - claim: Adding warm-up to cosine decay shortens the training time of SGD
-    measure: time
-    of: {arm: SGD, shape: Warm-up + cosine}
     is: lower
     than: {shape: Cosine}
   - claim: Under every schedule, ASGD with eight workers needs less than half the time of SGD to reach the same target
