@@ -10,7 +10,7 @@ from ..experiments.config_diff import COUNTS_SETTING
 from .schema import CATALOG, Study, StudyError
 from .store import MARKER_FILE, directory_settings
 
-PUBLISHED_AS_COMPLETED = ("one-pass", "regularization", "schedules", "stragglers")
+PUBLISHED_AS_COMPLETED = ("compensation", "one-pass", "regularization", "schedules", "stragglers")
 """The included results of all other built-in studies count begun gradients."""
 
 

@@ -9,7 +9,7 @@ notes:
       {% if built_in %}Scaled down to a 784-64-10 MLP on 16,000 Fashion-MNIST images for {{ epochs }} epochs, by which
       the test error has levelled off.{% endif %}
   - laptop: >-
-      Lambda and the learning rate are tuned together for each method and number of workers.
+      Lambda and the learning rate are tuned together for the validation error of each method and number of workers.
       Lambda multiplies a squared gradient, so the paper's value does not carry over to another model.
     paper: >-
       {% if built_in %}The paper's ResNet-20, learning rate and lambdas. We add augmentation, which the paper says it
@@ -46,7 +46,13 @@ parts:
     over:
       n: {smoke: [4], default: [4, 8, 16]}
     # Five seeds make it less likely that a setting that often diverges is selected.
-    tune: {laptop: {over: {optimizer.lr: [0.05, 0.1]}, extend: {quick: 2, laptop: 4}, seeds: {quick: 1, laptop: 5}}}
+    tune:
+      laptop:
+        over: {optimizer.lr: [0.05, 0.1]}
+        by: error
+        seeds: {quick: 1, laptop: 5}
+        extend: {quick: 2, laptop: 4}
+        refine: {quick: 0, laptop: 1}
     measures:
       staleness: {value: staleness_mean, label: mean staleness}
   hessian:
