@@ -66,7 +66,7 @@ def test_study_text_reflects_the_chosen_problem_variables_and_parts():
     study = with_variables(templates("regularization", "quick"), {"target": "0.4", "epochs": 8})
     study = with_parts(study.model_copy(update={"overrides": {"problem": "a/b.py:cnn"}}), ["real"])
     text = text_of(study)
-    assert "cnn, at training loss 0.4" in text
+    assert "cnn at tuned learning rates, at training loss 0.4" in text
     assert "for up to 8 epochs" in text
     assert not re.search("synthetic|diagonal|0.05", text)
     assert load_study("stragglers", overrides={"workers": "4"}).description.startswith("One of 4 ")
