@@ -26,7 +26,7 @@ import numpy as np
 import torch
 
 from .main_script import children_import_main, script_file
-from .shared_arrays import Reduced, SharedArrays
+from .shared_arrays import Reduced, SharedArrays, require_sendable, unmapped
 
 _LRU_CACHE_TYPE: Any = type(functools.cache(len))
 """The type of `lru_cache` wrappers, which cloudpickle only sends by name."""
@@ -131,14 +131,18 @@ def _restore_names(value: Any, definitions: Sequence[_Definition]) -> Any:
     return value
 
 
+class NotSendable(ValueError):
+    """Raised if a value cannot be pickled, or if a worker cannot unpickle it."""
+
+
 @contextmanager
-def pickling_errors() -> Generator[None]:
-    """Turn a failure to pickle an experiment into a one-line ValueError."""
+def pickling_errors(*also: type[Exception]) -> Generator[None]:
+    """Turn a failure to pickle an experiment, or an error of a type in `also`, into one line."""
     try:
         yield
-    except (pickle.PickleError, AttributeError, RuntimeError, TypeError) as error:
+    except (pickle.PickleError, AttributeError, RuntimeError, TypeError, *also) as error:
         reason = " ".join(str(error).split())
-        raise ValueError(
+        raise NotSendable(
             f"the experiment cannot be sent to worker processes ({reason}): create locks, open "
             "files and generators where they are used, not in fields or global variables, or omit "
             "them in __getstate__"
@@ -148,8 +152,8 @@ def pickling_errors() -> Generator[None]:
 class Call:
     """`function(item)` for a process pool: `call.result(pool.submit(call).result())`.
 
-    Tensors and arrays are shared, by `arrays` or by the pool's own pickler. The reply refers to
-    them, and to the caller's classes and functions, by index. If classes were sent back by value,
+    Tensors and arrays are mapped through `arrays`, or else copied. The reply refers to them, and
+    to the caller's classes and functions, by index. If classes were sent back by value,
     cloudpickle would replace their methods with copies that no longer see a notebook's globals.
     """
 
@@ -167,12 +171,8 @@ class Call:
         del pickler
         # The arrays that were created only for pickling are gone by now.
         values = [value for reference in found if (value := reference()) is not None]
-        devices = {value.device.type for value in values if isinstance(value, torch.Tensor)}
-        if unshared := devices - {"cpu", "cuda", "meta"}:
-            raise ValueError(
-                f"tensors on {min(unshared)} cannot be shared between processes; keep your data "
-                "on the CPU, from where offbeat moves it to the run's device"
-            )
+        for tensor in filter(torch.is_tensor, values):
+            require_sendable(tensor)
         if arrays is not None:
             arrays.add(values)
 
@@ -183,11 +183,10 @@ class Call:
         file = io.BytesIO()
         pickler = self._dump(file)
         self._sent = [*(definition.value for definition in pickler.definitions), *pickler.tensors]
-        shared = pickler.tensors
-        if self._arrays is not None:
-            shared = list(map(self._arrays.reference, shared))
-        # The worker unpickles this as `partial(execute, request, tensors)`, and calls it.
-        return functools.partial, (RemoteCall.execute, file.getvalue(), shared)
+        reference = unmapped if self._arrays is None else self._arrays.reference
+        shared = list(map(reference, pickler.tensors))
+        # The worker unpickles this as `partial(_execute, request, tensors)`, and calls it.
+        return functools.partial, (_execute, file.getvalue(), shared)
 
     def _dump(self, file: IO[bytes]) -> _RequestPickler:
         pickler = _RequestPickler(file, np.ndarray, np.memmap)
@@ -198,6 +197,22 @@ class Call:
         """Decode the value that the pool returned for this call."""
         sent, self._sent = self._sent, []
         return _Unpickler(reply, sent).load()
+
+
+def _execute(request: bytes, tensors: Sequence[Any]) -> bytes:
+    with pickling_errors(Exception):  # Unpickling runs the user's code, which may raise anything.
+        call, definitions = _Unpickler(request, tensors).load()
+    return _reply(call, definitions, tensors)
+
+
+def _reply(
+    call: Callable[[], Any], definitions: Sequence[_Definition], tensors: Sequence[Any]
+) -> bytes:
+    """Run a call. The reply refers to the request's tensors instead of copying them."""
+    file = io.BytesIO()
+    known = [*(definition.value for definition in definitions), *tensors]
+    _ReplyPickler(file, known).dump(call())
+    return file.getvalue()
 
 
 class RemoteCall:
@@ -217,12 +232,9 @@ class RemoteCall:
 
     @staticmethod
     def execute(request: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
-        """Run a call. The reply refers to the request's tensors instead of copying them."""
+        """Run a call, and return its reply."""
         call, definitions = _Unpickler(request, tensors).load()
-        file = io.BytesIO()
-        known = [*(definition.value for definition in definitions), *tensors]
-        _ReplyPickler(file, known).dump(call())
-        return file.getvalue()
+        return _reply(call, definitions, tensors)
 
     def result(self, reply: bytes) -> Any:
         """Decode the reply of `execute`."""
@@ -236,14 +248,17 @@ class _RequestPickler(Pickler):
     def __init__(self, file: IO[bytes], *also: type) -> None:
         super().__init__(file)
         self.tensors: list[Any] = []
+        self._indices: dict[int, int] = {}
         self._types = {torch.Tensor, torch.nn.Parameter, *also}
 
     def persistent_id(self, obj: Any) -> int | None:
         # An object array may hold instances of a notebook's classes, so it needs this pickler.
         if type(obj) not in self._types or (isinstance(obj, np.ndarray) and obj.dtype.hasobject):
             return None
-        self.tensors.append(obj)
-        return len(self.tensors) - 1
+        if id(obj) not in self._indices:
+            self._indices[id(obj)] = len(self.tensors)
+            self.tensors.append(obj)
+        return self._indices[id(obj)]
 
 
 class _ReplyPickler(cloudpickle.Pickler):

@@ -1,12 +1,16 @@
 """Pass arrays and tensors to the processes of a pool through mapped files.
 
-A pool's own pickler copies a NumPy array for every call, and needs a file descriptor for every
-tensor. Here, data is written once to one file, which workers map copy-on-write.
+Data is written once to one file, which workers map copy-on-write. A pool's own pickler would copy
+a NumPy array for every call. It would also move a tensor to shared memory and free the old memory,
+to which the caller's NumPy views still point. So it gets no CPU tensor that is not shared already.
 """
 
 from __future__ import annotations
 
 import os
+import pickle
+import sys
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -16,8 +20,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-MAX_SHARED_TENSORS = 32
-"""Up to this many tensors are left to PyTorch, which shares them without keeping a second copy."""
+from ..util.torch_private import SHARED_FD
+
 _ALIGNMENT = 64
 
 
@@ -35,7 +39,7 @@ class SharedArrays:
     """The data of a pool's calls, in the file at `path`. The caller deletes the file."""
 
     def __init__(self, path: str) -> None:
-        self._path = path
+        self._path, self._size = path, 0
         self._mapping = Reduced(np.memmap, path, np.uint8, "c")
         self._places: dict[int, tuple[Reduced, int]] = {}
         """The mapped file and the offset of each block of memory, by its owner's id."""
@@ -45,24 +49,21 @@ class SharedArrays:
 
     def add(self, values: Sequence[Any]) -> None:
         """Share those of a call's arrays and tensors that are not shared yet."""
-        has_many = (
-            len({id(value) for value in values if torch.is_tensor(value)}) > MAX_SHARED_TENSORS
-        )
         used_bytes = Counter[int]()
         for array in {id(v): v for v in values if isinstance(v, np.ndarray)}.values():
             used_bytes[id(_owner(array))] += array.nbytes
-        with suppress(OSError):  # If the disk is full, the pool sends the rest itself.
+        with suppress(OSError):  # If the disk is full, the rest is copied.
             for value in values:
                 if id(value) in self._references:
                     continue
                 if isinstance(value, np.ndarray):
                     self._add_array(value, used_bytes[id(_owner(value))])
-                elif has_many:
+                elif _is_private(value):
                     self._add_tensor(value)
 
     def reference(self, value: object) -> object:
         """Return an object that unpickles as `value`."""
-        return self._references.get(id(value), value)
+        return self._references.get(id(value)) or unmapped(value)
 
     def _add_array(self, array: NDArray[Any], used_bytes: int) -> None:
         """Share an array. `used_bytes` is the size of all of the call's views of its owner."""
@@ -79,14 +80,15 @@ class SharedArrays:
 
     def _add_tensor(self, tensor: torch.Tensor) -> None:
         is_dense = tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_nested)
-        is_plain = type(tensor) is torch.Tensor and not (tensor.requires_grad or tensor.is_conj())
-        if not (is_dense and is_plain and tensor.is_cpu and tensor.numel()):
+        if not (is_dense and tensor.numel()) or tensor.is_conj() or tensor.is_neg():
             return
         storage = tensor.untyped_storage()
-        content = tensor.new_empty(0, dtype=torch.uint8).set_(storage).numpy()
+        # Unlike `Tensor.numpy`, this leaves the storage resizable.
+        content: Any = np.from_dlpack(tensor.new_empty(0, dtype=torch.uint8).set_(storage))
         place = self._place(storage, content)
         layout = tuple(tensor.shape), tensor.stride(), tensor.storage_offset()
-        self._references[id(tensor)] = Reduced(_tensor, *place, len(content), tensor.dtype, layout)
+        data = Reduced(_tensor, *place, len(content), tensor.dtype, layout)
+        self._references[id(tensor)] = Reduced(_leaf, data, type(tensor), tensor.requires_grad)
         self._held.append(tensor)
 
     def _place(self, owner: object, content: NDArray[np.uint8]) -> tuple[Reduced, int]:
@@ -97,11 +99,58 @@ class SharedArrays:
         return self._places[id(owner)]
 
     def _append(self, content: NDArray[np.uint8]) -> tuple[Reduced, int]:
-        with open(self._path, "ab") as file:
-            file.write(bytes(-file.tell() % _ALIGNMENT))
-            start = file.tell()
-            file.write(content.data)
+        start = self._size + -self._size % _ALIGNMENT
+        try:
+            with open(self._path, "ab") as file:
+                file.write(bytes(start - file.tell()))
+                file.write(content.data)
+        except OSError:
+            os.truncate(self._path, self._size)  # Leave the disk's last space to the results.
+            raise
+        self._size = start + len(content)
         return self._mapping, start
+
+
+def temporary_folder() -> tempfile.TemporaryDirectory[str]:
+    """Return a folder for the mapped file. Windows cannot delete a file that is still mapped."""
+    return tempfile.TemporaryDirectory(prefix="offbeat-", ignore_cleanup_errors=True)
+
+
+def require_sendable(tensor: torch.Tensor) -> None:
+    """Raise ValueError if another process cannot get this tensor."""
+    shared = ("cpu", "meta") if sys.platform == "win32" else ("cpu", "meta", "cuda")
+    if tensor.device.type not in shared:
+        raise ValueError(
+            f"tensors on {tensor.device.type} cannot be shared between processes; keep your data "
+            "on the CPU, from where offbeat moves it to the run's device"
+        )
+    if tensor.grad_fn is not None:
+        raise ValueError(
+            f"a tensor of shape {tuple(tensor.shape)} has a grad_fn, and so cannot be sent to "
+            "another process; compute it under torch.no_grad(), or detach it"
+        )
+
+
+def unmapped(value: Any) -> object:
+    """Return an object that a pool's pickler can send in place of an array or a tensor."""
+    if isinstance(value, np.ndarray) or not _is_private(value):
+        return value
+    # Without `clone`, a slice would be pickled with the whole of its storage.
+    data = Reduced(pickle.loads, pickle.dumps(value.detach().clone()))
+    return Reduced(_leaf, data, type(value), value.requires_grad)
+
+
+def _is_private(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is in CPU memory that the user has not shared."""
+    if not tensor.is_cpu or tensor.layout != torch.strided or tensor.is_nested:
+        return tensor.is_cpu
+    storage = tensor.untyped_storage()
+    if not storage.is_shared() or storage.filename:
+        return True
+    # A private mapping from `torch.from_file` also calls itself shared.
+    with suppress(RuntimeError):  # The storage is shared by name.
+        return SHARED_FD.of(storage)() < 0
+    return False
 
 
 def _owner(array: NDArray[Any]) -> NDArray[Any]:
@@ -119,4 +168,10 @@ def _place_on_disk(owner: object) -> tuple[Reduced, int] | None:
 
 def _tensor(mapping: Any, start: int, size: int, dtype: torch.dtype, layout: Any) -> torch.Tensor:
     flat = torch.frombuffer(mapping, dtype=dtype, count=size // dtype.itemsize, offset=start)
-    return flat.as_strided(*layout)
+    return flat.as_strided(*layout).detach()
+
+
+def _leaf(data: torch.Tensor, kind: type, requires_grad: bool) -> torch.Tensor:
+    if kind is torch.nn.Parameter:
+        return torch.nn.Parameter(data, requires_grad)
+    return data.requires_grad_(requires_grad)

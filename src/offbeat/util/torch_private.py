@@ -71,6 +71,7 @@ GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
     "torch:Tensor", "_backward_hooks", "_post_accumulate_grad_hooks", "_values"
 )
 (MAKE_SUBCLASS,) = TORCH.declare("torch:Tensor", "_make_subclass")
+(SHARED_FD,) = TORCH.declare("torch:UntypedStorage", "_get_shared_fd")
 (LOCAL_TENSOR,) = TORCH.declare("torch.distributed.tensor:DTensor", "_local_tensor")
 (ORIGINAL_MODULE,) = TORCH.declare("torch._dynamo:OptimizedModule", "_orig_mod")
 (COMPILED_CALL,) = TORCH.declare("torch.nn:Module", "_compiled_call_impl")

@@ -5,8 +5,10 @@ from __future__ import annotations
 import multiprocessing
 import os
 import pickle
+import shutil
 import signal
 import sys
+import tempfile
 import threading
 import warnings
 from collections.abc import Generator
@@ -22,6 +24,7 @@ from ...problems.batch import Batch, to_device
 from ...problems.seeding import GlobalRandomState
 from ...system.main_script import importing_main
 from ...system.pickling import Call, needs_script
+from ...system.shared_arrays import SharedArrays, temporary_folder
 from ...system.workers import WorkerContext
 from .gradient_backends import seed_generators
 
@@ -40,6 +43,8 @@ class BatchLoader:
         self.processes = min(train.num_workers, 1) if train.sequential else train.num_workers
         """The number of reader processes. If it is 0, do not call `prefetch`."""
         self._pool: ProcessPoolExecutor | None = None
+        self._folder: tempfile.TemporaryDirectory[str] | None = None
+        """Holds the tensors and arrays of spawned readers."""
         self._needs_script = False
         self._pending: dict[tuple[int, bytes], Future[bytes]] = {}
 
@@ -55,8 +60,11 @@ class BatchLoader:
                 start = partial(_start_reader, samples)
             else:
                 context, self._needs_script = WorkerContext(), needs_script(samples)
+                self._folder = temporary_folder()
+                arrays = SharedArrays(os.path.join(self._folder.name, "arrays"))
+                start_reader = partial(_start_reader, folder=self._folder.name)
                 with importing_main(self._needs_script):
-                    start = Call(_start_reader, samples)  # It can pickle lambdas.
+                    start = Call(start_reader, samples, arrays)  # It can pickle lambdas.
             self._pool = ProcessPoolExecutor(self.processes, context, start)
         with _forking_allowed(), importing_main(self._needs_script), suppress(BrokenExecutor):
             self._pending[key] = self._pool.submit(_read_pickled, indices.tolist(), seed)
@@ -83,6 +91,8 @@ class BatchLoader:
     def close(self) -> None:
         if self._pool is not None:
             self._pool.shutdown(cancel_futures=True)
+        if self._folder is not None:
+            self._folder.cleanup()
         self._pool = None
         self._pending.clear()
 
@@ -110,20 +120,22 @@ _samples: Samples
 """The training split, in a reader process."""
 
 
-def _start_reader(samples: Samples) -> None:
+def _start_reader(samples: Samples, folder: str | None = None) -> None:
     global _samples
     _samples = samples
     torch.set_num_threads(1)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(folder,), daemon=True).start()
 
 
-def _exit_with_parent() -> None:
+def _exit_with_parent(folder: str | None) -> None:
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
+    if folder is not None:
+        shutil.rmtree(folder, ignore_errors=True)
     os._exit(0)
 
 
