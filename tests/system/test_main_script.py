@@ -1,6 +1,7 @@
 """Which scripts the workers import, and what they train if they do not."""
 
 import dataclasses
+import importlib
 import io
 import os
 import sys
@@ -13,7 +14,12 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.experiments.identity.imported_code import expected_fingerprint, has_fingerprint
+from offbeat.experiments.identity.imported_code import (
+    code_of,
+    differing_definition,
+    expected_fingerprint,
+    has_fingerprint,
+)
 from offbeat.experiments.training import loading
 from offbeat.methods import SGD, AllReduceSGD
 from offbeat.system import parallel
@@ -48,6 +54,7 @@ def make(model=Net, **options):
     return Supervised(model_factory=model, loss_function=nn.CrossEntropyLoss(), **data, **options)
 """
 LOCKED = "import threading\nLOCK = threading.Lock()\ndef locked():\n    with LOCK: return Net()\n"
+UNLOADABLE = "class Bar:\n    def __reduce__(self): return int, ([],)\nbar = Bar()\n"
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="real runs need Linux")
 
 
@@ -127,8 +134,10 @@ def test_a_directory_does_not_depend_on_who_wrote_it(script, guard):
     [
         (f"{LOCKED}model = locked", "the experiment cannot be sent"),
         (f"{GUARD}    class model(Net): ...", "a new process cannot find model"),
+        (f"{UNLOADABLE}model = lambda: (bar, Net())[1]", "the experiment cannot be sent"),
+        ("y = Net()(torch.ones(2))\nmodel = lambda: (y, Net())[1]", "a tensor of shape (2,) has a"),
     ],
-    ids=["lock", "under the guard"],
+    ids=["lock", "under the guard", "fails to unpickle", "grad_fn"],
 )
 def test_definitions_that_workers_cannot_get_use_one_job(script, text, reason, capsys):
     main = script(DEFINITIONS + text)
@@ -150,7 +159,11 @@ def test_a_real_run_imports_the_script_only_as_a_last_resort(script, model, star
 @pytest.mark.slow
 def test_spawned_readers_do_not_run_a_script_without_a_guard(script, monkeypatch):
     monkeypatch.setattr(loading, "sys", SimpleNamespace(platform="darwin"))
-    data = script(DEFINITIONS).make().data()
+    main = script(DEFINITIONS)
+    points = main.Points()
+    points.table = torch.arange(4)
+    address = points.table.data_ptr()
+    data = dataclasses.replace(main.make(), train=points).data()
     loader, indices = loading.BatchLoader(data, "cpu"), torch.arange(4)
     loader.processes = 1
     loader.prefetch(indices, 0)
@@ -158,6 +171,8 @@ def test_spawned_readers_do_not_run_a_script_without_a_guard(script, monkeypatch
     error = future.exception()
     loader.close()
     assert error is None
+    assert points.table.data_ptr() == address
+    assert not Path(loader._folder.name).exists()
     assert Path("starts").read_text() == "x"
 
 
@@ -194,6 +209,72 @@ def test_the_check_leaves_the_problem_as_it_was(script):
     assert expected
     assert has_fingerprint(problem, expected)
     assert data.cache == {}
+
+
+DRAWING = """
+import random
+import numpy as np
+
+generators = [random.Random(0), np.random.RandomState(0), np.random.default_rng(0)]
+normal, seeded = np.random.default_rng(1).normal, torch.Generator().manual_seed(0)
+
+def draw():
+    numbers = [generator.random() for generator in generators]
+    return [*numbers, normal(), torch.rand((), generator=seeded).item()]
+
+def drawing():
+    draw()
+    return Net()
+"""
+
+
+def test_the_check_leaves_global_generators_as_they_were(script):
+    first = script(DEFINITIONS + DRAWING).draw()
+    main = script(DEFINITIONS + DRAWING)
+    problem = main.make(main.drawing)
+    expected = expected_fingerprint(problem)
+    assert expected
+    assert has_fingerprint(problem, expected)
+    assert main.draw() == first
+
+
+READS_CONFIG = """
+import settings.training as config, settings.training
+
+def optimizer(parameters, lr=0.1):
+    assert settings.training.FOLDER and config.__name__
+    return torch.optim.SGD(parameters, lr=lr, weight_decay=config.DECAY)
+"""
+
+
+@pytest.fixture
+def config(script, monkeypatch, tmp_path):
+    Path("settings").mkdir()
+    Path("settings/training.py").write_text("DECAY, FOLDER, torch = 0.0, '/data', object()")
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("settings.training")
+    del sys.modules["settings"], sys.modules["settings.training"]
+
+
+def test_the_check_covers_the_variables_that_a_script_reads_from_a_module(script, config):
+    optimizer = script(DEFINITIONS + READS_CONFIG).optimizer
+    before = dict(code_of([optimizer]))
+    assert set(before) == {"settings.training:DECAY", "settings.training:FOLDER"}
+    config.FOLDER = "/other"
+    assert differing_definition(tuple(before.items())) == "settings.training:FOLDER"
+
+
+@pytest.mark.slow
+def test_a_variable_that_the_workers_lack_is_noticed(script, config, capsys):
+    main = script(DEFINITIONS + READS_CONFIG)
+    before = sweep(main.make(), 2, optimizer=main.optimizer)
+    assert "one job" not in capsys.readouterr().err
+    config.DECAY = 0.5
+    after = sweep(main.make(), 2, optimizer=main.optimizer)
+    assert before != after == sweep(main.make(), 1, optimizer=main.optimizer)
+    assert capsys.readouterr().err.count("one job, because settings.training:DECAY differs") == 1
+    run = offbeat.run(AllReduceSGD(), main.make(), optimizer=main.optimizer, **SMALL)
+    assert "since settings.training:DECAY differs" in str(run.notes)
 
 
 def test_a_worker_names_the_definitions_of_python_m_as_the_caller_does(script, monkeypatch):

@@ -12,46 +12,27 @@ import pkgutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from types import ModuleType
 from typing import Any
-
-import numpy as np
-import torch
 
 from ...problems import Problem
 from ...system.main_script import children_import_main
-from ...system.pickling import clone, is_sent_by_name
+from ...system.pickling import clone
 from ...util.notices import Printed, say
 from ...util.user_code import is_user_file, source_checksum
 from ..experiment import Experiment
 from .digest import Digester, written_members
 from .fingerprint import are_close, fingerprint
+from .reachable import Reachable, keeping_generators
 
 Code = tuple[tuple[str, int], ...]
-"""The names, as "module:name", and checksums of classes and functions."""
+"""The names, as "module:name", and checksums of classes, functions and modules' variables."""
 ROUNDING = 1e-5
 """The relative difference between fingerprints that two processes of one machine may have."""
 OTHER_PROBLEM = (
     "the model or data differ in a new process; if you patch a library, do so in the module that "
     'defines your model, or above an `if __name__ == "__main__":` guard'
 )
-
-
-class _DefinitionFinder(Digester):
-    """Collects the user's definitions that a child process imports, without reading any data."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.definitions: dict[str, object] = {}
-
-    def digest(self, value: Any, *, files: bool = True) -> int:
-        if isinstance(value, torch.Tensor | np.ndarray | str):
-            return 0
-        if isinstance(value, type | FunctionType) and is_sent_by_name(value):
-            file = getattr(sys.modules[value.__module__], "__file__", None)
-            if is_user_file(file):
-                self.definitions[f"{value.__module__}:{value.__qualname__}"] = value
-        return super().digest(value, files=False)
 
 
 class _ProcessDigester(Digester):
@@ -68,9 +49,8 @@ class _ProcessDigester(Digester):
 
 def code_of(experiments: Sequence[Experiment]) -> Code:
     """Return the user's code behind these experiments, as it is in this process."""
-    finder, digester = _DefinitionFinder(), _ProcessDigester()
-    finder.digest(list(experiments))
-    return tuple((name, digester.digest(value)) for name, value in finder.definitions.items())
+    imported, digester = Reachable(list(experiments)).imported, _ProcessDigester()
+    return tuple((name, digester.digest(value)) for name, value in imported.items())
 
 
 @functools.cache  # Check before the first run, since training may change global variables.
@@ -99,7 +79,9 @@ def expected_fingerprint(problem: Problem) -> tuple[float, ...]:
 def _fingerprint_of_copy(problem: Problem) -> tuple[float, ...]:
     """Leave the problem's caches, generators and unopened files as the runs would find them."""
     try:
-        return tuple(fingerprint(clone(problem)))
+        copy = clone(problem)
+        with keeping_generators(copy):  # The copy shares its functions, and so their globals.
+            return tuple(fingerprint(copy))
     except Exception:  # Sending the problem fails too, and reports why.
         return ()
 
@@ -136,8 +118,8 @@ class WorkerCode:
         self._first = {**found, **self._first}
         if names := [name for name in found if found[name] != self.expected[name]]:
             reason = (
-                f"{names[0]} differs when they import it, in its code or in a global variable "
-                "that it reads; pass values that change at run time as arguments "
+                f"{names[0]} differs when they import it, in its value, its code or a global "
+                "variable that it reads; pass values that change at run time as arguments "
                 "(functools.partial), and restart Python after editing a file"
             )
         elif not has_same_problem:

@@ -1,0 +1,99 @@
+"""Find the user's imported code and the random generators that a value can reach."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from ...system.pickling import is_sent_by_name
+from ...util.plain_classes import is_cache
+from ...util.user_code import is_user_file
+from .digest import Digester, operations_of
+
+
+class Reachable(Digester):
+    """Follows a value's attributes and the globals of the user's functions, and reads no data.
+
+    Attributes:
+        imported: what a child process gets by importing the user's files, as "module:name". These
+            are classes, functions, and the variables that code reads as `module.name`.
+        restorers: for each generator, a function that restores the state that it has now.
+    """
+
+    def __init__(self, root: object) -> None:
+        super().__init__()
+        self.imported: dict[str, object] = {}
+        self.restorers: list[Callable[[], object]] = []
+        self.digest(root)
+
+    def digest(self, value: Any, *, files: bool = True) -> int:
+        if isinstance(value, torch.Tensor | np.ndarray | str):
+            return 0
+        if restore := _restorer(value):
+            self.restorers.append(restore)
+            return 0
+        is_imported = isinstance(value, type | FunctionType) and is_sent_by_name(value)
+        if is_imported and _is_users(sys.modules[value.__module__]):
+            self.imported[f"{value.__module__}:{value.__qualname__}"] = value
+        return super().digest(value, files=False)
+
+    def _code_components(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+        yield from super()._code_components(code, namespace)
+        for module, name in _module_attributes(code, namespace):
+            value = vars(module)[name]
+            is_skipped = name.startswith("__") or is_cache(name, value)
+            if _is_users(module) and not (is_skipped or isinstance(value, ModuleType)):
+                self.imported[f"{module.__name__}:{name}"] = value
+                self.digest(value)
+
+
+@contextmanager
+def keeping_generators(root: object) -> Generator[None]:
+    """Restore the Python, NumPy and PyTorch generators that `root` reaches after the block."""
+    restorers = Reachable(root).restorers
+    try:
+        yield
+    finally:
+        for restore in restorers:
+            restore()
+
+
+def _restorer(value: object) -> Callable[[], object] | None:
+    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+        return partial(value.setstate, value.getstate())
+    if isinstance(value, torch.Generator):
+        return partial(value.set_state, value.get_state())
+    if isinstance(value, np.random.RandomState):
+        return partial(value.set_state, value.get_state(legacy=False))
+    if isinstance(value, np.random.BitGenerator):  # Each `np.random.Generator` reaches one.
+        return partial(setattr, value, "state", value.state)
+    return None
+
+
+def _is_users(module: ModuleType) -> bool:
+    """Return whether a module is the user's, and a child process imports it by its name."""
+    file = getattr(module, "__file__", None)
+    return sys.modules.get(module.__name__) is module and is_user_file(file)
+
+
+def _module_attributes(
+    code: CodeType, namespace: Mapping[str, Any]
+) -> Iterator[tuple[ModuleType, str]]:
+    """Yield each attribute that code reads from a global module, as in `package.module.name`."""
+    loaded: object = None
+    for operation, name in operations_of(code):
+        owner, loaded = loaded, None
+        is_attribute = operation in ("LOAD_ATTR", "LOAD_METHOD")
+        if operation in ("LOAD_GLOBAL", "LOAD_NAME"):
+            loaded = namespace.get(name)
+        elif is_attribute and isinstance(owner, ModuleType) and name in vars(owner):
+            loaded = vars(owner)[name]
+            yield owner, name
