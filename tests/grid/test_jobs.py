@@ -1,14 +1,19 @@
 """The values of `jobs`."""
 
 import multiprocessing
+import re
 from contextlib import nullcontext
+from functools import partial
 
+import numpy as np
 import pytest
+import torch
 
 import offbeat
 from offbeat.cli import main
-from offbeat.grid import backends, executor
-from offbeat.methods import SGD
+from offbeat.grid import backends, executor, job_memory
+from offbeat.grid.tasks import Task
+from offbeat.methods import SGD, AllReduceSGD
 from offbeat.problems import LeastSquares
 
 SMALL = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=32)}
@@ -43,6 +48,70 @@ def test_minus_one_is_the_cores_divided_by_the_threads(pools, tmp_path):
     options = "--problem LeastSquares --workers 1 --budget.samples 32 --over seed=0,1 --jobs -1"
     assert main(["sweep", "--method", "SGD", *options.split(), "--out", str(tmp_path / "a")]) == 0
     assert pools == [8, 2, 1, 8]
+
+
+RNG = np.random.default_rng(0)
+
+
+def wide_model():
+    """Has 1 MB of parameters."""
+    RNG.random()
+    return torch.nn.Linear(1000, 250)
+
+
+def wide_sweep(jobs, over=None, **settings):
+    data = torch.utils.data.TensorDataset(torch.ones(8, 1000), torch.ones(8, 250))
+    problem = offbeat.problems.Supervised(
+        model_factory=wide_model,
+        train=data,
+        test=data,
+        loss_function=torch.nn.MSELoss(),
+        batch_size=2,
+    )
+    settings |= {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(epochs=1)}
+    over = over or {"seed": [0, 1, 2, 3]}
+    assert not offbeat.run_sweep(AllReduceSGD(), problem, over, jobs=jobs, **settings).failures
+
+
+def test_minus_one_starts_only_the_jobs_that_fit_in_memory(pools, monkeypatch, capsys):
+    # A job has 7 vectors with SGD and 11 with Adam, and its process takes as much as 3.
+    monkeypatch.setattr(job_memory, "worker_bytes", lambda: 3e6)
+    monkeypatch.setattr(job_memory, "memory_available", lambda: 32e6 / job_memory.MEMORY_SHARE)
+    wide_sweep(-1)
+    wide_sweep(-1, optimizer=partial(torch.optim.Adam, lr=0.1))
+    assert re.findall(r"using (\d) of 8 possible jobs", capsys.readouterr().err) == ["3", "2"]
+    wide_sweep(6)
+    wide_sweep(-1, {"seed": [0, 1, 2]})
+    assert pools == [3, 2, 6, 8]
+    assert "possible jobs" not in capsys.readouterr().err
+
+
+class Nothing(Task):
+    def load(self, folder):
+        return None
+
+    def finish(self, outcome, folder):
+        return 0
+
+
+def test_larger_runs_later_in_a_grid_get_a_smaller_pool(pools, monkeypatch):
+    counts = iter([8, 3, 3])
+    monkeypatch.setattr(job_memory.JobMemory, "jobs_that_fit", lambda *_: next(counts))
+    with executor.Executor(executor.Execution(jobs=-1), None, print) as grid:
+        for name in "abc":
+            list(grid.run([Nothing(name=name, folder=None, experiment=None)]))
+    assert pools == [8, 3]
+
+
+def test_the_estimate_of_memory_leaves_the_generators_as_they_were(pools, monkeypatch):
+    monkeypatch.setattr(job_memory, "memory_available", lambda: 0)
+    states = []
+    for jobs in (1, -1):
+        monkeypatch.setitem(globals(), "RNG", np.random.default_rng(0))
+        torch.manual_seed(0)
+        wide_sweep(jobs, {"seed": [0, 1]})
+        states.append((RNG.random(), torch.rand(()).item()))
+    assert states[0] == states[1]
 
 
 def test_minus_one_is_one_job_in_a_daemonic_process(pools, monkeypatch):

@@ -14,7 +14,6 @@ from typing import Any
 
 from ..experiments.experiment import Experiment
 from ..grid import BackendError, Ray
-from ..grid.backends import default_jobs
 from ..problems.tasks.common import note
 from ..system.parallel import WorkerKilled
 from .directories import existing_directory, output_directory
@@ -51,7 +50,7 @@ def add_execution_options(parser: Any) -> None:
     add(
         "--jobs",
         type=int,
-        help="Number of parallel processes, or -1 to use every core or GPU, as is the default.",
+        help="Number of parallel processes. The default, -1, uses every core if memory allows.",
     )
     add(
         *_flag_spellings("early_stopping"),
@@ -68,7 +67,7 @@ def add_execution_options(parser: Any) -> None:
         add(*_flag_spellings(name), type=kind, help=text)
 
 
-def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
+def execution_arguments(parsed: Any) -> dict[str, Any]:
     """Return the keyword arguments for `compare`, `run_cells` or `run_study`."""
     if parsed.jobs is not None and parsed.jobs < 1 and parsed.jobs != -1:
         raise UsageError(f"--jobs is {parsed.jobs}; it must be at least 1, or -1 for all cores")
@@ -80,7 +79,7 @@ def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
     with usage_errors():
         backend = Ray(**settings) if parsed.backend == "ray" else "local"
     return {
-        "jobs": parsed.jobs or default_jobs(device),
+        "jobs": parsed.jobs or -1,
         "backend": backend,
         "replicas": not parsed.no_replicas,
         "early_stopping": parsed.early_stopping,

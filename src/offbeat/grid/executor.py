@@ -26,6 +26,7 @@ from ..util.file_cache import checksum
 from ..util.progress import Counter
 from .backends import Backend, Ray, Submit, count_jobs, local_pool, run_here
 from .early_stopping import EarlyStopping
+from .job_memory import JobMemory
 from .storage import drop_partial
 from .tasks import Batch, Result, Task, TrialTask
 
@@ -84,6 +85,7 @@ class Executor:
         self._stack = ExitStack()
         self._jobs = 0
         """The number of processes, which is chosen for the first tasks that run."""
+        self._memory = JobMemory()
         self._began, self._most_batches = time.monotonic(), 0
 
     def __enter__(self) -> Self:
@@ -159,10 +161,21 @@ class Executor:
         ]
         self._most_batches = max(self._most_batches, len(batches))
         self._jobs = self._jobs or count_jobs(self.execution.jobs, experiments)
-        submit = run_here if any(task.exclusive for task in missing) else self._submit
+        is_exclusive = any(task.exclusive for task in missing)
+        if self.execution.jobs == -1 and self.execution.backend == "local" and not is_exclusive:
+            self._fit_in_memory(batches)
+        submit = run_here if is_exclusive else self._submit
         for batch, results in submit(batches):
             self.computed += len(results)
             yield from batch.paired(results)
+
+    def _fit_in_memory(self, batches: Sequence[Batch]) -> None:
+        """Use fewer jobs from now on, if these batches would not fit in memory together."""
+        fitting = self._memory.jobs_that_fit(batches, self._jobs)
+        if fitting < self._jobs:
+            self._jobs = fitting
+            self._stack.close()  # The next `_submit` starts a smaller pool.
+            vars(self).pop("_submit", None)
 
     def _groups(self, tasks: Sequence[Task[Any]]) -> list[list[Task[Any]]]:
         """Group the tasks that can share a simulation."""

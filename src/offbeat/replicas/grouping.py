@@ -60,7 +60,7 @@ def group_experiments(experiments: Sequence[Experiment]) -> list[list[int]]:
     for members in candidates.values():
         first, limit = experiments[members[0]], 1
         if len(members) > 1:
-            if (problem := _hashable(first.problem)) not in bytes_by_problem:
+            if (problem := hashable(first.problem)) not in bytes_by_problem:
                 bytes_by_problem[problem] = _replica_bytes(first)
             if (sizes := bytes_by_problem[problem]) is not None:
                 limit = _replica_limit(*sizes, first.cluster.workers)
@@ -108,17 +108,17 @@ def _shared_settings(experiment: Experiment) -> Hashable:
     settings = {field.name: getattr(experiment, field.name) for field in fields(experiment)}
     optimizer = partial(experiment.optimizer)  # Gives a class and a `partial` the same form.
     fixed = {name: value for name, value in optimizer.keywords.items() if name not in MAY_DIFFER}
-    return _hashable(settings | {"optimizer": (optimizer.func, optimizer.args, fixed)})
+    return hashable(settings | {"optimizer": (optimizer.func, optimizer.args, fixed)})
 
 
-def _hashable(value: Any) -> Hashable:
+def hashable(value: Any) -> Hashable:
     """Return a key that is equal only for equal values. Tensors and arrays compare by identity."""
     if isinstance(value, Problem) and value.made_by is not None:
-        return _hashable(value.made_by)  # Each sweep cell calls this function for its own copy.
+        return hashable(value.made_by)  # Each sweep cell calls this function for its own copy.
     if isinstance(value, Mapping):
-        return frozenset((name, _hashable(item)) for name, item in value.items())
+        return frozenset((name, hashable(item)) for name, item in value.items())
     if isinstance(value, list | tuple):
-        return tuple(map(_hashable, value))
+        return tuple(map(hashable, value))
     try:
         hash(value)
         if isinstance(value, Problem):  # From Python 3.13 on, a tensor field makes this raise.
@@ -126,7 +126,7 @@ def _hashable(value: Any) -> Hashable:
     except (TypeError, RuntimeError):
         if is_dataclass(value):
             items = [getattr(value, field.name) for field in fields(value)]
-            return type(value), identities(value), _hashable(items)
+            return type(value), identities(value), hashable(items)
         return type(value), id(value)
     return value, identities(value)
 

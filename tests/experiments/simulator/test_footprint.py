@@ -29,9 +29,14 @@ def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkey
     assert Simulation(few_active).matrix.numel() == 0
 
 
+def needed_bytes(experiment, states=0):
+    nbytes = ExperimentSetup(experiment).initial.nbytes
+    return footprint.needed_bytes(experiment, experiment.gradients, nbytes, 1, False, states)
+
+
 def test_memory_estimate_includes_optimizer_state(monkeypatch):
     plain = small_experiment(AllReduceSGD())
-    room = footprint.needed_bytes(ExperimentSetup(plain), 1, False, 1)
+    room = needed_bytes(plain, states=1)
     monkeypatch.setattr(footprint, "memory_available", lambda: room)
     Simulation(plain)
     with pytest.raises(ValueError, match="needs at least"):
@@ -42,8 +47,8 @@ def test_memory_estimate_includes_optimizer_state(monkeypatch):
 def test_memory_estimate_includes_the_public_copies_of_choco_sgd(monkeypatch, topology, copies):
     plain = ExperimentSetup(small_experiment(DPSGD(topology=topology), workers=6))
     choco = replace(plain.experiment, method=ChocoSGD(topology=topology))
-    needed = footprint.needed_bytes(plain, 1, False, 0) + copies * plain.initial.nbytes
-    assert footprint.needed_bytes(ExperimentSetup(choco), 1, False, 0) == needed
+    needed = needed_bytes(plain.experiment) + copies * plain.initial.nbytes
+    assert needed_bytes(choco) == needed
     monkeypatch.setattr(footprint, "memory_available", lambda: needed - 1)
     with pytest.raises(ValueError, match="use a sparser topology, since ChocoSGD"):
         Simulation(choco)

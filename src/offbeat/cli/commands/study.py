@@ -67,8 +67,7 @@ def study(options: Sequence[str]) -> int:
     entry = _pop_entry_settings(parsed, overrides)
     try:
         requested = chosen = _load(other_words[0], parsed, overrides)
-        device = (chosen.settings | chosen.overrides).get("device", "cpu")
-        execution = execution_arguments(parsed, str(device))
+        execution = execution_arguments(parsed)
         if parsed.print:
             sys.stdout.buffer.write(chosen.path.read_bytes())
             return 0

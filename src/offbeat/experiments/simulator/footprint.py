@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -14,12 +15,14 @@ from ...methods.capabilities import is_one_of
 from ...problems import Data, DatasetSplit, Split
 from ...problems.batch import leaves
 from ...system.capacity import memory_available
-from ...tensors.flat_optimizer import ParameterOptimizer
+from ...tensors.flat_optimizer import OptimizerFactory, ParameterOptimizer
+from ...tensors.parameters import Layout
 from ...tensors.vectors import LARGE
 from ...topology import neighbors
 from ...util.devices import is_out_of_memory
 from ...util.errors import RunError
 from ...util.notices import say
+from ..experiment import Experiment
 from ..training.experiment_setup import ExperimentSetup
 
 NODE_BYTES = 6000
@@ -28,7 +31,7 @@ TRAINING_BYTES = 6000
 """A low estimate of the objects that a node adds when it trains (measured: 8.7 kB)."""
 _COPIES_OUTSIDE_NODES = 3
 """The model copies that evaluation and the gradient backend hold, including their results."""
-_MAX_STATES_PER_PARAMETER = 8
+MAX_STATES_PER_PARAMETER = 8
 """An assumed upper bound on the optimizer's state, in values per parameter."""
 _NOTICE_FROM = 100_000
 """The number of workers from which the user is told that building them is slow."""
@@ -41,10 +44,12 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
     With `on_demand`, the simulation builds a worker only when its first message arrives.
     """
     available = memory_available()
-    needed = needed_bytes(setup, replicas, on_demand, 0)
+    experiment, nbytes = setup.experiment, setup.initial.nbytes
+    estimate = partial(needed_bytes, experiment, experiment.gradients, nbytes, replicas, on_demand)
+    needed = estimate(0)
     # Measuring the optimizer's state takes a step, so do it only if it could change the outcome.
-    if needed <= available < needed_bytes(setup, replicas, on_demand, _MAX_STATES_PER_PARAMETER):
-        needed = needed_bytes(setup, replicas, on_demand, _measure_states_per_parameter(setup))
+    if needed <= available < estimate(MAX_STATES_PER_PARAMETER):
+        needed = estimate(states_per_parameter(setup.initial, setup.layout, setup.make_optimizer))
     if needed > available:
         advice = _ADVICE
         if is_one_of(setup.experiment.method, ("ChocoSGD",)):
@@ -74,13 +79,23 @@ def _device_data(data: Data) -> Iterator[torch.Tensor]:
             yield from (each for each in leaves((split.inputs, split.targets)) if not each.is_cpu)
 
 
-def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states: float) -> float:
-    """Return a low estimate of host memory, for an optimizer with `states` values per parameter."""
-    method, gradients = setup.experiment.method, setup.experiment.gradients
+def needed_bytes(
+    experiment: Experiment,
+    gradients: float,
+    nbytes: int,
+    replicas: int,
+    on_demand: bool,
+    states: float,
+) -> float:
+    """Return a low estimate of host memory, for a run with a budget of `gradients`.
+
+    `nbytes` is the size of the trained parameters. The optimizer has `states` values for each.
+    """
+    method = experiment.method
     # Workers that are `built` hold a model. `active` ones also compute gradients at the same time.
-    built = len(setup.workers)
+    built = experiment.cluster.workers
     active = method.active_workers(built)
-    if not setup.experiment.drops_gradients:
+    if not experiment.drops_gradients:
         active = min(active, gradients)
     if on_demand:
         # A worker is built when it is first sampled, and then stays in memory. After k draws
@@ -88,15 +103,15 @@ def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states:
         is_known = gradients < math.inf and not getattr(method, "local_epochs", None)
         draws = gradients / getattr(method, "local_steps", 1) if is_known else 0
         built = max(active, built * -math.expm1(-draws / built))
-    is_large = setup.initial.nbytes >= LARGE
+    is_large = nbytes >= LARGE
     copies = 1 if method.shares_parameters else built  # Copies of the model
     if not (is_large and method.family == "local updates"):
         copies += active  # Pending gradients
     outer_step_copies = 2 * active if method.outer_steps else 0
     copies += outer_step_copies + _COPIES_OUTSIDE_NODES
     copies += states * (1 if method.family == "parameter server" else active)
-    copies += _public_copies(method, len(setup.workers), int(active))
-    vector_bytes = setup.initial.nbytes * replicas if setup.initial.is_cpu else 0
+    copies += _public_copies(method, experiment.cluster.workers, int(active))
+    vector_bytes = nbytes * replicas if torch.device(experiment.device).type == "cpu" else 0
     return copies * vector_bytes + built * NODE_BYTES + active * TRAINING_BYTES
 
 
@@ -108,12 +123,13 @@ def _public_copies(method: Method, workers: int, active: int) -> int:
     return sum(1 + len(neighbors(topology, workers, rank, 0).into) for rank in range(active))
 
 
-def _measure_states_per_parameter(setup: ExperimentSetup) -> float:
-    optimizer = ParameterOptimizer(setup.initial.clone(), setup.layout, setup.make_optimizer)
+def states_per_parameter(initial: torch.Tensor, layout: Layout, factory: OptimizerFactory) -> float:
+    """Return the size of an optimizer's state after one step, relative to the parameters (d,)."""
+    optimizer = ParameterOptimizer(initial.clone(), layout, factory)
     with torch.random.fork_rng(devices=[]):
-        optimizer.step(torch.ones_like(setup.initial))
+        optimizer.step(torch.ones_like(initial))
     values = (value for state in optimizer.inner.state.values() for value in state.values())
-    return sum(value.nbytes for value in values if torch.is_tensor(value)) / setup.initial.nbytes
+    return sum(value.nbytes for value in values if torch.is_tensor(value)) / initial.nbytes
 
 
 @contextmanager
