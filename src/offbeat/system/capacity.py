@@ -18,6 +18,10 @@ def memory_capacity() -> float:
 
 def memory_available() -> float:
     """Like `memory_capacity`, minus this process's usage. Other processes are not counted."""
+    if sys.platform == "win32":
+        import psutil
+
+        return max(0, memory_capacity() - psutil.Process().memory_info().rss)
     used = [0, 0, 0]
     with suppress(OSError):
         pages = (_PROCESS / "statm").read_bytes().split()
@@ -29,7 +33,9 @@ def memory_available() -> float:
 def _limits() -> list[float]:
     """Return the limits on resident memory, address space and data segments."""
     if sys.platform == "win32":
-        return [math.inf] * 3
+        import psutil
+
+        return [psutil.virtual_memory().total, math.inf, math.inf]
     import resource
 
     resident_limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
