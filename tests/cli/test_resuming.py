@@ -229,7 +229,7 @@ def test_earlier_journals_are_kept_if_they_cannot_be_renamed(tmp_path: Path, mon
     def refuse(path: Path, to: Path) -> None:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
-    monkeypatch.setattr(Path, "rename", refuse)
+    monkeypatch.setattr(os, "replace", refuse)
     journals = Journals(tmp_path / "journals")
     with pytest.raises(ValueError, match=r"cannot write to .*journals: Permission denied"):
         journals.make()

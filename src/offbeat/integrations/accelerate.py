@@ -14,6 +14,7 @@ from ..core.method import Method
 from ..distributed import DistributedOptimizer
 from ..distributed import distribute as distribute_optimizer
 from ..distributed.sharing.loop import current_loop
+from ..util.files import move
 from ..util.patches import replace
 from ..util.private_names import Library
 from ._common import (
@@ -155,7 +156,7 @@ class RankFiles:
             path = Path(directory, self._name)
             path.parent.mkdir(parents=True, exist_ok=True)
             torch.save(part, path.with_suffix(".partial"))
-            path.with_suffix(".partial").replace(path)
+            move(path.with_suffix(".partial"), path)
 
     def read(self, directory: str | Path) -> None:
         """Read this rank's state, if there is one, for the next `load_state_dict`."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.problems.problem import DataError
+from offbeat.util.files import move
 from offbeat.util.notices import Routine, say
 from offbeat.util.progress import progress_bar
 
@@ -170,7 +171,7 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
             _record_checksum(digest.hexdigest(), url, folder / file.name)
         elif digest.hexdigest() != file.sha256:
             raise DataError(f"received {size} bytes with sha256 {digest.hexdigest()}")
-        part.replace(folder / file.name)
+        move(part, folder / file.name)
 
 
 def _record_checksum(sha256: str, url: str, path: Path) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import filecmp
 import itertools
 import mmap
 import os
 import shutil
 import sys
+import time
 import zlib
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from .notices import say
@@ -19,25 +21,66 @@ PARTIAL_PREFIX = ".part-"
 _OLD_PREFIX = f"{PARTIAL_PREFIX}old-"
 """Name prefix of a directory that is being replaced."""
 _BLOCK_BYTES = 16 << 20
+_RETRY_SECONDS = 3.0
+_ACCESS_DENIED, _SHARING_VIOLATION = 5, 32
+"""The errors with which Windows refuses to rename or replace a file that is open."""
 
 Content = bytes | memoryview
 """Data in memory, or a view of a whole, unmodified mapped file."""
 
 
+def move(source: Path, target: Path, *, retry: bool = True) -> None:
+    """Like `os.replace`, but on Windows wait a few seconds for other programs to close the files.
+
+    Args:
+        retry: if False, try only once. Writes of progress use this, so that training never stalls.
+
+    Raises:
+        OSError: if the move fails. If a file stays open, the message says which one to close.
+    """
+    deadline = time.monotonic() + (_RETRY_SECONDS if retry else 0)
+    while True:
+        try:
+            return os.replace(source, target)
+        except PermissionError as error:
+            code = getattr(error, "winerror", None)
+            if code not in (_ACCESS_DENIED, _SHARING_VIOLATION):
+                raise
+            if time.monotonic() >= deadline:
+                path = target if code == _ACCESS_DENIED and target.exists() else source
+                what = f"a file in {path}" if path.is_dir() else path
+                raise PermissionError(
+                    f"{what} is open in another program, or is read-only; close it and try again"
+                ) from error
+        time.sleep(0.05)
+
+
 @contextmanager
-def atomic_write(path: Path) -> Generator[Path]:
-    """Yield a temporary path that atomically replaces `path` if the `with` block succeeds."""
+def atomic_write(path: Path, *, retry: bool = True) -> Generator[Path]:
+    """Yield a temporary path that atomically replaces `path` if the `with` block succeeds.
+
+    A file that already has the new content is left alone, since another program may hold it open.
+    `retry` is passed to `move`.
+    """
     # Each writer has its own file. The name ends like `path`, since libraries read the suffix.
     part = path.with_name(f"{PARTIAL_PREFIX}{os.urandom(4).hex()}-{path.name}")
     try:
         yield part
-        os.replace(part, path)
+        if not _are_equal(part, path):
+            move(part, path, retry=retry)
     except OSError as error:
         if error.errno is not None and error.filename is None:  # A failed write names no file.
             error.filename = str(path)
         raise
     finally:
-        part.unlink(missing_ok=True)
+        with suppress(OSError):  # It was moved, or another program is reading it.
+            part.unlink()
+
+
+def _are_equal(first: Path, second: Path) -> bool:
+    with suppress(OSError):
+        return filecmp.cmp(first, second, shallow=False)
+    return False
 
 
 def write_text(path: Path, text: str) -> None:
@@ -49,7 +92,8 @@ def write_text(path: Path, text: str) -> None:
 def set_aside(path: Path) -> None:
     """Rename a user's file or folder whose name is needed, and say so."""
     names = (path.with_name(f"{path.name}.kept-{k}") for k in itertools.count(1))
-    kept = path.rename(next(name for name in names if not os.path.lexists(name)))
+    kept = next(name for name in names if not os.path.lexists(name))
+    move(path, kept)
     say(f"{path} holds no run, but one needs its name; moved it to {kept}")
 
 
@@ -111,11 +155,11 @@ def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
         if path.exists():
             # A nonempty directory cannot be replaced in one atomic step.
             old = folder / f"{_OLD_PREFIX}{path.name}"
-            os.rename(path, old)
-            os.rename(draft, path)
+            move(path, old)
+            move(draft, path)
             shutil.rmtree(old, ignore_errors=True)
         else:
-            os.rename(draft, path)
+            move(draft, path)
         _sync_directory(folder)
         _sync_directory(folder.parent)
     except OSError:
@@ -145,7 +189,7 @@ def restore_interrupted(folder: Path) -> None:
     for old in folder.glob(f"{_OLD_PREFIX}*"):
         path = folder / old.name.removeprefix(_OLD_PREFIX)
         if not path.exists():
-            os.rename(old, path)
+            move(old, path)
 
 
 def _remove_partial(folder: Path) -> None:

@@ -251,7 +251,7 @@ def record(monkeypatch):
     """The fsync and rename calls in order, as (call, file name)."""
     calls: list[tuple[str, str]] = []
     names: dict[int, str] = {}
-    real = {name: getattr(os, name) for name in ("open", "fsync", "rename")}
+    real = {name: getattr(os, name) for name in ("open", "fsync", "replace")}
 
     def opened(path, *args, **kwargs):
         fd = real["open"](path, *args, **kwargs)
@@ -263,18 +263,18 @@ def record(monkeypatch):
         real["fsync"](fd)
 
     def renamed(source, target):
-        calls.append(("rename", Path(target).name))
-        real["rename"](source, target)
+        calls.append(("replace", Path(target).name))
+        real["replace"](source, target)
 
     monkeypatch.setattr(os, "open", opened)
     monkeypatch.setattr(os, "fsync", synced)
-    monkeypatch.setattr(os, "rename", renamed)
+    monkeypatch.setattr(os, "replace", renamed)
     return calls
 
 
 def test_all_files_are_synced_before_the_checkpoint_is_renamed(tmp_path: Path, record):
     save(tmp_path, 64)
-    at = record.index(("rename", "64"))
+    at = record.index(("replace", "64"))
     files = {*(f"node-{rank}.safetensors" for rank in NODES), "experiment.yaml"}
     before = [name for call, name in record[:at] if call == "fsync"]
     assert set(before[:-2]) == files
@@ -336,7 +336,7 @@ def test_a_writer_killed_at_any_moment_leaves_a_whole_checkpoint(tmp_path: Path,
         pass
 
     save(tmp_path, 100)
-    names = ("write", "fsync", "rename")
+    names = ("write", "fsync", "replace")
     real = {name: getattr(os, name) for name in names}
     moments = 0
     seen: list[int] = []
