@@ -9,7 +9,7 @@ from torch import nn
 
 from offbeat.cli import main
 from offbeat.cli.commands.problems import problems_tables
-from offbeat.experiments.runs import load_parameters
+from offbeat.experiments.run_files import load_parameters
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import PROBLEMS, LeastSquares, Split, Supervised

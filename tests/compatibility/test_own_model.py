@@ -12,7 +12,7 @@ import torch
 import yaml
 
 import offbeat
-from offbeat.experiments.runs import versions
+from offbeat.experiments.run_files import versions
 from offbeat.experiments.simulator.checkpoints import Checkpointing
 from offbeat.experiments.simulator.simulation import Simulation
 from tests.support.releases import FOLDER

@@ -14,7 +14,8 @@ import torch
 import offbeat
 from offbeat import Budget, Cluster, Fault
 from offbeat.core.trace import Trace
-from offbeat.experiments.runs import Run, load_parameters, load_run
+from offbeat.experiments.run_files import load_parameters
+from offbeat.experiments.runs import Run, load_run
 from offbeat.methods import ADPSGD
 from offbeat.tensors.parameters import Layout
 

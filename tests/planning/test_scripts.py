@@ -17,7 +17,7 @@ from offbeat import methods
 from offbeat.cli import main
 from offbeat.cli.spec import build_from_spec
 from offbeat.compare.storage.csv_tables import target_from_tables
-from offbeat.experiments.runs import run_directories
+from offbeat.experiments.run_files import run_directories
 from offbeat.experiments.scripts import script_run
 from offbeat.integrations.ddp import failures
 from offbeat.planning.scripts.jobs import Jobs, ScriptFailed

@@ -3,7 +3,7 @@
 import weakref
 
 import offbeat
-from offbeat.experiments import runs
+from offbeat.experiments import run_files
 from offbeat.methods import AsyncSGD
 from offbeat.report.runs.sources import named_runs
 from offbeat.testing import small_experiment
@@ -11,7 +11,7 @@ from offbeat.testing import small_experiment
 
 def test_saved_models_are_read_when_needed(tmp_path, monkeypatch):
     rows = offbeat.run_sweep(small_experiment(AsyncSGD(), steps=2), {"seed": range(4)}, tmp_path)
-    held, vectors, counts, load = list(rows.runs), [], [], runs._load_model
+    held, vectors, counts, load = list(rows.runs), [], [], run_files._load_model
     options = {"measures": ["noise", "path"]}
     expected = offbeat.analyze(held, **options)
     assert all(len(run.vector) for run in held)
@@ -22,7 +22,7 @@ def test_saved_models_are_read_when_needed(tmp_path, monkeypatch):
         counts.append(sum(each() is not None for each in vectors))
         return vector, buffers
 
-    monkeypatch.setattr(runs, "_load_model", counting)
+    monkeypatch.setattr(run_files, "_load_model", counting)
     for source in (rows, tmp_path):
         counts.clear()
         named_runs(source)

@@ -22,7 +22,8 @@ from ..tensors.parameters import Layout
 from ..util.labels import label
 from .description import SCRIPT_SPLIT, Description
 from .locks import lock_run_directory
-from .runs import RUN_FILES, UNFINISHED, Metrics, Run, load_run
+from .run_files import RUN_FILES
+from .runs import UNFINISHED, Metrics, Run, load_run
 from .saved import SavedExperiment
 from .serialization import to_config
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ..experiments.runs import versions
+from ..experiments.run_files import versions
 from ..util.user_code import is_user_file
 from .backends import BackendError
 from .storage import atomic_folder

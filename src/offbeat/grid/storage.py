@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ..experiments.runs import RUN_FILES
+from ..experiments.run_files import RUN_FILES
 from ..util.files import PARTIAL_PREFIX, set_aside
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"

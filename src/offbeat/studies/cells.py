@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.identity.inputs import Inputs
-from ..experiments.runs import versions
+from ..experiments.run_files import versions
 from ..util.call_syntax import call_to_config, is_call
 from ..util.userfile import map_strings
 from .expressions import substitute

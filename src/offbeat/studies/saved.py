@@ -18,7 +18,7 @@ import numpy as np
 from pydantic import BaseModel, ValidationError
 
 from ..experiments.config_diff import COUNTS_SETTING
-from ..experiments.runs import versions
+from ..experiments.run_files import versions
 from ..grid.search import Score
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text

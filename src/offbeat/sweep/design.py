@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..compare.ranking.design import Design, Outcome, Variant, evaluation_spacing
 from ..experiments.curves import metric_label
 from ..experiments.outcome import ACCURACY_REACHED
-from ..experiments.runs import read_metrics
+from ..experiments.run_files import read_metrics
 from ..grid.storage import CELLS_FOLDER
 from .results import SEED
 from .rows import Rows

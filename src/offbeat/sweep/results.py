@@ -16,7 +16,8 @@ from ..experiments.metrics import COLUMNS, GAP, PENALTY
 from ..experiments.naming import without_replaced
 from ..experiments.notes import other_notes
 from ..experiments.outcome import stop_text, summarize_labels
-from ..experiments.runs import Run, load_run, read_metrics
+from ..experiments.run_files import read_metrics
+from ..experiments.runs import Run, load_run
 from ..textio.csv_output import write_rows
 from .cells import Cell
 

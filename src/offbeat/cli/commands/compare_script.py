@@ -24,7 +24,8 @@ from ...compare.rows.target import Target
 from ...compare.tuning.search import RateSearch, rate_search
 from ...compare.tuning.tasks import run_label
 from ...core.method import Method
-from ...experiments.runs import Run, run_directories
+from ...experiments.run_files import run_directories
+from ...experiments.runs import Run
 from ...experiments.scripts import ESTIMATED_LOSS_NOTE
 from ...grid.storage import make_room
 from ...planning.scripts import comparison

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ...api import replay as replay_run
-from ...experiments.runs import require_finished
+from ...experiments.run_files import require_finished
 from ...experiments.saved import NO_MODEL_MESSAGE
 from ...experiments.training.replay import replay_difference
 from ..directories import require_unclaimed

@@ -24,7 +24,7 @@ from ...charts.model import Chart
 from ...charts.palette import style_of
 from ...experiments.config import has_unsaved_data
 from ...experiments.config_diff import without_addresses
-from ...experiments.runs import versions
+from ...experiments.run_files import versions
 from ...experiments.setting_text import problem_name
 from ...sweep import Rows
 from ...textio import yaml12

@@ -9,7 +9,7 @@ from collections import Counter
 from ...charts.drawing import draw
 from ...charts.images import save_figure
 from ...charts.markup import markdown_text
-from ...experiments.runs import versions
+from ...experiments.run_files import versions
 from ...report.html.document import render_template
 from ...util.files import atomic_write
 from ..formatting import setup_caption

@@ -33,7 +33,8 @@ from offbeat.cluster import Constant, Fault
 from offbeat.core.trace import Trace
 from offbeat.experiments.config import Arguments, build, experiment_parser, parse
 from offbeat.experiments.experiment import Experiment
-from offbeat.experiments.runs import Metrics, load_run, versions
+from offbeat.experiments.run_files import versions
+from offbeat.experiments.runs import Metrics, load_run
 from offbeat.experiments.serialization import to_config
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.checkpoint import latest_checkpoint

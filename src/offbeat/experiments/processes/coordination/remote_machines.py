@@ -25,7 +25,7 @@ from ...config_diff import (
     without_folders,
 )
 from ...experiment import Experiment
-from ...runs import versions
+from ...run_files import versions
 from ...serialization import to_config
 from ..worker import control
 from .member import Member

@@ -29,7 +29,7 @@ from ....transport.wire.tls import TLS
 from ....util.errors import RunError
 from ....util.notices import remind_while_waiting, say
 from ...experiment import Experiment
-from ...runs import versions
+from ...run_files import versions
 from ...serialization import to_config
 from ..worker import control
 from ..worker.assignment import Assignment

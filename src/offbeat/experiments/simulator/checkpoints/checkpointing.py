@@ -25,7 +25,7 @@ from ....util.errors import CaptureError
 from ....util.files import Content
 from ....util.notices import Printed, say, say_once
 from ...identity.input_record import InputRecord, check_inputs, record_inputs
-from ...runs import versions
+from ...run_files import versions
 from ...serialization import to_config
 from ...training.checkpoint import (
     HISTORY_FILE,
