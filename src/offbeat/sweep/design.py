@@ -7,6 +7,7 @@ from ..experiments.curves import metric_label
 from ..experiments.outcome import ACCURACY_REACHED
 from ..experiments.run_files import read_metrics
 from ..grid.storage import CELLS_FOLDER
+from .pivot import recorded_metrics
 from .results import SEED
 from .rows import Rows
 from .runs import SweepRuns
@@ -15,7 +16,7 @@ from .runs import SweepRuns
 def design_of_sweep(sweep: Rows) -> Design:
     if not sweep._is_one_sweep:
         raise ValueError("effect: these rows are not from one sweep; pass each sweep separately")
-    names, variants = sweep._metrics, list[Variant]()
+    names, variants = recorded_metrics(sweep), list[Variant]()
     for record, group in sweep._recorded_groups():
         outcomes = [
             Outcome(

@@ -10,9 +10,10 @@ from typing import Any
 
 from ..charts.summary import Summary, format_alike
 from ..compare.ranking.by_value import LEAST_TIME_RATIO
-from ..experiments.curves import PERCENT_METRICS
+from ..experiments.curves import PERCENT_METRICS, not_recorded, recorded_names
+from ..experiments.metrics import GAP
 from ..util.errors import Failure, failure_of
-from .results import SEED, Group, Row, grouped, swept_values
+from .results import OTHER_METRICS, ROW_METRICS, SEED, Group, Row, grouped, swept_values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,6 +84,26 @@ def pivot(
 def tabulated_metric(results: Sequence[Row]) -> str:
     """Return the metric to tabulate: "accuracy", or "loss" for problems without accuracy."""
     return "loss" if all(math.isnan(row.accuracy) for row in results) else "accuracy"
+
+
+def recorded_metrics(results: Sequence[Row]) -> list[str]:
+    """Return the names of all recorded metrics, with the main one first."""
+    extras = [name for row in results for name in row.extra]
+    recorded = [
+        name
+        for name in (*ROW_METRICS, *OTHER_METRICS, GAP)
+        if not all(math.isnan(row.get(name)) for row in results)
+    ]
+    return list(dict.fromkeys([tabulated_metric(results), "loss", *extras, *recorded]))
+
+
+def require_metrics(results: Sequence[Row], names: Sequence[str]) -> list[str]:
+    """Return the names under which metrics were recorded, or raise ValueError if one was not."""
+    known = recorded_metrics(results)
+    names = list(recorded_names(names, known))
+    if unknown := [name for name in names if name not in known]:
+        raise not_recorded(unknown[0], known)
+    return names
 
 
 def shows_times(results: Sequence[Row]) -> bool:

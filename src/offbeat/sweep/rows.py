@@ -1,54 +1,37 @@
-"""The result of a sweep, with its tables and charts."""
+"""The result of a sweep. `display` lays out its tables and charts."""
 
 from __future__ import annotations
 
 import copy
 import functools
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
-from ..charts.model import Chart, Exhibits, Kind, Panel, Table
-from ..charts.summary import Summary, format_alike
+from ..charts.model import Chart, Exhibits, Table
 from ..compare.ranking.answer import staleness_notes
 from ..compare.ranking.design import NONE_REMAINS
 from ..compare.rows.entries import Entry
 from ..compare.rows.failures import cell_failure_notes
 from ..compare.rows.provenance import Record
 from ..experiments.config_diff import is_within
-from ..experiments.curves import PERCENT_METRICS, metric_label, not_recorded, recorded_names
 from ..experiments.description import Description
-from ..experiments.metrics import GAP
-from ..experiments.naming import LR_SETTING, setting_label, value_words
+from ..experiments.naming import LR_SETTING
 from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
 from ..experiments.setting_text import rates_text, setup_text, training_text
-from ..experiments.work import EQUAL_TIME_NOTE, Work, untimed_differences, work_of
+from ..experiments.work import Work, untimed_differences, work_of
 from ..util.errors import Failure, failure_of
-from .overview import long_table, wide_table
-from .panels import column_label, fixed_text, panels_of, positions_of
-from .pivot import Pivot, format_cells, measuring, pivot, plots_times, shows_times, tabulated_metric
-from .results import (
-    OTHER_METRICS,
-    ROW_METRICS,
-    SEED,
-    Group,
-    Row,
-    as_shown,
-    csv_table,
-    grouped,
-    parse_numbers,
-    swept_values,
-)
+from .display import Display
+from .pivot import require_metrics
+from .results import SEED, Group, Row, as_shown, csv_table, grouped, swept_values
 from .runs import SweepRuns
-from .selection import Selection, best_rows, known_mode
+from .selection import Selection, best_rows, known_mode, require_setting
 
 if TYPE_CHECKING:
     from pandas import DataFrame
-
-_DEVIATION = "Mean ± standard deviation over {} seeds."
 
 
 class Rows(list[Row]):
@@ -153,11 +136,7 @@ class Rows(list[Row]):
         Args:
             columns: metrics such as "loss" or "parameter_norm". Defaults to those that are printed.
         """
-        columns = [columns] if isinstance(columns, str) else columns
-        metrics = self._require_metrics(columns or self._main_metrics)
-        titles = {name: self._quantity(name) for name in metrics}
-        caption = self._with_training(self._caption(self._groups.values(), metrics))
-        return long_table(self._groups, self._varied, self._selection, titles, caption)
+        return self._display.table(columns)
 
     def best(self, *settings: str, by: str | None = None) -> Rows:
         """Keep the best values of these settings, for each combination of the other settings.
@@ -178,12 +157,12 @@ class Rows(list[Row]):
             ValueError: if a setting was not swept, the metric is unknown, or no values remain.
         """
         for name in settings:
-            _require_setting("best: a setting", name, self._varied)
+            require_setting("best: a setting", name, self._varied)
         metric, mode = self._time_to_stop, "min"
         if by is not None:
             mode, _, name = str(by).partition(" ")
             has_mode = mode in ("min", "max")
-            (metric,) = self._require_metrics([name if has_mode else str(by)])
+            (metric,) = require_metrics(self, [name if has_mode else str(by)])
             mode = mode if has_mode else known_mode(metric)
         names = settings or self._varied
         groups = grouped(self, [name for name in self._varied if name not in names])
@@ -229,35 +208,6 @@ class Rows(list[Row]):
             ]
             rows += group.rows or failed
         return as_shown(rows, self._selection.tuned)
-
-    @property
-    def _metrics(self) -> list[str]:
-        """The names of all recorded metrics, with the main one first."""
-        extras = [name for row in self for name in row.extra]
-        recorded = [
-            name
-            for name in (*ROW_METRICS, *OTHER_METRICS, GAP)
-            if not all(math.isnan(r.get(name)) for r in self)
-        ]
-        return list(dict.fromkeys([tabulated_metric(self), "loss", *extras, *recorded]))
-
-    @property
-    def _main_metrics(self) -> list[str]:
-        """The metrics that get tables by default."""
-        names = [tabulated_metric(self)]
-        if self.stops_at_loss and "train_loss" in self._metrics:
-            names += ["loss", "train_loss"]
-        if self._is_real or shows_times(self):
-            names.append("seconds")
-        names += filter(None, [self._time_to_stop, self._selection.metric])
-        return list(dict.fromkeys(names))
-
-    def _require_metrics(self, names: Sequence[str]) -> list[str]:
-        known = self._metrics
-        names = list(recorded_names(names, known))
-        if unknown := [name for name in names if name not in known]:
-            raise not_recorded(unknown[0], known)
-        return names
 
     def _recorded_groups(self) -> list[tuple[Record, Group]]:
         """Return `_groups`, each with what was varied and tuned in it."""
@@ -322,53 +272,12 @@ class Rows(list[Row]):
         Raises:
             ValueError: if a metric was not recorded, or the sweep has no such `kind` of chart.
         """
-        if kind not in (None, "heatmap"):
-            raise ValueError(f"kind is {kind!r:.200}; choose heatmap, or leave it out")
-        for axis, name in {"x": x, "y": y}.items():
-            if name is not None:
-                _require_setting(axis, name, self._shown[0].values)
-        is_map = kind is not None or y is not None
-        main, extras = tabulated_metric(self), [name for row in self for name in row.extra]
-        known = self._metrics
-        charts: dict[str, Chart] = {}
-        tables: dict[str, Table] = {}
-
-        def stem(names: Sequence[str]) -> str:
-            return "sweep" if names == [main] else "-".join(["sweep", *names])
-
-        for text in metrics or dict.fromkeys([main, "loss", *extras]):
-            names = [text] if text in known else self._require_metrics(text.split("+"))
-            if not is_map:
-                charts[stem(names)] = self.chart(*names, x=x)
-            elif len(names) == 1:
-                charts[f"{stem(names)}-heatmap"] = self._heatmap(text, x, y)
-            else:
-                raise ValueError(f"a heat map shows one metric; got {', '.join(names)}")
-            for name in names if metrics or text == main else ():
-                tables |= self.tables(name, stem([name]))
-        for name in self._main_metrics[1:]:
-            if not metrics or name == "train_loss":
-                tables |= self.tables(name, stem([name]))
-        if not (metrics or is_map) and plots_times(self):
-            charts[stem(["seconds"])] = replace(
-                self.chart("seconds", x=x), title=self._title("seconds")
-            )
-        if self._selection.tuned:
-            tables["sweep-best"] = self.table()
-        swept = [setting_label(name) for name in self[0].values if name != SEED]
-        return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}", self._training)
+        return self._display.exhibits(metrics, kind, x, y)
 
     @property
     def axis(self) -> str | None:
         """The first swept setting other than the seed that has several values, all numbers."""
-        return next(iter(self._numeric_settings()), None)
-
-    def _numeric_settings(self) -> list[str]:
-        return [
-            name
-            for name, values in swept_values(self._shown).items()
-            if name != SEED and len(values) > 1 and parse_numbers(values)
-        ]
+        return self._display.axis
 
     @property
     def _is_one_sweep(self) -> bool:
@@ -379,146 +288,36 @@ class Rows(list[Row]):
     def __str__(self) -> str:
         if not self._is_one_sweep:
             return repr(self)
-        return "\n\n".join(f"{table.title}\n{table}" for table in self._printed_tables())
+        return "\n\n".join(f"{table.title}\n{table}" for table in self._display.printed_tables())
 
     def _repr_html_(self) -> str | None:
         if not self._is_one_sweep:
             return None
-        *others, last = self._printed_tables()
+        *others, last = self._display.printed_tables()
         return "".join(table.html() for table in others) + last.html(self.notes)
-
-    def _printed_tables(self) -> list[Table]:
-        """Return one table per main metric, with the caption below the last."""
-        if self._selection.tuned:
-            return [self.table()]
-        *others, last = (
-            wide_table(self._shown, self._varied, name, self._title(name))
-            if len(self._varied) > 2
-            else self.tables(name, name)[name]
-            for name in self._main_metrics
-        )
-        caption = self._caption(self._groups.values(), self._main_metrics)
-        last = replace(last, note=last.note or self._with_training(caption))
-        return [*(replace(table, note="") for table in others), last]
-
-    def _with_training(self, caption: str) -> str:
-        """Add the optimizer, batch size and schedule, which only the captions of tables have."""
-        return f"{self.setup} {self._training}".strip() + caption.removeprefix(self.setup)
-
-    def _title(self, metric: str) -> str:
-        seconds = "Wall-clock seconds" if self._is_real else "Simulated seconds"
-        titles = {"seconds": seconds, "epoch": "Epochs"}
-        return titles.get(metric, f"Final {self._quantity(metric)}")
 
     def tables(self, metric: str, stem: str) -> dict[str, Table]:
         """Return the pivot tables of a metric, keyed by `stem`, which is numbered if needed."""
-        pivots, tables = self._pivots(metric), dict[str, Table]()
-        for k, grid in enumerate(pivots, 1):
-            columns = [column_label(grid, v) or metric_label(metric) for v in grid.column_values]
-            texts = format_cells(grid.groups, metric)
-            rows = [
-                [value_words(grid.rows, row)]
-                + [texts.get((row, v), "") for v in grid.column_values]
-                for row in grid.row_values
-            ]
-            title = ", ".join(filter(None, [self._title(metric), fixed_text(grid)]))
-            caption = self._with_training(self._caption(grid.groups.values(), [metric]))
-            table = Table(title, [setting_label(grid.rows), *columns], rows, caption)
-            tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
-        return tables
+        return self._display.tables(metric, stem)
 
     def chart(self, metric: str, *others: str, x: str | None = None) -> Chart:
         """Return the final values of metrics against `x`, `axis` or the first swept setting."""
-        metrics, table = [metric, *others], self._pivots(metric, x)[0]
-        x_values = parse_numbers(table.row_values)
-        kind: Kind = "line" if x_values else "bar"
-        seeds = len(swept_values(self).get(SEED, ()))
-        if kind == "bar" and seeds > 1 and table.columns is None and len(table.row_values) > 1:
-            kind = "paired"
-        spread = "Points are means over {} seeds, and each thin line is one seed."
-        return Chart(
-            kind=kind,
-            x=setting_label(table.rows),
-            panels=[p for name in metrics for p in self._panels(name, self._pivots(name, x))],
-            log=len(x_values) > 2 and min(x_values) > 0 and max(x_values) >= 8 * min(x_values),
-            discrete=True,
-            title=f"Final {' and '.join(map(self._quantity, metrics))}",
-            caption=self._caption(
-                table.groups.values(), metrics, spread if kind == "paired" else _DEVIATION
-            ),
+        return self._display.chart(metric, *others, x=x)
+
+    @property
+    def _display(self) -> Display:
+        return Display(
+            rows=self,
+            shown=self._shown,
+            varied=self._varied,
+            groups=self._groups,
+            selection=self._selection,
+            split=self.split,
+            setup=self.setup,
+            training=self._training,
+            shortfall=self.shortfall,
+            is_real=self._is_real,
+            stops_at_loss=self.stops_at_loss,
+            time_to_stop=self._time_to_stop,
+            works=self._works.values(),
         )
-
-    def _heatmap(self, metric: str, x: str | None, y: str | None) -> Chart:
-        """Return a metric over two settings, by default numeric, with panels for the other ones."""
-        numeric = self._numeric_settings()
-        unused = iter([name for name in numeric if name not in (x, y)])
-        x, y = x or next(unused, None), y or next(unused, None)
-        if x is None or y is None:
-            raise ValueError(
-                "a heat map needs two swept settings with several numbers each, besides the seed; "
-                f"this sweep has {', '.join(numeric) or 'none'}"
-            )
-        if x == y:
-            raise ValueError(f"x and y are both {x!r:.200}; name two different settings")
-        pivots = pivot(measuring(self._shown, metric), x, y)
-        heights = positions_of(y, pivots[0].column_values)
-        panels = [
-            replace(
-                panel,
-                y=setting_label(y),
-                series=[
-                    replace(series, name=height)
-                    for series, height in zip(panel.series, heights, strict=True)
-                ],
-            )
-            for panel in self._panels(metric, pivots)
-        ]
-        caption = self._caption(pivots[0].groups.values(), [metric], "Mean over {} seeds.")
-        if any(row.error for row in self):
-            caption += " In the gray cells, runs diverged or did not finish."
-        return Chart(
-            kind="heatmap",
-            x=setting_label(x),
-            panels=panels,
-            value=self._quantity(metric),
-            title=f"Final {self._quantity(metric)}",
-            caption=caption,
-        )
-
-    def _panels(self, metric: str, pivots: Sequence[Pivot]) -> list[Panel]:
-        return panels_of(self, metric, self._quantity(metric), pivots)
-
-    def _pivots(self, metric: str, x: str | None = None) -> list[Pivot]:
-        return pivot(measuring(self._shown, metric), x or self.axis)
-
-    def _quantity(self, metric: str) -> str:
-        return metric_label(metric, self.split) + (" (%)" if metric in PERCENT_METRICS else "")
-
-    def _caption(
-        self, groups: Collection[Group], metrics: Collection[str], spread: str = _DEVIATION
-    ) -> str:
-        """Describe the setup, the statistics over seeds (`spread`), and where the runs ended."""
-        counts = {
-            sum(not failure_of(row.error).is_exception for row in group.rows) for group in groups
-        }
-        fewest, most = min(counts - {0}, default=0), max(counts)
-        seeds = f"{fewest} to {most}" if fewest < most else most
-        sentences = [self.setup, spread.format(seeds) if most > 1 else ""]
-        if "seconds" in metrics and untimed_differences(set(self._works.values())):
-            sentences.append(f"{EQUAL_TIME_NOTE}.")
-        if raised := sum(failure_of(row.error).is_exception for row in self):
-            sentences.append(f"Unfinished: {raised} of {len(self)} runs raised an exception.")
-        losses = sorted(row.get("train_loss") for row in self if not row.error)
-        if self.stops_at_loss and losses:
-            ends = format_alike([Summary(losses[:1]), Summary(losses[-1:])], 3)
-            sentences.append(f"Final training loss: {' to '.join(dict.fromkeys(ends))}.")
-        total = len(self._selection.combinations)
-        if total and (count := sum(not group.rows for group in self._groups.values())):
-            sentences.append(f"No best value in {count} of {total} combinations: {NONE_REMAINS}.")
-        return " ".join(filter(None, [*sentences, self.shortfall, self._selection.note]))
-
-
-def _require_setting(argument: str, name: str, known: Collection[str]) -> None:
-    if name not in known:
-        choices = ", ".join(known) or "none is left"
-        raise ValueError(f"{argument} is {name!r}; choose a swept setting: {choices}")

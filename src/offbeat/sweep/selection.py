@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from statistics import fmean
@@ -82,6 +82,12 @@ def known_mode(metric: str) -> str:
         f"best: cannot tell whether higher or lower {metric} is better; "
         f'pass by="max {metric}" or by="min {metric}"'
     )
+
+
+def require_setting(argument: str, name: str, known: Collection[str]) -> None:
+    if name not in known:
+        choices = ", ".join(known) or "none is left"
+        raise ValueError(f"{argument} is {name!r}; choose a swept setting: {choices}")
 
 
 def _can_win(group: Group) -> bool:
