@@ -16,6 +16,7 @@ from offbeat.cli import main
 from offbeat.cluster import Fault, Outage
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Objective
+from offbeat.sweep.real import failed_by_accident
 from offbeat.system.forks import MISSING_GUARD_CODE
 from tests.support.directories import contents
 from tests.support.runtime import processes
@@ -83,10 +84,37 @@ def test_run_warns_before_it_replaces_an_equal_run(tmp_path, capsys):
     ],
 )
 def test_only_an_accidental_failure_runs_again(error, faults, is_kept, endings, tmp_path):
-    endings += [{}, {"error": error, "stop": "error", "traceback": "net.py"}, {}]
+    ending = {"error": error, "stop": "error", "_problem_raised": "NameError" in error}
+    endings += [{}, ending, {}]
     for _ in range(2):
         rows = sweep({"seed": [0, 1]}, tmp_path, cluster=Cluster(workers=2, faults=faults))
     assert (rows[1].error, endings) == ((error, [{}]) if is_kept else (None, []))
+
+
+def raises_in_a_worker(x):
+    if multiprocessing.parent_process() and x.item() < 0.9:
+        raise NameError("oops")
+    return x.square().sum()
+
+
+class Raising(AsyncSGD):
+    async def step(self, node):
+        raise NameError("oops")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "function", "is_accident"),
+    [(AsyncSGD(), raises_in_a_worker, True), (Raising(), torch.sum, False)],
+)
+def test_a_fault_may_explain_the_error_of_a_method_but_not_of_a_problem(
+    method, function, is_accident
+):
+    cluster = Cluster(workers=2, faults=(Fault(kind="crash", rank=1, at=900.0),))
+    problem = Objective(function=function, start=[1.0])
+    run = offbeat.run(method, problem, cluster=cluster, budget=Budget(samples=160))
+    assert "oops" in run.error
+    assert failed_by_accident(run) == is_accident
 
 
 def test_an_interrupted_cell_is_not_saved(endings, tmp_path):

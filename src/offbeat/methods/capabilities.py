@@ -38,8 +38,11 @@ ALL_GATHER_METHODS = ("CompressedAllReduceSGD", "DeMo", "SparseLoCo")
 GOSSIP_MESSAGES = ("sgp.Share", "d_psgd.Weighted", "gradient_tracking.WeightedPair")
 """Messages of (d,) tensors that a worker sends to all its neighbors at once."""
 DELAY_METHODS = ("DelayCompensatedSGD", "AdaptiveDelayCompensatedSGD", "DelayAdaptiveSGD")
-"""These correct for staleness, so a run with `delay` gets the following note."""
-UNSEEN_DELAY = "can see the staleness of workers, not of delay; use about delay + 1 workers instead"
+"""These correct for staleness, so a run with `delay` gets `UNSEEN_DELAY_NOTE`."""
+UNSEEN_DELAY = "can see the staleness of workers, not of delay"
+DELAY_ADVICE = "use about delay + 1 workers instead"
+UNSEEN_DELAY_NOTE = f"the method {UNSEEN_DELAY}; {DELAY_ADVICE}"
+"""A saved run of a subclass has nothing but this note to show that it is such a method."""
 OFFLOADING_METHODS = ("DiLoCo", "StreamingDiLoCo", "SparseLoCo")
 """These and their subclasses can keep their outer state in host memory."""
 PLAIN_LOCAL_STEP_METHODS = ("BMUF", "DiLoCo", "LocalSGD", "PostLocalSGD", "SparseLoCo")

@@ -162,7 +162,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         goal = table.goal.describe(table.split)
         titles |= {name: metric_label(name).replace("target", goal) for name in _TO_TARGET.values()}
     methods = [record.varied["method"] for record in records]
-    is_named = len(set(methods)) > 1 or table.setup.startswith("Method")
+    is_named = len(set(methods)) > 1 or table.methods_note
     method = "" if is_named else f"Method: {methods[0]}"
     sentences = filter(None, [method, table.setup, table.training])
     main = table.measure

@@ -11,7 +11,7 @@ from ...grid.manifest import read_flat
 from ...grid.storage import CELLS_FOLDER
 from ...textio.csv_output import read_rows
 from ...util.errors import Failure, failure_of
-from ..ranking.results import UNFINISHED
+from ..ranking.results import UNFINISHED, Unfinished
 from .csv_tables import entries_from_tables
 from .replacement import REPLACING_FILE
 
@@ -25,13 +25,15 @@ def unfinished_notes(runs: Iterable[Path]) -> list[str]:
     notes: list[str] = []
     for folder in sorted({run.parent for run in given}):
         if (folder / REPLACING_FILE).is_file():
-            notes.append(f"{UNFINISHED}: a call began to replace its final runs; repeat that call")
+            note = f"{UNFINISHED}: a call began to replace its final runs; repeat that call"
+            notes.append(Unfinished(note))
             continue
         kind = "sweep" if folder.name == CELLS_FOLDER else "comparison"
         with suppress(ValueError, KeyError, TypeError):  # There is no valid manifest.
             done, total = _count_cells(folder) if kind == "sweep" else _count_final_runs(folder)
             if done < total and given >= set(current_runs(folder)):
-                notes.append(f"The {kind} is unfinished: it has {done} of {total} runs")
+                note = f"The {kind} is unfinished: it has {done} of {total} runs"
+                notes.append(note if kind == "sweep" else Unfinished(note))
     return notes
 
 

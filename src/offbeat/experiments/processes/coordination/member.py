@@ -60,6 +60,7 @@ class Member:
     error: str | None = None
     """The error that it reported."""
     traceback: str = ""
+    is_run_error: bool = False
     disconnected_at: float | None = None
     exit_reason: str | None = None
     is_starting: bool = False
@@ -126,6 +127,7 @@ class Member:
                 self.status = message.status
             case control.Failed():
                 self.error, self.traceback = message.text, message.traceback
+                self.is_run_error = message.is_run_error
             case control.Done():
                 self.snapshots = [node.snapshot() for node in message.nodes]
                 self.trace, self.status = message.trace.trace(), message.status
