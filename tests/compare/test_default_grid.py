@@ -303,3 +303,14 @@ def test_the_command_ignores_the_optimizers_rate_only_with_rates(
     assert ("--optimizer.lr has no effect" in printed.err) == bool(rates)
     assert ("SGD,0.001," in (tmp_path / "out/grid.csv").read_text()) != bool(rates)
     assert "SGD ends at test accuracy" in printed.out
+
+
+def test_a_rate_that_no_parameter_uses_gets_a_note_instead_of_advice_to_extend():
+    def fixed(parameters, lr=0.1):
+        return SGD([{"params": parameters, "lr": 0.05}], lr=lr)
+
+    for optimizer in (fixed, SGD):
+        result = tuned(regression(), optimizer=optimizer, rates=[0.001, 0.01], seeds=[0])
+        remarks = " ".join(result.remarks)
+        assert ("the learning rate had no effect" in remarks) == (optimizer is fixed)
+        assert ("raise extend" in remarks) == result.entries[0].at_edge == (optimizer is SGD)

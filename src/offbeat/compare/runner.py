@@ -20,6 +20,7 @@ from ..util.progress import Counter, count_runs
 from .grids import Grids
 from .ranking.results import Comparison, Entry, Trial, common_seconds
 from .rows.build_provenance import with_record
+from .rows.entries import rate_had_no_effect
 from .rows.provenance import Request
 from .rows.settings import (
     Settings,
@@ -184,13 +185,14 @@ class ComparisonRunner:
         """Return a contender's results so far."""
         candidate, rate = self.plan.entries[name], self._best_rates[name]
         trials, outcomes = self._trials[name], self._outcomes[name]
+        at_edge = rate is not None and "rate" in self._searches[name].edges
         return Entry(
             label=candidate.label,
             key=name if any(each.values for each in self.plan.entries.values()) else "",
             varied=tuple(candidate.values),
             family=candidate.method.family,
             rate=rate,
-            at_edge=rate is not None and "rate" in self._searches[name].edges,
+            at_edge=at_edge and not rate_had_no_effect(trials),
             varying={**candidate.values, **settings_as_text(self._best_settings[name])},
             trials=trials,
             runs=self._final_runs(name),

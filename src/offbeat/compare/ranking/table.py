@@ -32,7 +32,7 @@ from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences, work_of
 from ...util.errors import Failure, failure_of
 from ...util.notices import join_names
 from ..rows.baselines import choose_baseline, matching_rows
-from ..rows.entries import Entry, evaluation_at, final_metrics, printed_names
+from ..rows.entries import Entry, evaluation_at, final_metrics, printed_names, rate_had_no_effect
 from ..rows.inference import fixed_value
 from ..rows.one_machine import ONE_MACHINE
 from ..rows.target import Target, budget_thresholds
@@ -317,6 +317,11 @@ class ResultsTable:
                 notes.append(
                     f"{name}: {raised} of {len(entry.trials)} trials raised an exception, which "
                     "may have changed the selected learning rate"
+                )
+            if rate_had_no_effect(entry.trials):
+                notes.append(
+                    f"{name}: the learning rate had no effect on the trials' losses, as happens "
+                    "if every parameter group has its own rate"
                 )
         if fixed := sum(entry._is_untuned for entry in self.entries if entry.runs):
             rows = f" in {fixed} of {len(self.entries)} rows" if fixed < len(self.entries) else ""

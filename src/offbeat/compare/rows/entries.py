@@ -13,6 +13,7 @@ from ...experiments.naming import LR_SETTING, Group, group_runs, without_replace
 from ...experiments.outcome import artifacts_of
 from ...experiments.runs import Metrics, Run
 from ...experiments.setting_text import with_units
+from ...util.errors import Failure, failure_of
 from .provenance import Record
 from .settings import Settings, settings_as_text
 from .target import Mode, Target
@@ -196,6 +197,17 @@ def trials_by_point(trials: Iterable[Trial]) -> list[list[Trial]]:
         point = (trial.rate, *settings_as_text(trial.settings).items())
         groups.setdefault(point, {})[trial.seed] = trial
     return [list(by_seed.values()) for by_seed in groups.values()]
+
+
+def rate_had_no_effect(trials: Iterable[Trial]) -> bool:
+    """Return whether the finished trials that differ only in their rate have one finite loss."""
+    groups: dict[object, dict[float, float]] = {}
+    for trial in trials:
+        if failure_of(trial.error) in (Failure.NONE, Failure.DIVERGED):
+            key = (trial.seed, *settings_as_text(trial.settings).items())
+            groups.setdefault(key, {})[trial.rate] = trial.score[1]
+    losses = [list(by_rate.values()) for by_rate in groups.values() if len(by_rate) > 1]
+    return bool(losses) and all(-math.inf < min(each) == max(each) for each in losses)
 
 
 def in_listed_order(entries: Sequence[Entry]) -> list[Entry]:
