@@ -3,6 +3,7 @@
 import json
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -51,11 +52,19 @@ def test_only_runs_with_equal_settings_are_seeds():
         (nn.CrossEntropyLoss(), nn.CrossEntropyLoss(weight=torch.ones(2))),
         (Counting(), Counting(scale=2)),
         (Counting(), Counting(delta=2)),
+        (Counting(np.int64(1)), Counting(np.int64(2))),
+        (Counting(np.float32(1)), Counting(np.float32(2))),
+        (Counting(np.True_), Counting(np.False_)),
+        (Counting(np.ones(2)), Counting(np.zeros(2))),
     ],
 )
 def test_a_setting_changes_one_checksum(one, other):
     first, second = (loss_settings(problem(loss)) for loss in (one, other))
     assert sum(first[name] != second[name] for name in first) == 1
+
+
+def test_a_numpy_number_is_the_same_setting_as_a_python_number():
+    assert loss_settings(problem(Counting(np.int64(2)))) == loss_settings(problem(Counting(2)))
 
 
 def test_state_of_a_loss_module_is_no_setting():

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import inspect
 
+import numpy as np
 from torch import Tensor, nn
 
 from ...problems import Problem, Supervised
 from .digest import Digester
 from .inputs import Inputs
 
-_SETTING_TYPES = (type(None), int, float, str, tuple, list, Tensor)
+_NUMBERS = (int, float, np.integer, np.floating, np.bool_)
+_SETTING_TYPES = (*_NUMBERS, type(None), str, tuple, list, Tensor, np.ndarray)
 
 
 def loss_settings(problem: Problem) -> Inputs:
@@ -28,6 +30,6 @@ def loss_settings(problem: Problem) -> Inputs:
         ):
             if isinstance(value := getattr(module, name, module), _SETTING_TYPES):
                 key = ".".join(filter(None, (type(loss).__name__, path, name)))
-                value = float(value) if isinstance(value, int | float) else value
+                value = float(value) if isinstance(value, _NUMBERS) else value
                 checksums[key] = Digester().digest(value, files=False)
     return checksums
