@@ -12,11 +12,11 @@ import os
 import platform
 import re
 import shutil
-import tempfile
 import zlib
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 from zipfile import BadZipFile
@@ -32,8 +32,9 @@ from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
-from ..util.files import PARTIAL_PREFIX, atomic_write, write_text
+from ..util.files import PARTIAL_PREFIX, atomic_write, partial_name, write_text
 from ..util.formats import format_entry, pop_format_version
+from ..util.replacing import keeping_run, replace_files
 from ..util.version import __version__
 from .description import describe_saved
 from .earlier_gap import RECORDS_PENALTY, earlier_gap
@@ -67,18 +68,24 @@ class _Result(History, Protocol):
 
 def write_run(directory: Path, run: _Result, directions: Mapping[str, bool]) -> None:
     """Implement `Run.save`. `directions` holds the `higher_is_better` of the run's metrics."""
-    directory.mkdir(parents=True, exist_ok=True)
-    if run.description.is_script or not (directory / "run.json").exists():
-        _write_files(directory, run, directions)
+    write = partial(_write_files, run=run, directions=directions)
+    if run.description.is_script:
+        write(directory)
         return
-    with tempfile.TemporaryDirectory(prefix=PARTIAL_PREFIX, dir=directory) as draft:
-        _write_files(Path(draft), run, directions)
-        (directory / "run.json").unlink(missing_ok=True)
-        for name in (*RUN_FILES, "run.json"):
-            os.replace(Path(draft, name), directory / name)
+    with keeping_run(directory, write):
+        if not (directory / "run.json").exists():
+            write(directory)
+            return
+        draft = directory / partial_name()
+        try:
+            write(draft)
+            replace_files(draft, directory, RUN_FILES, ["run.json"])
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
 
 
 def _write_files(directory: Path, run: _Result, directions: Mapping[str, bool]) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
     is_script = run.description.is_script
     config = run.description.config | run.resolved
     write_text(directory / "experiment.yaml", yaml12.dump(config))
@@ -126,7 +133,7 @@ class MetricsFile:
 
     def update(self, rows: Sequence[Metrics]) -> None:
         """Write the latest of `rows`, or all of them on the first call."""
-        # A full disk must not stop training. `Run.save` reports the error if it persists.
+        # A full disk or an open file must not stop training. `Run.save` reports a lasting error.
         # After a failed write `_columns` stays empty, so the next call rewrites the whole file.
         names, self._columns = self._columns, []
         with suppress(OSError):
@@ -135,13 +142,13 @@ class MetricsFile:
             else:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 self.path.with_name("run.json").unlink(missing_ok=True)
-                names = _write_metrics(self.path, rows)
+                names = _write_metrics(self.path, rows, retry=False)
             self._columns = names
 
 
-def _write_metrics(path: Path, rows: Sequence[Metrics]) -> list[str]:
+def _write_metrics(path: Path, rows: Sequence[Metrics], *, retry: bool = True) -> list[str]:
     names = [*COLUMNS, *dict.fromkeys(name for row in rows for name in row.extra)]
-    write_rows(path, names, (map(row.get, names) for row in rows))
+    write_rows(path, names, (map(row.get, names) for row in rows), retry=retry)
     return names
 
 

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from ..core.method import Method
 from ..core.trace import Trace
 from ..tensors.parameters import Layout
+from ..util.files import move
 from ..util.labels import label
 from .description import SCRIPT_SPLIT, Description
 from .locks import lock_run_directory
@@ -102,7 +103,7 @@ def script_directory(folder: Path) -> Generator[Path | None]:
             earlier = next(place for place in places if not place.exists())
             earlier.mkdir(parents=True)
             for name in existing:
-                (folder / name).rename(earlier / name)
+                move(folder / name, earlier / name)
         yield earlier
 
 

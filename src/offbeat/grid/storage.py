@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.run_files import RUN_FILES
-from ..util.files import PARTIAL_PREFIX, set_aside
+from ..util.files import PARTIAL_PREFIX, move, set_aside
+from ..util.replacing import keeping_run, replace_files
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
 CHECKPOINTS_PREFIX = ".checkpoints-"
@@ -20,15 +21,24 @@ CHECKPOINTS_PREFIX = ".checkpoints-"
 
 @contextmanager
 def atomic_folder(folder: Path) -> Generator[Path]:
-    """Yield a temporary folder that replaces `folder` if the block succeeds and writes to it."""
+    """Yield a temporary folder whose files replace the cell in `folder` if the block succeeds.
+
+    The user's other files in `folder` stay. If the block writes nothing, so does the cell.
+    """
     partial = folder.with_name(f"{PARTIAL_PREFIX}{folder.name}")
     partial.mkdir(parents=True)
     yield partial
-    if any(partial.iterdir()):
-        make_room(folder)
-        os.replace(partial, folder)
-    else:
+    if not any(partial.iterdir()):
         partial.rmdir()
+        return
+    # Keep a copy, because Windows cannot rename a folder while one of its files is open.
+    with keeping_run(partial, lambda kept: shutil.copytree(partial, kept)):
+        if is_foreign(folder):
+            set_aside(folder)
+        if folder.exists():
+            replace_files(partial, folder, RUN_FILES, ["run.json", RESULT_FILE])
+        else:
+            move(partial, folder)
 
 
 def is_foreign(path: Path) -> bool:

@@ -17,9 +17,14 @@ _FORMULA = re.compile(r"'*(\s*[-+=@]|[\t\r])")
 _SIGNED_NUMBER = re.compile(r"[-+](\d+\.?\d*|\.\d+)([eE][-+]?\d+)?|-inf")
 
 
-def write_rows(path: Path, names: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
-    """Write a CSV file atomically. Text that starts like a formula gets a leading apostrophe."""
-    with atomic_write(path) as part, part.open("w", newline="", encoding="utf-8") as file:
+def write_rows(
+    path: Path, names: Iterable[str], rows: Iterable[Iterable[object]], *, retry: bool = True
+) -> None:
+    """Write a CSV file with `atomic_write`. Text that starts like a formula gets an apostrophe."""
+    with (
+        atomic_write(path, retry=retry) as part,
+        part.open("w", newline="", encoding="utf-8") as file,
+    ):
         writer = csv.writer(file)
         writer.writerow(map(_escape, names))
         writer.writerows(map(_escape, row) for row in rows)

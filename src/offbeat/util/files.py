@@ -55,6 +55,11 @@ def move(source: Path, target: Path, *, retry: bool = True) -> None:
         time.sleep(0.05)
 
 
+def partial_name() -> str:
+    """Return a random name for a file or directory that is being written."""
+    return f"{PARTIAL_PREFIX}{os.urandom(4).hex()}"
+
+
 @contextmanager
 def atomic_write(path: Path, *, retry: bool = True) -> Generator[Path]:
     """Yield a temporary path that atomically replaces `path` if the `with` block succeeds.
@@ -63,10 +68,10 @@ def atomic_write(path: Path, *, retry: bool = True) -> Generator[Path]:
     `retry` is passed to `move`.
     """
     # Each writer has its own file. The name ends like `path`, since libraries read the suffix.
-    part = path.with_name(f"{PARTIAL_PREFIX}{os.urandom(4).hex()}-{path.name}")
+    part = path.with_name(f"{partial_name()}-{path.name}")
     try:
         yield part
-        if not _are_equal(part, path):
+        if not are_equal(part, path):
             move(part, path, retry=retry)
     except OSError as error:
         if error.errno is not None and error.filename is None:  # A failed write names no file.
@@ -77,7 +82,8 @@ def atomic_write(path: Path, *, retry: bool = True) -> Generator[Path]:
             part.unlink()
 
 
-def _are_equal(first: Path, second: Path) -> bool:
+def are_equal(first: Path, second: Path) -> bool:
+    """Return whether both paths are readable files with the same content."""
     with suppress(OSError):
         return filecmp.cmp(first, second, shallow=False)
     return False
