@@ -8,7 +8,7 @@ import sys
 import threading
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 
 import pytest
 import torch
@@ -158,7 +158,7 @@ def test_a_real_run_imports_the_script_only_as_a_last_resort(script, model, star
 
 @pytest.mark.slow
 def test_spawned_readers_do_not_run_a_script_without_a_guard(script, monkeypatch):
-    monkeypatch.setattr(loading, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(loading, "shares_imports", lambda: False)
     main = script(DEFINITIONS)
     points = main.Points()
     points.table = torch.arange(4)

@@ -7,7 +7,6 @@ import os
 import pickle
 import shutil
 import signal
-import sys
 import tempfile
 import threading
 import warnings
@@ -22,6 +21,7 @@ from torch import Tensor
 from ...problems import Data, Samples
 from ...problems.batch import Batch, to_device
 from ...problems.seeding import GlobalRandomState
+from ...system.forks import shares_imports
 from ...system.main_script import importing_main
 from ...system.pickling import Call, needs_script
 from ...system.shared_arrays import SharedArrays, temporary_folder
@@ -55,7 +55,7 @@ class BatchLoader:
             return
         if self._pool is None:
             samples = self._data.train.to("cpu")
-            if sys.platform == "linux":
+            if shares_imports():
                 context = multiprocessing.get_context("fork")
                 start = partial(_start_reader, samples)
             else:
