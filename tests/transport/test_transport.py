@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from offbeat.system import open_files
 from offbeat.system.forks import start_fork_server
-from offbeat.transport import acceptor, mesh, peer
+from offbeat.transport import acceptor, peer
 from offbeat.transport.shm.payload import compose
 from offbeat.transport.transport import Transport
 from offbeat.transport.wire import handshake, liveness
@@ -732,7 +733,7 @@ def test_descriptor_refused_by_the_kernel_is_retried_on_later_ticks(
 def test_transport_raises_the_open_file_limit_but_never_lowers_it(
     files: int, then: int, hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mesh, "FILE_LIMIT", files)
+    monkeypatch.setattr(open_files, "FILE_LIMIT", files)
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))
     try:

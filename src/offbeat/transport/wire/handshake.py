@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
-from .addresses import socket_address, tune
+from .addresses import is_tcp, socket_address, tune
 from .framing import Frame, FrameError, FrameReader, Kind, header
 from .streams import LABEL, MAX_STREAMS, Label
 
@@ -169,7 +169,7 @@ def dial(
                 time.sleep(0.005)
         has_connected = True
         nonce = secrets.token_bytes(NONCE_BYTES) + label(sock)
-        if tls is not None and family != socket.AF_UNIX:
+        if tls is not None and is_tcp(sock):
             set_timeout()
             sock = tls.wrap_socket(sock)
         prove = functools.partial(
