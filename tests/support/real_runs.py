@@ -77,8 +77,8 @@ def time_out_stopped_processes(monkeypatch: pytest.MonkeyPatch, seconds: float) 
     def silent_and_stopped(self, timeout: float) -> list:
         if not (late := silent(self, timeout)):
             return []
-        expected, children = silent(self, -1.0), self.spawner._children
-        stopped = [m for m in expected if is_stopped(children[m.host].process.pid)]
+        expected, processes = silent(self, -1.0), self.spawner._processes
+        stopped = [m for m in expected if is_stopped(processes[m.host].child.process.pid)]
         heard = [m.last_heartbeat for m in expected if m not in stopped]
         return [
             member

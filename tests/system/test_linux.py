@@ -13,9 +13,9 @@ import pytest
 
 from offbeat.cluster import Fault
 from offbeat.methods import ADPSGD
-from offbeat.system import linux
+from offbeat.system import children, linux
 from tests.support.real_runs import experiment
-from tests.support.runtime import run_processes, spawning
+from tests.support.runtime import run_processes
 
 
 def test_constants_match_those_that_this_python_has():
@@ -49,7 +49,7 @@ def test_processes_are_killed_by_pid_if_pidfds_are_unsupported(monkeypatch: pyte
     def refuse(process: int) -> int:
         raise OSError(errno.ENOSYS, "Function not implemented")
 
-    monkeypatch.setattr(spawning, "pidfd_open", refuse)
+    monkeypatch.setattr(children, "pidfd_open", refuse)
     run = run_processes(experiment(ADPSGD(), 3, faults=(Fault(kind="crash", rank=1, at=0.05),)))
     assert run.error is None
     assert any("node 1 (worker) was killed by SIGKILL" in note for note in run.notes)

@@ -66,7 +66,7 @@ COMMANDS = {
         common=_METHOD | _CLUSTER | _TRAINING | _SEED | _CHECKPOINTS,
     ),
     "run": CommandHelp(
-        summary="Train with real processes on one or more machines (Linux only).",
+        summary="Train with real processes on this machine, or on several with Linux.",
         synopsis="(--method METHOD | --resume DIR) [OPTIONS]",
         examples=(
             "--method AsyncSGD --workers 2 --optimizer.lr 0.03 --out runs/async",

@@ -346,7 +346,7 @@ def test_shutdown_does_not_wait_for_a_joining_worker(
 
 def stop(members: Members, host: int) -> None:
     """Freeze a process with SIGSTOP."""
-    process = members.spawner._children[host].process
+    process = members.spawner._processes[host].child.process
     assert process.pid is not None
     os.kill(process.pid, signal.SIGSTOP)
 

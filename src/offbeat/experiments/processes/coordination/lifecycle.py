@@ -14,7 +14,7 @@ from ....methods.elastic import min_workers_of
 from ....runtime.recording.journal import journal_name
 from ....tensors.checks import require_same_layout
 from ....util.errors import RunError
-from ....util.notices import remind_while_waiting
+from ....util.notices import Printed, remind_while_waiting, say
 from ..worker import control
 from .member import DEPARTED, NOT_JOINED, Member
 from .membership import Members
@@ -33,6 +33,9 @@ def start_processes(state: RunState, members: Members) -> None:
     began, rendezvous, resume = time.monotonic(), members.rendezvous, state.resume
     if rendezvous is not None:
         rendezvous.on_listening(members.channel.addresses[-1])
+    if warning := members.spawner.memory_warning(len(members.all)):
+        say(f"warning: {warning}")
+        state.setup.notes.append(Printed(warning))
     members.start_local(m for m in members.live() if m not in members.remote.unassigned)
     with remind_while_waiting("waiting for other machines to join"):
         while rendezvous is not None and members.remote.is_waiting(rendezvous, began):

@@ -10,8 +10,6 @@ every await of a node, so it can send SIGKILL at an exact point, such as node 2'
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass
 from enum import StrEnum
@@ -22,6 +20,7 @@ from ....core.method import NextRound
 from ....core.node import Node
 from ....core.suspensions import GradientRequest, Meet, Receive, Sleep
 from ....runtime.engine.tasks import Task
+from ....system.children import kill_self
 
 VARIABLE = "OFFBEAT_CHAOS"
 """The environment variable that selects the await, as `rank:kind:number`."""
@@ -55,10 +54,6 @@ _KINDS: dict[type, Await] = {
     Meet: Await.COLLECTIVE,
     Task: Await.TASK,
 }
-
-
-def kill_self() -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 @dataclass(kw_only=True, eq=False)
