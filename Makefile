@@ -51,12 +51,8 @@ COMPARED := AllReduceSGD DPSGD LocalSGD BackupSyncSGD AsyncSGD ADPSGD
 demo: $(HAS_OFFBEAT)
 	rm -rf demo
 	$(BIN)/offbeat compare $(COMPARED) --config examples/digits.yaml --cluster.backward 0.67 --tune_for time --seeds 0,1,2 --out demo/comparison
-ifeq ($(shell uname),Linux)
 	$(BIN)/offbeat run --method AsyncSGD --optimizer.lr 0.1 --workers 2 --out demo/real --plots
 	$(BIN)/offbeat replay demo/real
-else
-	@echo "Skipped the run with real processes, which requires Linux."
-endif
 
 # Lint, types and every test that is not marked `slow`.
 test: $(READY)

@@ -55,6 +55,7 @@ def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
     assert output.endswith("Paste this output into a bug report.")
     assert "jobs untested" in output
     assert "thread kernels ok" in output
+    assert "real run ok" in output
     assert "typical models" not in output
     assert "Unrepeatable: the parameters on cpu differ from the CPU's by" in output
 

@@ -1,7 +1,7 @@
 """`offbeat doctor`: check this installation, and print a summary to paste into a bug report.
 
 It checks that libraries still have the private names that offbeat uses, that typical models and
-every method give the CPU's result on the device, and that short jobs with several ranks finish.
+every method give the CPU's result on the device, and that a real run and short jobs finish.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from importlib import metadata
 import torch
 from torch.cuda.nccl import version as nccl_version
 
+from ...api import run_experiment
 from ...experiments.training.thread_kernels import kernels_available, thread_kernels
 from ...experiments.training.validation import require_device
-from ...methods import METHODS
-from ...testing import check_device
+from ...methods import METHODS, AllReduceSGD
+from ...testing import check_device, simulated, small_experiment
 from ...testing.jobs import JOB_METHODS, backend_for, check_job
 from ...testing.own_models import OWN_MODELS, check_own_model
+from ...util.errors import RunError
 from ...util.progress import progress_bar
 from ...util.torch_private import TORCH
 from ...util.version import __version__
@@ -71,6 +73,7 @@ def doctor(options: Sequence[str]) -> int:
     # Use `&` instead of `and`, so that every check runs.
     passes = device.type == "cpu" or _check_own_models(parsed.device)
     passes &= _check_private_names() & _check_thread_kernels() & _check_methods(parsed.device)
+    passes &= _check_real_run()
     if ranks and sys.platform == "linux":
         passes &= _check_jobs(device.type, ranks)
     elif sys.platform == "linux":
@@ -178,6 +181,20 @@ def _method_error(name: str, device: str) -> str | None:
     return None
 
 
+def _check_real_run() -> bool:
+    """Check that two processes on the CPU train the same model as the simulator."""
+    experiment = small_experiment(AllReduceSGD(), workers=2)
+    try:
+        real = run_experiment(experiment, progress=False)
+        failure = real.error
+        if not failure and not torch.allclose(real.vector, simulated(experiment).vector):
+            failure = "the model differs from the simulator's"
+    except (OSError, RunError, ValueError) as error:
+        failure = one_line(error)
+    report("real run", f"FAILED, {failure}" if failure else "ok")
+    return not failure
+
+
 def _check_jobs(device_type: str, ranks: int) -> bool:
     print(f"\nTraining on {ranks} ranks, saving before a barrier, and raising on one rank:")
     backend, passes = backend_for(device_type, ranks), True
@@ -203,15 +220,8 @@ def _report_versions() -> None:
             report(package, metadata.version(package))
         except metadata.PackageNotFoundError:
             report(package, "not installed")
-    built = [name.rpartition(".")[2] for name in EXTENSIONS if _is_built(name)]
+    built = [name.rpartition(".")[2] for name in EXTENSIONS if importlib.util.find_spec(name)]
     report("C extensions", ", ".join(built) or "none")
-
-
-def _is_built(extension: str) -> bool:
-    try:
-        return importlib.util.find_spec(extension) is not None
-    except (ImportError, AttributeError):  # The transport imports only on Linux.
-        return False
 
 
 def _describe_device(device: torch.device) -> str:
