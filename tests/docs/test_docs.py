@@ -58,6 +58,16 @@ def test_links_and_anchors_resolve(page: str):
         assert not anchor or anchor in anchors(target.read_text()), link
 
 
+def test_a_students_commands_work_in_every_shell():
+    """cmd has no single quotes and no continuation with a backslash. zsh's prompt has no `#`."""
+    guides = PAGES["README.md"].split("### Simulate and compare")[1].partition("###")[0]
+    pages = ["../README.md", "install.md", "tutorials/getting-started.md"]
+    for page in pages + re.findall(r"\]\((.+)\)", guides):
+        for line in re.findall(r"(?m)^ *(?:offbeat|make|pip) [a-z]+ .*", markdown(DOCS / page)):
+            is_prose = not re.match(r" {4}|make|pip|.* --", line)
+            assert is_prose or not re.search(r"['#]|\\$", line), f"{page}: {line}"
+
+
 def test_the_index_lists_every_page():
     for page in PAGES:
         in_studies = f"({page.removeprefix('studies/')})" in PAGES["studies/README.md"]
