@@ -28,9 +28,9 @@ def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
 
 
-def test_every_release_in_the_changelog_has_stored_files():
+def test_every_release_has_a_changelog_entry_and_stored_files():
     released = re.findall(r"^## (\d\S+)", (FOLDER.parents[1] / "CHANGELOG.md").read_text(), re.M)
-    assert {*released} - {offbeat.__version__} <= {*RELEASES}
+    assert {*released} - {offbeat.__version__} <= {*RELEASES} <= {*released}
 
 
 def test_read_svmlight_still_works(tmp_path):
