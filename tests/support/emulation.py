@@ -1,7 +1,11 @@
-"""macOS and Windows, emulated by hiding the names that typeshed says they lack."""
+"""macOS and Windows, emulated by hiding the names that typeshed says they lack.
+
+python -m tests.support.emulation darwin ARGUMENTS    # Run Python with these arguments.
+"""
 
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -30,3 +34,7 @@ def emulated(platform):
         "PYTHONIOENCODING": "cp1252" if platform == "win32" else "utf-8",
         "PYTHONWARNDEFAULTENCODING": "1",
     }
+
+
+if __name__ == "__main__":
+    sys.exit(subprocess.call([sys.executable, *sys.argv[2:]], env=emulated(sys.argv[1])))
