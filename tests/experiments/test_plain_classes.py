@@ -1,5 +1,6 @@
 """Subclasses without a `@dataclass` of their own train as written, and get a note."""
 
+import itertools
 import json
 import threading
 from dataclasses import dataclass, field, fields, is_dataclass
@@ -178,6 +179,49 @@ def test_a_rebuild_that_reproduces_the_settings_proceeds():
     assert replaced(Shrinking(1), {"local_steps": 2}).local_steps == 2
 
 
+class Tracking(LocalSGD):
+    serial_numbers = itertools.count(1)
+
+    def __init__(self, **fields):
+        super().__init__(**fields)
+        self.steps, self.best, self.history = 0, None, {"rank": []}
+        self.number = next(self.serial_numbers)
+
+    async def step(self, node):
+        self.steps += 1
+        self.best = self.last = node.parameters.clone()
+        self.history["rank"].append(node.rank)
+        await super().step(node)
+
+
+def test_logs_start_over_and_a_notice_names_the_numbers_and_strings(capsys):
+    simulate(used := Tracking())
+    used.tag = "first"
+    first, _ = (replaced(used, {"local_steps": steps}) for steps in (1, 2))
+    assert (first.local_steps, first.steps, first.best, first.history) == (1, 0, None, {"rank": []})
+    notice = f"copies of Tracking start over without steps={used.steps}, number, tag='first';"
+    assert capsys.readouterr().err.count(notice) == 1
+
+
+@pytest.mark.parametrize("start", [0.0, False, 1, "", {"a": 0}])
+def test_an_attribute_that_starts_with_another_value_is_no_log(start):
+    class Starting(LocalSGD):
+        def __init__(self, **fields):
+            super().__init__(**fields)
+            self.gamma = start
+
+    method = Starting()
+    method.gamma = 5
+    with pytest.raises(ValueError, match="would lose gamma"):
+        rebuild(method, local_steps=2)
+
+
+class Optional(LocalSGD):
+    def __init__(self, clip=None, **fields):
+        super().__init__(**fields)
+        self.clip = clip
+
+
 class Listed(LocalSGD):
     def __init__(self, values=(), **fields):
         super().__init__(**fields)
@@ -194,6 +238,7 @@ class Doubling(LocalSGD):
     [
         (Shrinking(0.5), "would lose gamma"),
         (Shrinking(torch.ones(2)), "would lose gamma"),
+        (Optional(2), "would lose clip"),
         (Listed([1, 2]), "would lose milestones"),
         (Doubling(), "would lose local_steps"),
         (type("Fixed", (LocalSGD,), {"__init__": lambda self: None})(), "cannot be constructed"),

@@ -12,11 +12,14 @@ import inspect
 import io
 from collections import deque
 from collections.abc import Callable
+from numbers import Number
 from typing import Any, TypeVar
 
 import torch
 
+from .arguments import quoted
 from .fields import is_overridden
+from .notices import say_once
 
 T = TypeVar("T")
 
@@ -78,7 +81,7 @@ def part_cache(maxsize: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
 def rebuild(value: T, /, **changes: Any) -> T:
     """Like `dataclasses.replace`, but raise ValueError instead of losing a setting."""
     original: Any = value
-    if _is_plain(type(value)) and (reason := _why_not_rebuildable(original)):
+    if _is_plain(type(value)) and (reason := _try_rebuilding(original)):
         names = " or ".join(changes) or "a field"
         raise ValueError(
             f"cannot set {names} of {type(value).__name__}, since {reason}; "
@@ -101,8 +104,11 @@ def declaration_advice(value: Any, attributes: dict[str, Any]) -> str:
     )
 
 
-def _why_not_rebuildable(value: Any) -> str | None:
-    """Construct the value again from its fields, and say how that fails to reproduce it."""
+def _try_rebuilding(value: Any) -> str | None:
+    """Construct the value again from its fields, and return how that fails to reproduce it.
+
+    Logs may start over. A notice names those that could also be settings.
+    """
     try:
         copy = dataclasses.replace(value)
     except TypeError as error:
@@ -112,17 +118,31 @@ def _why_not_rebuildable(value: Any) -> str | None:
         {name: getattr(each, name) for name in fields} | extra_attributes(each)
         for each in (value, copy)
     )
+    changed = [name for name in old if not (name in new and _are_equal(old[name], new[name]))]
     parameters = inspect.signature(type(value)).parameters
     named = {name for name, p in parameters.items() if p.kind != p.VAR_KEYWORD}
-    # A container that starts empty is a log, unless an argument could have filled it.
-    empty = {name for name, item in new.items() if _is_empty_container(item)}
-    logs = empty - named - {*fields} if named <= old.keys() else ()
-    lost = [
-        name
-        for name, item in old.items()
-        if name not in logs and not (name in new and _are_equal(item, new[name]))
-    ]
-    return f"a copy made from its fields would lose {', '.join(lost)}" if lost else None
+    # An attribute is no log if an argument could have filled it.
+    candidates = {*changed} - named - {*fields} if named <= old.keys() else set[str]()
+    blank = {name for name in candidates if _is_blank(new.get(name))}
+    again = extra_attributes(dataclasses.replace(value)) if candidates - blank else {}
+    irregular = {name for name in candidates - blank if not _are_equal(new[name], again.get(name))}
+    if lost := [name for name in changed if name not in blank | irregular]:
+        return f"a copy made from its fields would lose {', '.join(lost)}"
+    if scalars := {name: old[name] for name in changed if isinstance(old[name], Number | str)}:
+        # Omit a value such as a start time, with which each copy would print a new notice.
+        texts = (k if k in irregular else f"{k}={quoted(v)}" for k, v in scalars.items())
+        say_once(
+            f"copies of {type(value).__name__} start over without {', '.join(texts)}; to keep a "
+            f"setting, {declaration_advice(value, scalars)}"
+        )
+    return None
+
+
+def _is_blank(value: Any) -> bool:
+    """Return whether a log could start as this: None, the integer 0, or only empty containers."""
+    if isinstance(value, dict):
+        return all(map(_is_empty_container, value.values()))
+    return value is None or (type(value) is int and value == 0) or _is_empty_container(value)
 
 
 def _is_empty_container(value: Any) -> bool:
