@@ -3,6 +3,7 @@
 import math
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -75,6 +76,9 @@ def test_results_are_bitwise_identical(name, pooled):
         (nn.MaxPool2d((2, 2)), True),
         (lambda x: torch.max_pool2d(x, [2, 2]), True),
         (lambda x: torch.max_pool2d(input=x, kernel_size=2), False),
+        (nn.MaxPool2d(np.int64(2)), True),
+        (nn.MaxPool2d(np.int64(3)), False),
+        (nn.MaxPool2d(2, padding=np.int64(1)), False),
         (nn.MaxPool2d(3, 2), False),
         (nn.MaxPool2d(2, 1), False),
         (nn.MaxPool2d(2, padding=1), False),

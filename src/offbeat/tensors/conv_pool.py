@@ -117,7 +117,11 @@ def is_2x2_pooling(
 ) -> bool:
     """Return whether these arguments of `F.max_pool2d` select the pooling that the kernel does."""
     window = (kernel_size, 2), (stride or kernel_size, 2), (padding, 0), (dilation, 1)
-    is_2x2 = all(value in (n, (n, n), [n, n]) for value, n in window)
+    # Do not compare a single size with a pair, which gives an array for a NumPy integer.
+    is_2x2 = all(
+        list(value) == [n, n] if isinstance(value, tuple | list) else value == n
+        for value, n in window
+    )
     return is_2x2 and not (ceil_mode or return_indices)
 
 
