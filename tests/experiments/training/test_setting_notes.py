@@ -81,6 +81,17 @@ def test_nothing_was_averaged_exactly_if_the_model_is_that_of_async_sgd(servers)
         assert has_note == torch.equal(run.vector, plain.vector) == (start == 3)
 
 
+def test_local_steps_has_a_note_only_if_local_epochs_replaces_it():
+    [note] = notes(methods.FedProx(local_steps=4, local_epochs=1), EQUAL)
+    assert note.startswith("local_steps has no effect, since local_epochs is 1")
+    for fields in (
+        {"local_steps": 4},
+        {"local_epochs": 1},
+        {"local_steps": None, "local_epochs": 1},
+    ):
+        assert notes(methods.FedAvg(**fields), EQUAL) == []
+
+
 def test_a_sweep_prints_a_note_once(capsys):
     over = {"optimizer.lr": [0.01, 0.1], "seed": [0, 1]}
     rows = offbeat.run_sweep(methods.ADPSGD(), Digits(), over, cluster=SLOW_LINK, **SHORT)
