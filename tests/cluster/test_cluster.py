@@ -188,6 +188,14 @@ def test_slow_factor_multiplies_compute_times():
         ({"all_reduce": "star"}, "cluster.all_reduce is 'star'; choose from ring, whole-ring, di"),
         ({"sites": (EAST, WEST), "workers": 4}, "cluster.sites defines 2 unconnected sites"),
         ({"sites": (EAST,), "workers": 3}, "cluster.sites defines 2 unconnected sites"),
+        ({"access": {1: {"up": 1e6}}}, r"cluster.access\[1\] is {'up'.*cluster.Access\(up="),
+        ({"slow": {"0": 2}}, "cluster.slow has '0' in place of a rank"),
+        ({"computes": [Lognormal()]}, "cluster.computes has Lognormal.* in place of a rank"),
+        ({"access": [Access()]}, "map each rank to an Access"),
+        ({"sites": (EAST, WEST), "backbone": {"latency": 1}}, "pass offbeat.cluster.Backbone"),
+        ({"sites": {"east": (0, 1)}}, "pass a tuple of offbeat.cluster.Site objects"),
+        ({"faults": Fault(kind="crash", rank=0, at=1)}, "pass a tuple of offbeat.cluster.Fault"),
+        ({"outages": [{"at": 1}]}, r"cluster.outages\[0\] is .* pass offbeat.cluster.Outage"),
         ({"backbone": WAN}, "cluster.backbone requires cluster.sites"),
         (
             {"sites": (EAST, Site(name="west", nodes=(1, 2))), "backbone": WAN},
@@ -237,6 +245,7 @@ def test_invalid_cluster_settings_are_refused(wrong, text):
         (lambda: Site(name="east", nodes=()), "site east must list at least one node"),
         (lambda: Site(name="east", nodes=(1, 2, 1)), "site east lists node 1 twice"),
         (lambda: Site(name="east", nodes=(-1,)), "site east lists node -1; nodes are numbered"),
+        (lambda: Outage(isolated=1, at=0, until=1), "has the nodes 1; pass a tuple of ranks"),
         (lambda: Outage(isolated=(), at=0, until=1), "outage.isolated must list at least one node"),
         (lambda: Outage(isolated=(1,), at=-1, until=1), "outage.at is -1 s"),
         (

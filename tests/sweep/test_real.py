@@ -174,7 +174,7 @@ def test_ignored_settings_are_named_once(over, options, notice, endings, capsys)
 
 
 def test_a_fault_given_as_a_dict_names_its_class():
-    with pytest.raises(ValueError, match=r"pass objects such as offbeat\.cluster\.Fault"):
+    with pytest.raises(ValueError, match=r"pass offbeat\.cluster\.Fault"):
         Cluster(faults=[{"kind": "crash", "rank": 1, "at": 0.2}])
 
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from ..util.arguments import quoted
 
 
 def require_positive(what: str, value: float) -> None:
@@ -22,7 +27,28 @@ def require_bandwidth(what: str, value: float) -> None:
         )
 
 
-def require_distinct(what: str, nodes: tuple[int, ...]) -> None:
+def require_fields(what: str, value: object, cls: Any) -> None:
+    """Check that a value has the fields of a dataclass, unlike the dict of a cluster file."""
+    names = [field.name for field in dataclasses.fields(cls)]
+    if not all(hasattr(value, name) for name in names):
+        arguments = ", ".join(f"{name}=..." for name in names[:3])
+        raise ValueError(
+            f"{what} is {quoted(value)}; pass offbeat.cluster.{cls.__name__}({arguments})"
+        )
+
+
+def require_items(what: str, values: object, cls: type) -> None:
+    if not isinstance(values, Collection) or (isinstance(values, Mapping) and values):
+        raise ValueError(
+            f"{what} is {quoted(values)}; pass a tuple of offbeat.cluster.{cls.__name__} objects"
+        )
+    for index, value in enumerate(values):
+        require_fields(f"{what}[{index}]", value, cls)
+
+
+def require_distinct(what: str, nodes: tuple[int, ...] | int) -> None:
+    if not isinstance(nodes, Collection):
+        raise ValueError(f"{what} has the nodes {quoted(nodes)}; pass a tuple of ranks, as in (0,)")
     if not nodes:
         raise ValueError(f"{what} must list at least one node")
     for node in nodes:

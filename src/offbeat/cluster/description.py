@@ -10,13 +10,20 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from numbers import Real
 from typing import Literal, get_args
 
 import numpy as np
 
 from ..util.arguments import quoted
 from ..util.fields import OMIT_DEFAULT
-from .checks import require_bandwidth, require_positive, require_seconds
+from .checks import (
+    require_bandwidth,
+    require_fields,
+    require_items,
+    require_positive,
+    require_seconds,
+)
 from .compute import TIME_PER_WORKER, ComputeTime, Lognormal, require_distribution
 from .faults import Fault, check_fault_order, membership_faults
 from .links import Access, Backbone, Outage, Site, check_sites_disjoint
@@ -135,6 +142,7 @@ class Cluster:
         if self.bucket_size != "auto":
             convert_fields(self, "cluster.", parse_bytes, "bucket_size")
         object.__setattr__(self, "shapes", tuple(map(tuple, self.shapes)))
+        self._check_nested_types()
         self._check_timing()
         if self.workers < 1:
             raise ValueError(f"cluster.workers is {self.workers}; it must be at least 1")
@@ -157,11 +165,6 @@ class Cluster:
         if self.network not in (None, *get_args(NetworkKind)):
             choices = ", ".join(get_args(NetworkKind))
             raise ValueError(f"cluster.network is {self.network!r:.200}; choose from {choices}")
-        if not hasattr(self.slow, "items"):
-            raise ValueError(
-                f"cluster.slow is {quoted(self.slow)}; map each slow worker's rank to its factor, "
-                "as in slow={0: 4.0}"
-            )
         for rank, factor in self.slow.items():
             self._require_worker("slow", rank)
             require_positive(f"cluster.slow of worker {rank}", factor)
@@ -176,6 +179,30 @@ class Cluster:
                 "cluster.faults makes every worker join late; at least one must be present at "
                 "the start"
             )
+
+    def _check_nested_types(self) -> None:
+        if not hasattr(self.slow, "items"):
+            raise ValueError(
+                f"cluster.slow is {quoted(self.slow)}; map each slow worker's rank to its factor, "
+                "as in slow={0: 4.0}"
+            )
+        if not hasattr(self.access, "items"):
+            raise ValueError(
+                f"cluster.access is {quoted(self.access)}; map each rank to an Access, as in "
+                "access={1: offbeat.cluster.Access(up='10Mbit/s')}"
+            )
+        for name in ("access", "computes", "slow"):
+            if wrong := [key for key in getattr(self, name) if not isinstance(key, Real)]:
+                raise ValueError(
+                    f"cluster.{name} has {quoted(wrong[0])} in place of a rank; pass a dict with "
+                    "integers as keys"
+                )
+        for rank, link in self.access.items():
+            require_fields(f"cluster.access[{rank!r}]", link, Access)
+        if self.backbone is not None:
+            require_fields("cluster.backbone", self.backbone, Backbone)
+        for name, cls in (("sites", Site), ("faults", Fault), ("outages", Outage)):
+            require_items(f"cluster.{name}", getattr(self, name), cls)
 
     def _check_timing(self) -> None:
         """Validate the settings of the timed model, of gradient buckets and in `WORK_FIELDS`."""

@@ -72,12 +72,6 @@ def check_fault_order(faults: Sequence[Fault]) -> None:
     Raises:
         ValueError: for the first impossible fault.
     """
-    for fault in faults:
-        if not hasattr(fault, "rank"):
-            raise ValueError(
-                f"cluster.faults contains {fault!r:.200}; pass objects such as "
-                'offbeat.cluster.Fault(kind="crash", rank=1, at=0.5)'
-            )
     for rank in sorted({fault.rank for fault in faults}):
         for previous, fault in pairwise(membership_faults(faults, rank)):
             if fault.at == previous.at:
