@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from ..experiments.metrics import higher_is_better
+from ..experiments.directions import is_maximized
 from ..experiments.reaching import HOLD_EVALUATIONS, time_to_target
 from .runners.base import Record
 from .schema import unknown
@@ -24,9 +24,10 @@ def after_failure(record: Record, metric: str) -> float:
     """Return a metric of an unfinished run: the worst quality if it diverged, otherwise NaN."""
     if record.status != "diverged":
         return math.nan
-    if higher_is_better(metric):
+    if is_maximized(metric, record.directions):
         return -math.inf
-    return math.inf if {"loss", "error", "perplexity"} & set(metric.split("_")) else math.nan
+    is_loss = {"loss", "error", "perplexity"} & set(metric.split("_"))
+    return math.inf if is_loss or metric in record.directions else math.nan
 
 
 def column(record: Record, metric: str) -> NDArray[np.float64]:
@@ -56,7 +57,7 @@ def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) ->
     # Count the evaluations up to the one that met the budget's target and so stopped the run.
     end = np.count_nonzero(~np.isnan(x[: record.until_target]))
     x, y = x[~np.isnan(x)], y[~np.isnan(x)]
-    sign = 1 if when in _COST_METRICS or higher_is_better(when) else -1
+    sign = 1 if when in _COST_METRICS or is_maximized(when, record.directions) else -1
     value = time_to_target(
         list(y), list(sign * x), sign * reaches, hold=hold, interpolate=True, stopped=int(end)
     )
@@ -94,7 +95,8 @@ def best(record: Record, metric: str) -> float:
     """Return the best value of a metric over all evaluations."""
     if record.status != "ok":
         return after_failure(record, metric)
-    return (np.fmax if higher_is_better(metric) else np.fmin).reduce(column(record, metric))
+    better = np.fmax if is_maximized(metric, record.directions) else np.fmin
+    return better.reduce(column(record, metric))
 
 
 def tail(record: Record, metric: str, count: int = 3) -> float:

@@ -165,7 +165,7 @@ def ranking(result: StudyResult) -> list[Table]:
     tuning = study.parts[name].tune
     if study.entry and study.entry.by:
         tuning = Tuning(by=study.entry.by)
-    ranked_by, sign = study.measure(name, tuning.by), tuning.sign
+    ranked_by = study.measure(name, tuning.by)
     ordered = [tuning.by, *study.parts[name].measures, *reported_measures(study, name)]
     measures = list(dict.fromkeys(ordered))
     searches = {repr(p): s for s in result.searches if s.part == name for p in s.targets}
@@ -176,6 +176,7 @@ def ranking(result: StudyResult) -> list[Table]:
         axes = [axis for axis in entry if axis != "arm"]
         rivals = select(study, {"part": name}, {axis: entry[axis] for axis in axes})
         values = {point["arm"]: data.values(name, point, tuning.by) for point in rivals}
+        sign = data.sign(data.runs(name, entry)[0], tuning)
         rivals.sort(key=lambda p: np.nan_to_num(sign * values[p["arm"]].mean(), nan=np.inf))
         rows: list[list[str]] = []
         caveats: list[str] = []

@@ -21,9 +21,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..experiments.curves import OFF_TARGET, UNUSED_WORK
+from ..experiments.directions import is_maximized
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import inputs_of
-from ..experiments.metrics import higher_is_better
 from ..experiments.outcome import MISSED_TARGET
 from ..experiments.runs import Run, load_run
 from ..util.userfile import import_path, is_reference
@@ -34,7 +34,7 @@ from .grid import require_axis, select, select_one
 from .probes import PROBES
 from .runners import runner_named
 from .runners.base import Record
-from .schema import Point, Study, StudyError, unknown
+from .schema import Point, Study, StudyError, Tuning, unknown
 from .store import save_record
 
 _TARGET_CALL = re.compile(r"\b(at|time_to)\(")
@@ -99,6 +99,12 @@ class Measurements:
         runs = self.runs(part, point)
         used = [*runs, *(other for run in runs for other in run.sources.get(measure, ()))]
         return [text for run in used for text in run.caveats]
+
+    def sign(self, run: Observation, tuning: Tuning) -> int:
+        """Like `tuning.sign`, but follow the `higher_is_better` of a metric of the run."""
+        if tuning.goal or tuning.by in self.study.measures_of(run.cell.part):
+            return tuning.sign
+        return -1 if is_maximized(tuning.by, run.record.directions) else 1
 
     def shortfall(self, run: Observation) -> str | None:
         """Return how a run fell short of its budget, or of the target of one of its measures."""
@@ -199,7 +205,7 @@ class Measurements:
         """Return the `cost` that the selected runs need to end with this run's `measure`."""
         selector = {"part": run.cell.part} | selector
         part = selector["part"]
-        sign = -1 if higher_is_better(measure) else 1
+        sign = -1 if is_maximized(measure, run.record.directions) else 1
         cost_and_value = [
             (self._at_point(run, part, p, cost), sign * self._at_point(run, part, p, measure))
             for p in select(self.study, selector, run.cell.point)

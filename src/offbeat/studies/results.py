@@ -251,12 +251,14 @@ def tuning_table(result: StudyResult) -> Table:
         values, score = search.best
         measure = result.study.measure(search.part, search.tuning.by)
         score_text = number(score, measure.unit) if math.isfinite(score) else "n/a"
+        run = result.data.runs(search.part, search.targets[0])[0]
+        direction = "highest" if result.data.sign(run, search.tuning) < 0 else "lowest"
         rows.append(
             [
                 search.part,
                 describe_point(result.study, search.point),
                 ", ".join(f"{name}={label(value)}" for name, value in values.items()),
-                f"{measure.label.removeprefix('test ')} {score_text}",
+                f"{direction} {measure.label.removeprefix('test ')} {score_text}",
                 str(len(search.trials)),
                 search.warning,
             ]

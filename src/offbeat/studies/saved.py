@@ -54,6 +54,7 @@ class Manifest(BaseModel):
         rows: The length of each table, by which a truncated file is detected.
         measures: The columns of results.csv that hold evaluated measures, by part.
         caveats: The reasons to distrust a result, by `_point_key` and then by measure.
+        directions: `Record.directions`, by part. Releases up to 0.16 neither used nor saved them.
     """
 
     design: str
@@ -62,6 +63,7 @@ class Manifest(BaseModel):
     rows: dict[str, int]
     measures: dict[str, list[str]]
     caveats: dict[str, dict[str, list[str]]]
+    directions: dict[str, dict[str, bool]] = {}
 
 
 def save_results(result: StudyResult) -> None:
@@ -69,9 +71,11 @@ def save_results(result: StudyResult) -> None:
     rows, data = result.rows(), result.data
     measures = defaultdict[str, list[str]](list)
     caveats = defaultdict[str, dict[str, list[str]]](dict)
+    directions = defaultdict[str, dict[str, bool]](dict)
     for run, row in zip(data.all_runs(), rows, strict=True):
         part, point = run.cell.part, run.cell.point
         measures[part] += [m for m in row if m in run.values and m not in measures[part]]
+        directions[part] |= run.record.directions
         for measure in run.values:
             if texts := data.caveats(part, point, measure):
                 caveats[_point_key(part, point.values())][measure] = list(dict.fromkeys(texts))
@@ -92,6 +96,7 @@ def save_results(result: StudyResult) -> None:
         rows={name: len(table) for name, table in tables.items()},
         measures=measures,
         caveats=caveats,
+        directions=directions,
     )
     write_text(
         result.directory / MANIFEST,
@@ -254,6 +259,7 @@ def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder:
             history = list(map(_numbers, curves.get(key, ())))
             record = Record(history=history, summary=_numbers(row), error=row["failure"] or None)
             record.shortfall = row.get("shortfall") or None
+            record.directions = manifest.directions.get(name, {})
             run = Observation(planner.cell(name, point, seed), record, folder)
             run.values = {m: np.float64(row[m] or "nan") for m in manifest.measures[name]}
             # Attach saved caveats through a placeholder run, where `data.caveats` finds them.

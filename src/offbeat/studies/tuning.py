@@ -77,14 +77,20 @@ class Search(tuner.Search):
         return super().midpoint(low, high)
 
     def record(
-        self, values: Settings, measured: Sequence[float], failed: int, losses: Sequence[float] = ()
+        self,
+        values: Settings,
+        measured: Sequence[float],
+        failed: int,
+        losses: Sequence[float] = (),
+        sign: int | None = None,
     ) -> Score:
         """Add a trial, given its measure on each seed and the number of unfinished runs.
 
         Return its score. If no seed has a finite measure, the final `losses` serve as its costs.
+        `sign` replaces that of `tuning`; see `Measurements.sign`.
         """
         self.trials.append((values, sum(measured) / len(measured)))
-        score = Score.of([self.tuning.sign * value for value in measured], failed)
+        score = Score.of([(sign or self.tuning.sign) * value for value in measured], failed)
         return replace(score, costs=score.costs or Score.of(losses, failed).costs or (math.inf,))
 
 

@@ -36,6 +36,7 @@ class Record(BaseModel):
         cpu_seconds: CPU time of the process that ran the cell, excluding its children.
         until_target: The number of evaluations that it took to meet `budget.accuracy` or
             `budget.train_loss`. It is derived from the settings instead of saved.
+        directions: The `higher_is_better` of the metrics that declare it, which is also derived.
     """
 
     history: list[dict[str, float]] = []
@@ -45,6 +46,7 @@ class Record(BaseModel):
     probes: dict[str, Any] = {}
     cpu_seconds: float = 0
     until_target: int | None = Field(default=None, exclude=True)
+    directions: dict[str, bool] = Field(default={}, exclude=True)
 
     @property
     def status(self) -> str:
