@@ -6,6 +6,7 @@ the marked blocks of the study's page and of the index. Without arguments, that 
 study with results.
 """
 
+import json
 import re
 import shutil
 import sys
@@ -152,14 +153,16 @@ def data_section(result: StudyResult) -> str:
 
 
 def report_block(result: StudyResult) -> str:
-    """Return the link from a study's summary to its page of tables, and the cost of its runs."""
+    """Return the link from a study's summary to its tables, and its runs' version and cost."""
+    manifest = json.loads((result.directory / MANIFEST).read_text(encoding="utf-8"))
     report = f"results/{result.study.name}/README.md"
     starts_processes = any(part.runner in PROCESS_RUNNERS for part in result.study.parts.values())
     uncounted = ", not counting real worker processes" if starts_processes else ""
     return (
         f"The [full report]({report}) has all tables and figures, and the "
-        f"[verdict on each claim]({report}#verdicts). The runs took "
-        f"{result.cpu_seconds / 60:.0f} CPU minutes{uncounted}."
+        f"[verdict on each claim]({report}#verdicts). The runs used offbeat "
+        f"{manifest['versions']['offbeat']} and took {result.cpu_seconds / 60:.0f} CPU "
+        f"minutes{uncounted}."
     )
 
 
