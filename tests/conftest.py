@@ -30,6 +30,7 @@ from offbeat.experiments.simulator import speed_advice
 from offbeat.experiments.simulator.gradient_time import dismiss_gradient_time
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
+from offbeat.system.platforms import is_linux
 from offbeat.testing import small_experiment
 from offbeat.util import progress
 from tests.support.releases import unpack
@@ -61,7 +62,7 @@ def pytest_collection():
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
     """Let one xdist worker compile a module and its imports. The others then load its bytecode."""
-    if not isinstance(collector, pytest.Module) or sys.platform != "linux":
+    if not isinstance(collector, pytest.Module) or not is_linux():
         return (yield)
     import fcntl
 
@@ -85,7 +86,7 @@ IMPORTED = (
 
 @pytest.fixture(scope="session", autouse=True)
 def forks():
-    if sys.platform == "linux":  # Elsewhere, only the simulator is tested.
+    if is_linux():
         start_fork_server(IMPORTED)
 
 
@@ -150,7 +151,8 @@ def no_figure_layout(monkeypatch):
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     """A temporary home directory, with OFFBEAT_DATA unset."""
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path / "home"))
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.delenv("OFFBEAT_DATA", raising=False)
     return tmp_path / "home"

@@ -57,6 +57,7 @@ def launched(*options, variables=("RANK", "WORLD_SIZE")):
     return [command.finish() for command in ranks]
 
 
+@pytest.mark.linux
 def test_local_calibration_accepts_a_training_config():
     Path("train.yaml").write_text("method: ADPSGD\nworkers: 3\nout: runs/a\nbudget: {samples: 1}\n")
     code, _, errors = Command(
@@ -72,6 +73,7 @@ def test_local_calibration_accepts_a_training_config():
     assert main(["simulate", *options]) == 0
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_srun_ranks_time_their_own_steps_and_rank_zero_reports():
     slurm = ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS")
@@ -84,6 +86,7 @@ def test_srun_ranks_time_their_own_steps_and_rank_zero_reports():
     assert not Path("cluster.yaml").exists()
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("option", "message"),
     [
@@ -98,6 +101,7 @@ def test_mismatched_or_crashed_rank_fails_the_calibration(option, message):
     assert not Path("cluster.yaml").exists()
 
 
+@pytest.mark.linux
 def test_local_failure_reports_its_source_line_and_keeps_the_previous_file():
     Path("cluster.yaml").write_text("previous")
     code, _, errors = Command(*OWN, "--problem.fault=raise", "--overwrite").finish()

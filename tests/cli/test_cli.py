@@ -246,7 +246,7 @@ def test_simulate_ignores_ctrl_c_while_it_saves_the_run(here: Path, monkeypatch,
     save = Run.save
 
     def interrupted(run: Run, directory: Path) -> None:
-        os.kill(os.getpid(), signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
         save(run, directory)
 
     monkeypatch.setattr(Run, "save", interrupted)
@@ -488,6 +488,7 @@ def test_overview_command_help_and_version_are_printed(capsys):
     assert offbeat.__version__ in capsys.readouterr().out
 
 
+@pytest.mark.linux
 def test_a_usage_error_in_a_subprocess_exits_with_code_2(here):
     line = "offbeat: unknown method SlowMoo; did you mean SlowMo?\n"
     assert Command("simulate", "--method", "SlowMoo").finish() == (2, "", line)
@@ -775,10 +776,10 @@ def test_help_and_version_do_not_import_torch():
 @pytest.mark.parametrize(
     "meanwhile",
     [
-        "os.kill(os.getpid(), signal.SIGINT)",
+        "signal.raise_signal(signal.SIGINT)",
         # A package that catches the interrupt stays half imported, and may fail in any way.
-        "try:\n    os.kill(os.getpid(), signal.SIGINT)\nexcept BaseException:\n    len(None)",
-        "try:\n    os.kill(os.getpid(), signal.SIGINT)\nexcept BaseException:\n    os._exit(0)",
+        "try:\n    signal.raise_signal(signal.SIGINT)\nexcept BaseException:\n    len(None)",
+        "try:\n    signal.raise_signal(signal.SIGINT)\nexcept BaseException:\n    os._exit(0)",
     ],
     ids=["raised", "becomes another exception", "caught"],
 )

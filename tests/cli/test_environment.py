@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import stat
@@ -111,7 +110,10 @@ def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
         pass
 
 
+@pytest.mark.linux
 def test_directory_lock_uses_a_private_writable_file_as_nfs_requires(monkeypatch):
+    import fcntl
+
     flock = fcntl.flock
 
     def over_nfs(file: int, operation: int) -> None:

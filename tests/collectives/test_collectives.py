@@ -31,6 +31,7 @@ from offbeat.methods import AllReduceSGD, RingAllReduceSGD
 from offbeat.problems import Digits
 from offbeat.tensors import vectors
 from offbeat.tensors.parameters import Layout
+from offbeat.transport.wire.addresses import local_address
 from tests.support.experiments import small_experiment
 from tests.support.runtime import Host, run_processes
 
@@ -466,7 +467,7 @@ def test_hosts_and_replays_select_the_algorithm_by_machine_placement(machines, c
                 planned.method,
                 [0, 1],
                 index,
-                listen=f"unix:{tmp_path / str(index)}",
+                listen=local_address(index),
                 secret=b"test",
                 may_compute=lambda node, request: request.step < steps,
                 on_failure=pytest.fail,

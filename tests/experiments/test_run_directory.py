@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-import sys
 from pathlib import Path
 
 import pytest
@@ -149,7 +148,7 @@ def test_interrupted_save_keeps_the_earlier_run(
     assert load_run(tmp_path).metrics == run.metrics
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="uses a file size limit as a full disk")
+@pytest.mark.linux
 def test_a_model_that_does_not_fit_the_disk_is_named(run: Run, tmp_path: Path):
     import resource
 

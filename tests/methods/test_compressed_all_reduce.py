@@ -283,6 +283,7 @@ def hook_s(tmp_path_factory: pytest.TempPathFactory) -> list:
     return [torch.load(folder / f"{rank}.pt") for rank in range(WORKERS)]
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_power_sgd_matches_the_pytorch_hook(hook_s):
     for rank in (1, 2, 3):
@@ -294,6 +295,7 @@ def test_power_sgd_matches_the_pytorch_hook(hook_s):
             close(ours, after[steps - 1])
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("rank", [1, 2, 3])
 def test_power_sgd_errors_differ_from_the_pytorch_hook_as_documented(hook_s, rank):
     planned = experiment(rank)

@@ -6,7 +6,6 @@ import contextlib
 import functools
 import gc
 import os
-import tempfile
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,8 +27,9 @@ from offbeat.methods import SGD, Hogwild
 from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import read_state
 from offbeat.schedule import Constant, Cosine
-from offbeat.system.forks import start_fork_server
+from offbeat.system.forks import worker_context
 from offbeat.testing import Quadratic, simulated, small_experiment
+from offbeat.transport.wire.addresses import local_address
 from tests.support.runtime import Host, run_processes
 
 UNEVEN = Cluster(workers=4, compute=Lognormal(sigma=0.5), slow={1: 3.0})
@@ -70,23 +70,22 @@ def digits(method, workers: int, *, samples=16_000, lr=LR, faults=()) -> Experim
 @contextlib.contextmanager
 def hosted(experiment, setup, rank, shared):
     """Yield a host with one worker that uses shared parameters."""
-    with tempfile.TemporaryDirectory(prefix="offbeat-", dir="/tmp") as folder:
-        host = Host(
-            experiment.method,
-            setup.hosts,
-            rank,
-            listen=f"unix:{folder}/socket",
-            secret=b"hogwild",
-            may_compute=lambda *_: True,
-            on_failure=lambda error: None,
-        )
-        host.add(setup.node(rank, host, setup.initial, shared=shared))
-        host.begin(time.monotonic_ns())
-        try:
-            yield host
-        finally:
-            host.finish()
-            host.close()
+    host = Host(
+        experiment.method,
+        setup.hosts,
+        rank,
+        listen=local_address(0),
+        secret=b"hogwild",
+        may_compute=lambda *_: True,
+        on_failure=lambda error: None,
+    )
+    host.add(setup.node(rank, host, setup.initial, shared=shared))
+    host.begin(time.monotonic_ns())
+    try:
+        yield host
+    finally:
+        host.finish()
+        host.close()
 
 
 # Simulated
@@ -252,7 +251,7 @@ def count(shared: MappedParameters, rank: int, ready, go) -> None:
 
 
 def test_concurrent_processes_lose_no_step_counts():
-    context = start_fork_server()
+    context = worker_context()
     shared = MappedParameters(torch.ones(3), 3)
     ready, go = context.Semaphore(0), context.Semaphore(0)
     started = [

@@ -131,6 +131,7 @@ def train_with_overlap(out):
     torch.save(model.weight[0].detach(), out / f"final-{rank}.pt")
 
 
+@pytest.mark.linux
 def test_distribute_and_its_replay_include_unread_shares(tmp_path):
     assert_fine(run_ranks(train_with_overlap, 2, tmp_path))
     replayed = replay_loop(tmp_path / "record", *model_and_optimizer(), method=LATE, workers=2)

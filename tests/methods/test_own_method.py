@@ -57,6 +57,7 @@ def in_a_loop(out):
         assert optimizer.stats()["compression_error"] == 5
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_distribute_records_custom_metrics_and_sends_compressed_fields(tmp_path):
     assert_fine(run_ranks(in_a_loop, 2, tmp_path))

@@ -207,6 +207,7 @@ def test_an_undeclared_sparse_gradient_under_vmap_gives_a_short_error():
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.linux
 def test_distribute_accepts_sparse_gradients(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     trained = []

@@ -187,6 +187,7 @@ def run_generated_code(out):
         assert names["grad"] == (0.5 if planned.cluster.backward else rank)
 
 
+@pytest.mark.linux
 def test_the_generated_code_runs_on_two_ranks(tmp_path):
     assert_fine(run_ranks(run_generated_code, 2, tmp_path))
 

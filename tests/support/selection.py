@@ -1,9 +1,26 @@
-"""Pytest hooks for the `slow` marker, and for the skips that continuous integration accepts."""
+"""Pytest hooks for the `slow` and `linux` markers, and for the skips that CI accepts."""
 
 import re
 
 import pytest
 
+from offbeat.system.platforms import is_linux
+
+# The `linux` marker for whole folders and modules of tests/. Other systems do not import them.
+LINUX_ONLY = (
+    "distributed",
+    "integrations",
+    "runtime/host/test_process_groups.py",
+    "runtime/rendezvous",
+    "support/test_namespaces.py",
+    "system/test_linux.py",
+    "system/test_signals.py",
+    "transport/shm",
+    "transport/test_egress.py",
+    "transport/test_outages.py",
+    "transport/wire/test_handshake_tls.py",
+    "transport/wire/test_streams.py",
+)
 KNOWN_SKIPS = (
     r"needs (a GPU|two GPUs)",
     r"OFFBEAT_DATA is not set",
@@ -25,11 +42,24 @@ def pytest_addoption(parser):
     )
 
 
+def is_linux_only(path, config):
+    return any(path.is_relative_to(config.rootpath / "tests" / name) for name in LINUX_ONLY)
+
+
 def pytest_ignore_collect(collection_path, config):
-    """Do not import the slow modules to deselect them. Some import large or optional packages."""
+    """Do not import modules only to deselect them. Some import large or missing packages."""
+    if not is_linux() and is_linux_only(collection_path, config):
+        return True
     if config.option.markexpr == "not slow" and collection_path.match("test_*.py"):
         return bool(SLOW_MODULE.search(collection_path.read_text(encoding="utf-8"))) or None
     return None
+
+
+def pytest_itemcollected(item):
+    if not is_linux() and (
+        item.get_closest_marker("linux") or is_linux_only(item.path, item.config)
+    ):
+        item.add_marker(pytest.mark.skip(reason="needs Linux"))
 
 
 def fail_unknown_skip(report, config):

@@ -10,13 +10,14 @@ from offbeat.core.node import Node
 from offbeat.runtime.host.host import Host
 from offbeat.schedule import Constant
 from offbeat.tensors.parameters import Layout
+from offbeat.transport.wire.addresses import local_address
 
 SIZE = 300_000
 """The length of a vector that is large enough to be sent without a copy."""
 
 
 @pytest.fixture
-def begun(tmp_path):
+def begun():
     """Yield a function that starts a method on a one-node host and returns host, node, failures."""
     started = []
 
@@ -26,7 +27,7 @@ def begun(tmp_path):
             method,
             range(hosts),
             rank,
-            listen=f"unix:{tmp_path / str(rank)}",
+            listen=local_address(rank),
             secret=b"test",
             may_compute=lambda node, request: True,
             on_failure=failures.append,

@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support import selection
+
 SKIPPING = """
 import pytest
 
@@ -15,7 +17,7 @@ def test_unknown():
 
 @pytest.fixture
 def run(pytester):
-    pytester.makeini("[pytest]\nmarkers = slow")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n linux")
     return lambda *options: pytester.inline_run("-p", "tests.support.selection", *options)
 
 
@@ -33,3 +35,20 @@ def test_a_slow_module_is_not_imported_by_the_quick_tests(pytester, run):
     )
     run("-m", "not slow").assertoutcome(passed=1)
     run("-m", "slow").assertoutcome(failed=1)
+
+
+@pytest.mark.parametrize(("is_linux", "passed", "skipped"), [(True, 3, 0), (False, 1, 1)])
+def test_only_linux_runs_marked_tests_and_imports_listed_folders(
+    is_linux, passed, skipped, pytester, run, monkeypatch
+):
+    monkeypatch.setattr(selection, "is_linux", lambda: is_linux)
+    monkeypatch.setattr(selection, "LINUX_ONLY", ["listed"])
+    marked = "import pytest\n@pytest.mark.linux\ndef test_marked(): ...\ndef test_plain(): ..."
+    listed = f"assert {is_linux}\ndef test_listed(): ..."
+    pytester.makepyfile(**{"tests/test_mixed": marked, "tests/listed/test_listed": listed})
+    run().assertoutcome(passed=passed, skipped=skipped)
+
+
+def test_the_paths_that_need_linux_exist(request):
+    tests = request.config.rootpath / "tests"
+    assert not [name for name in selection.LINUX_ONLY if not (tests / name).exists()]

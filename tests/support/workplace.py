@@ -1,5 +1,6 @@
 """A directory in which the commands of README.md and docs/ run unchanged, but faster."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -23,13 +24,12 @@ ROWS = 1000
 
 
 def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Link the examples into `folder`, shrink the defaults, and change into it."""
+    """Copy the examples into `folder`, shrink the defaults, and change into it."""
     here = folder / "examples"
     here.mkdir()
     for example in EXAMPLES.glob("*.*"):
-        (here / example.name).symlink_to(example)
+        shutil.copy(example, here)
     digits = (EXAMPLES / "digits.yaml").read_text()
-    (here / "digits.yaml").unlink()
     (here / "digits.yaml").write_text(digits.replace("samples: 30000", f"samples: {SAMPLES}"))
     monkeypatch.setattr(config, "DEFAULT_SAMPLES", SAMPLES)
     # jsonargparse caches the defaults of each class, which would carry these into later tests.
@@ -41,7 +41,7 @@ def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Laying out a figure takes longer than drawing it.
     monkeypatch.setattr(ConstrainedLayoutEngine, "execute", lambda self, figure: None)
     # Use one core: worker processes take seconds to start and give the same results.
-    monkeypatch.setattr("os.sched_getaffinity", lambda process: {0})
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: {0}, raising=False)
     # Several pages define a model.py. Forget that module before and after each.
     monkeypatch.setitem(sys.modules, "model", sys)
     del sys.modules["model"]

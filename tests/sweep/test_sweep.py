@@ -3,7 +3,6 @@
 import csv
 import dataclasses
 import errno
-import fcntl
 import functools
 import json
 import math
@@ -324,31 +323,30 @@ def test_another_sweep_in_the_same_directory_is_refused(capsys):
     assert "not empty" in refusal(capsys, *SMALL, "--over", "seed=0,1", "--out", "full")
 
 
-locked = fcntl.flock
-
-
-def over_nfs(file, operation):
-    """Imitate NFS, which rejects an exclusive lock on a file that is open read-only."""
-    if fcntl.fcntl(file, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
-        raise OSError(errno.EBADF, "Bad file descriptor")
-    locked(file, operation)
-
-
-def without_locks(file, operation):
-    raise OSError(errno.ENOSYS, "Function not implemented")
-
-
+@pytest.mark.linux
 @pytest.mark.slow
-@pytest.mark.parametrize("flock", [locked, over_nfs, without_locks])
+@pytest.mark.parametrize("system", ["local", "NFS", "without locks"])
 def test_a_second_process_is_locked_out_if_the_file_system_supports_locks(
-    flock, monkeypatch, capsys
+    system, monkeypatch, capsys
 ):
+    import fcntl
+
+    locked = fcntl.flock
+
+    def flock(file, operation):
+        if system == "without locks":
+            raise OSError(errno.ENOSYS, "Function not implemented")
+        # NFS rejects an exclusive lock on a file that is open read-only.
+        if system == "NFS" and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+            raise OSError(errno.EBADF, "Bad file descriptor")
+        locked(file, operation)
+
     monkeypatch.setattr(fcntl, "flock", flock)
     options = [*SMALL, "--over", "seed=0,1", "--jobs", "1", "--out", "out"]
     assert main(["sweep", *options]) == 0
     with open("out/sweep.yaml", "r+") as file:
         locked(file, fcntl.LOCK_EX)
-        if flock is without_locks:
+        if system == "without locks":
             assert main(["sweep", *options]) == 0
         else:
             assert refusal(capsys, *options) == "another process is running the sweep in out"

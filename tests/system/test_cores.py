@@ -21,7 +21,7 @@ from offbeat.system import cores
 def test_available_cores_respects_the_container_cpu_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quota: dict[str, str], found: int
 ) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda process: range(8))
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: range(8), raising=False)
     monkeypatch.setattr(cores, "_CGROUP", tmp_path)
     assert cores.available_cores() == 8
     (tmp_path / "cpu").mkdir()

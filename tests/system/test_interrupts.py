@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import termios
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -34,6 +33,7 @@ def as_by_a_closed_terminal(job: Command) -> None:
     job.send(signal.SIGHUP)
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "terminate"),
@@ -59,8 +59,11 @@ def test_terminated_run_saves_its_results_and_checkpoint(
     assert 0 < last.samples <= run.metrics[-1].samples
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_run_that_ignores_sighup_completes_after_its_terminal_closes(tmp_path: Path):
+    import termios
+
     ours, theirs = os.openpty()
     termios.tcsetwinsize(theirs, (24, 80))  # Without a size, tqdm draws no bar.
     options = "--method SGD --budget.samples 96000 --out run"
@@ -78,6 +81,7 @@ def test_run_that_ignores_sighup_completes_after_its_terminal_closes(tmp_path: P
     assert load_run(tmp_path / "run").stop == "samples"
 
 
+@pytest.mark.linux
 def test_run_terminated_before_it_starts_leaves_no_files(port: int, tmp_path: Path):
     # The run waits for another machine to join.
     options = ["--method", "AllReduceSGD", "--join", f"127.0.0.1:{port}", "--out", "run"]
@@ -112,6 +116,7 @@ def training(folder: Path, processes: int, *arguments: str) -> Command:
     return job
 
 
+@pytest.mark.linux
 def test_terminated_sweep_reports_how_many_cells_are_done(tmp_path: Path):
     job = training(tmp_path, 2, "sweep", "--method", "SGD", "--over", "seed=0,1,2", "--jobs", "2")
     job.send(signal.SIGTERM)
@@ -121,6 +126,7 @@ def test_terminated_sweep_reports_how_many_cells_are_done(tmp_path: Path):
     assert errors.count("\n") == 1
 
 
+@pytest.mark.linux
 def test_comparison_interrupted_before_any_result_leaves_no_files(tmp_path: Path):
     job = training(tmp_path, 1, "compare", "SGD")
     job.send(signal.SIGINT)

@@ -55,7 +55,6 @@ def make(model=Net, **options):
 """
 LOCKED = "import threading\nLOCK = threading.Lock()\ndef locked():\n    with LOCK: return Net()\n"
 UNLOADABLE = "class Bar:\n    def __reduce__(self): return int, ([],)\nbar = Bar()\n"
-linux_only = pytest.mark.skipif(sys.platform != "linux", reason="real runs need Linux")
 
 
 @pytest.fixture
@@ -146,7 +145,6 @@ def test_definitions_that_workers_cannot_get_use_one_job(script, text, reason, c
 
 
 @pytest.mark.slow
-@linux_only
 @pytest.mark.parametrize(("model", "starts"), [("Net", "x"), ("locked", "xx")])
 def test_a_real_run_imports_the_script_only_as_a_last_resort(script, model, starts):
     main = script(DEFINITIONS + LOCKED)
@@ -177,7 +175,6 @@ def test_spawned_readers_do_not_run_a_script_without_a_guard(script, monkeypatch
 
 
 @pytest.mark.slow
-@linux_only
 def test_a_patch_that_the_workers_lack_is_noticed(script, monkeypatch, capsys):
     problem = script(DEFINITIONS).make()
     monkeypatch.setattr(torch.nn.ReLU, "forward", lambda self, inputs: inputs.sin())

@@ -374,6 +374,7 @@ def test_a_saved_run_holds_its_buffers(tmp_path: Path):
     assert torch.equal(stored.buffers["statistics"], torch.arange(3.0))
 
 
+@pytest.mark.linux
 def test_statistics_reestimated_inside_consensus_are_restored_afterwards(
     monkeypatch: pytest.MonkeyPatch,
 ):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from offbeat.system.platforms import is_linux
 from offbeat.transport import acceptor, egress, mesh, peer, reactor, stream
 from tests.support.hosts import STRIPED, Clock, Host, connect_all
 
@@ -20,7 +21,7 @@ def hosts(tmp_path: Path, monkeypatch) -> Iterator[Callable[..., list[Host]]]:
             monkeypatch.setenv("OFFBEAT_STREAMS", "3")
         new: list[Host] = []
         for i in range(count):
-            listen = "tcp:127.0.0.1:0" if tcp else f"unix:{tmp_path}/{i}.sock"
+            listen = f"unix:{tmp_path}/{i}.sock" if is_linux() and not tcp else "tcp:127.0.0.1:0"
             new.append(Host(i, listen, **options))
             made.append(new[-1])
         if connect:
@@ -32,7 +33,7 @@ def hosts(tmp_path: Path, monkeypatch) -> Iterator[Callable[..., list[Host]]]:
         host.transport.abort()
 
 
-@pytest.fixture(params=["unix", "tcp"])
+@pytest.fixture(params=[pytest.param("unix", marks=pytest.mark.linux), "tcp"])
 def run(request: pytest.FixtureRequest, hosts) -> Iterator[list[Host]]:
     """Two connected hosts, which must still work after the test."""
     pair = hosts(2, tcp=request.param == "tcp", tick=0.01)

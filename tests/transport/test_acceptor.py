@@ -2,9 +2,9 @@
 
 import contextlib
 import logging
+import mmap
 import os
 import random
-import resource
 import socket
 import struct
 from pathlib import Path
@@ -13,6 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from offbeat.system.cores import count_open_files
+from offbeat.system.platforms import is_linux
 from offbeat.transport import acceptor
 from offbeat.transport.peer import ANNOUNCEMENT
 from offbeat.transport.shm.buffers import MIN_BUFFER_SIZE
@@ -116,13 +118,15 @@ def test_replayed_handshake_is_refused(run) -> None:
 
 
 def memory() -> int:
-    """Return this process's resident memory, in bytes."""
+    """Return this process's resident memory, in bytes. It is measured only on Linux."""
+    if not is_linux():
+        return 0
     pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return pages * resource.getpagesize()
+    return pages * mmap.PAGESIZE
 
 
 def test_many_half_open_connections_use_little_memory_and_time_out(run, clock) -> None:
-    before, files = memory(), len(os.listdir("/proc/self/fd"))
+    before, files = memory(), count_open_files()
     with contextlib.ExitStack() as stack:
         strangers = [stack.enter_context(raw_socket(run[0])) for _ in range(150)]
         for sock in strangers:
@@ -136,7 +140,7 @@ def test_many_half_open_connections_use_little_memory_and_time_out(run, clock) -
         for sock in strangers:
             assert_refused(sock)
     settle(run[0].transport)
-    assert len(os.listdir("/proc/self/fd")) == files
+    assert count_open_files() == files
 
 
 def test_legitimate_peer_connects_while_stalled_handshakes_fill_the_limit(
@@ -251,6 +255,7 @@ def test_peer_that_violates_the_protocol_is_dropped_with_a_reason(run, sent, rea
     assert memory() - before < 64 << 20
 
 
+@pytest.mark.linux
 def test_large_frame_uses_memory_only_as_its_data_arrives(run) -> None:
     before = memory()
     with member(run[0]) as sock:
@@ -260,6 +265,7 @@ def test_large_frame_uses_memory_only_as_its_data_arrives(run) -> None:
     run[0].wait(lambda: run[0].lost() == [(7, False)])
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("run", ["unix"], indirect=True)
 @pytest.mark.parametrize("count", [1, DESCRIPTORS_PER_READ + 1, 100])
 def test_unexpected_file_descriptors_are_closed(run, count: int) -> None:

@@ -348,6 +348,7 @@ class Alarm(Exception):
     pass
 
 
+@pytest.mark.linux
 def test_signal_handler_exception_during_hand_over_leaves_no_lock_held() -> None:
     def strike(number: int, frame: object) -> None:
         raise Alarm

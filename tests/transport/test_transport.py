@@ -5,7 +5,7 @@ import ctypes
 import errno
 import os
 import random
-import resource
+import re
 import signal
 import socket
 import threading
@@ -20,6 +20,7 @@ from offbeat.transport import acceptor, peer
 from offbeat.transport.shm.payload import compose
 from offbeat.transport.transport import Transport
 from offbeat.transport.wire import handshake, liveness
+from offbeat.transport.wire.addresses import local_address
 from offbeat.transport.wire.framing import HEADER, MAGIC, VERSION, Kind, header
 from offbeat.transport.wire.handshake import dial
 from offbeat.transport.wire.send_queue import Outbox
@@ -159,6 +160,7 @@ def _peer_with_child(listen: str, other: str, count: int) -> None:
     signal.pause()
 
 
+@pytest.mark.linux
 def test_killed_peer_is_reported_lost_after_its_last_frame(hosts, tmp_path: Path) -> None:
     survivor = hosts(2, connect=False)[1]
     listen = f"unix:{tmp_path}/killed.sock"
@@ -190,6 +192,7 @@ def test_killed_peer_is_reported_lost_after_its_last_frame(hosts, tmp_path: Path
         process.close()
 
 
+@pytest.mark.linux
 def test_frames_sent_before_an_abort_are_delivered_before_the_loss(hosts) -> None:
     a, b = hosts(2)
     gate = held(b)
@@ -257,6 +260,7 @@ def test_close_gives_up_on_a_peer_that_does_not_read(hosts) -> None:
     assert b.events == [("lost", 0, False)]
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("end", ["close", "abort"])
 def test_close_and_abort_leak_no_threads_files_or_descriptors(
     hosts, tmp_path: Path, end: str
@@ -312,18 +316,16 @@ def assert_works(mesh: list[Host]) -> None:
         assert source.lost() == lost
 
 
-def test_dialer_with_the_wrong_secret_is_refused(
-    hosts, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_dialer_with_the_wrong_secret_is_refused(hosts, caplog: pytest.LogCaptureFixture) -> None:
     mesh = hosts(2)
     address = mesh[1].transport.address
-    stranger = Host(0, f"unix:{tmp_path}/stranger.sock", secret=b"a guess")
+    stranger = Host(0, local_address(0), secret=b"a guess")
     try:
         with pytest.raises(
             ConnectionError, match=f"process 0 cannot .* process 1 at {address}: handshake refused"
         ):
             stranger.transport.connect({1: address}, PATIENCE)
-        assert "offbeat refused a connection: wrong secret" in caplog.text
+        assert re.search(r"offbeat refused a connection( from [\d.]+)?: wrong secret", caplog.text)
         # An acceptor also drops a dialer whose proof is invalid.
         with raw_socket(stranger) as sock:
             sock.sendall(header(Kind.ANSWER, 0, 64) + bytes(64))
@@ -333,11 +335,9 @@ def test_dialer_with_the_wrong_secret_is_refused(
     assert_works(mesh)
 
 
-def test_acceptor_without_the_secret_is_rejected(tmp_path: Path) -> None:
-    address = f"unix:{tmp_path}/impostor.sock"
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(f"{tmp_path}/impostor.sock")
-        listener.listen()
+def test_acceptor_without_the_secret_is_rejected() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
 
         def impostor() -> None:
             sock, _ = listener.accept()
@@ -413,10 +413,10 @@ def test_duplicate_process_id_is_refused(hosts) -> None:
     assert_works([a, b])
 
 
-def test_retrying_connect_does_not_redial_peers_that_were_reached(hosts, tmp_path: Path) -> None:
+def test_retrying_connect_does_not_redial_peers_that_were_reached(hosts, port: int) -> None:
     a, b = hosts(2, connect=False)
     gate = held(a)  # Delays registering the first connection until the second dial has failed.
-    nobody = f"unix:{tmp_path}/nobody"
+    nobody = f"tcp:127.0.0.1:{port}"
     with pytest.raises(ConnectionError, match="cannot connect to process 2"):
         a.transport.connect({1: b.transport.address, 2: nobody}, PATIENCE)
     threading.Timer(0.1, gate.set).start()
@@ -443,6 +443,7 @@ def test_connect_notices_a_peer_that_dials_in_concurrently(hosts, monkeypatch) -
     assert_works([a, b])
 
 
+@pytest.mark.linux
 def test_connect_error_names_the_unreachable_host(hosts, tmp_path: Path) -> None:
     one = hosts(2, connect=False)[1].transport
     with pytest.raises(ConnectionError, match=f"process 1 .* process 2 at unix:{tmp_path}/nobody"):
@@ -460,6 +461,7 @@ def test_connect_error_names_the_unreachable_host(hosts, tmp_path: Path) -> None
         one.connect({3: f"unix:{tmp_path}/0.sock"}, PATIENCE)
 
 
+@pytest.mark.linux
 def test_host_can_listen_at_several_addresses(hosts, tmp_path: Path) -> None:
     listen = [f"unix:{tmp_path}/both", "tcp:127.0.0.1:0", "tcp:[::1]:0"]
     both = Host(3, listen[: 3 if has_ipv6() else 2])
@@ -482,6 +484,7 @@ def has_ipv6() -> bool:
     return False
 
 
+@pytest.mark.linux
 def test_nothing_stays_open_if_one_of_several_addresses_is_unusable(tmp_path: Path) -> None:
     files = len(os.listdir("/proc/self/fd"))
     with pytest.raises(ValueError, match="invalid address"):
@@ -503,9 +506,7 @@ def test_host_that_joins_late_connects_to_all_running_hosts(hosts, late: int) ->
 
 @pytest.mark.parametrize("tcp", [False, True, STRIPED])
 @pytest.mark.parametrize("number", [0, 2])
-def test_lost_host_can_reconnect_and_be_lost_again(
-    hosts, tmp_path: Path, tcp: bool, number: int
-) -> None:
+def test_lost_host_can_reconnect_and_be_lost_again(hosts, tcp: bool, number: int) -> None:
     mesh = hosts(3, tcp=tcp)
     others = [host for host in mesh if host.transport.host != number]
     mesh[number].transport.abort()
@@ -513,7 +514,7 @@ def test_lost_host_can_reconnect_and_be_lost_again(
         for host in others:
             host.wait(lambda h=host, t=turn: h.lost() == [(number, False)] * t)
             assert host.transport.send(number, b"lost") is False
-        back = Host(number, "tcp:127.0.0.1:0" if tcp else f"unix:{tmp_path}/back-{turn}")
+        back = Host(number, "tcp:127.0.0.1:0" if tcp else local_address(number))
         try:
             back.transport.connect(addresses(others), PATIENCE, there=range(3))
             assert sorted(back.joined) == sorted(addresses(others))
@@ -532,18 +533,18 @@ def test_lost_host_can_reconnect_and_be_lost_again(
 
 
 def test_reconnecting_host_retries_until_its_old_connection_is_dropped(
-    hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = hosts(2)
     gate = held(a)
     b.transport.abort()
-    back = Host(1, f"unix:{tmp_path}/back")
+    back = Host(1, local_address(1))
     try:
         threading.Timer(0.0, gate.set).start()
         back.transport.connect({0: a.transport.address}, PATIENCE, there=[0])
         a.wait(lambda: a.joined == [1, 1])
         # A third process with the same ID is refused, with the reason.
-        third = Host(1, f"unix:{tmp_path}/third")
+        third = Host(1, local_address(1))
         # The short timeout must end the retries, but not the handshake.
         monkeypatch.setattr(
             "offbeat.transport.transport.dial",
@@ -576,6 +577,7 @@ def test_invalid_listen_address_raises_value_error(listen: str, text: str) -> No
         Host(0, listen)
 
 
+@pytest.mark.linux
 def test_listening_at_an_address_in_use_fails_and_keeps_its_socket_file(
     hosts, tmp_path: Path
 ) -> None:
@@ -585,7 +587,7 @@ def test_listening_at_an_address_in_use_fails_and_keeps_its_socket_file(
     assert (tmp_path / "0.sock").exists()
 
 
-def test_callback_exceptions_go_to_on_error_and_do_not_stop_the_thread(tmp_path: Path) -> None:
+def test_callback_exceptions_go_to_on_error_and_do_not_stop_the_thread() -> None:
     errors: list[str] = []
     done = threading.Event()
 
@@ -595,10 +597,10 @@ def test_callback_exceptions_go_to_on_error_and_do_not_stop_the_thread(tmp_path:
     def on_error(error: BaseException) -> None:
         errors.append(str(error))
 
-    a = Transport(0, f"unix:{tmp_path}/a", SECRET, lambda *_: None, lambda *_: None)
+    a = Transport(0, local_address(0), SECRET, lambda *_: None, lambda *_: None)
     b = Transport(
         1,
-        f"unix:{tmp_path}/b",
+        local_address(1),
         SECRET,
         on_frame=lambda source, parts: fail(f"frame {bytes(parts[0]).decode()}"),
         on_lost=lambda host, graceful: fail(f"lost {host}"),
@@ -666,7 +668,7 @@ def test_callback_may_call_abort_but_not_close(hosts) -> None:
 
 
 def test_transport_rejects_an_unknown_peer_oversized_frame_zero_limit_or_empty_secret(
-    hosts, tmp_path: Path
+    hosts,
 ) -> None:
     a, _ = hosts(2, max_frame_bytes=10)
     with pytest.raises(ValueError, match="process 0 is not connected to process 7"):
@@ -676,9 +678,10 @@ def test_transport_rejects_an_unknown_peer_oversized_frame_zero_limit_or_empty_s
     with pytest.raises(ValueError, match="below must be at least 1, got 0"):
         a.transport.wait_outbox(0, 1.0)
     with pytest.raises(ValueError, match="secret is empty"):
-        Host(0, f"unix:{tmp_path}/x", secret=b"")
+        Host(0, local_address(0), secret=b"")
 
 
+@pytest.mark.linux
 def test_remote_peer_times_out_unless_it_sends_heartbeats(hosts, clock) -> None:
     (host,) = hosts(1, tcp=True, patience=2.9)
     with member(host, 5) as silent, member(host, 6) as alive:
@@ -690,7 +693,11 @@ def test_remote_peer_times_out_unless_it_sends_heartbeats(hosts, clock) -> None:
         assert silent.recv(2 * HEADER.size, socket.MSG_WAITALL) == 2 * header(Kind.HEARTBEAT, 0, 0)
 
 
-@pytest.mark.parametrize("tcp", [True, False], ids=["another machine", "this machine"])
+@pytest.mark.parametrize(
+    "tcp",
+    [pytest.param(True, marks=pytest.mark.linux), False],
+    ids=["another machine", "this machine"],
+)
 def test_receiving_lists_peers_with_a_partially_received_frame(hosts, tcp: bool, clock) -> None:
     (a,) = hosts(1, tcp=tcp)
     payload = b"".join(compose([memoryview(bytes(1 << 20))]))
@@ -706,6 +713,7 @@ def test_receiving_lists_peers_with_a_partially_received_frame(hosts, tcp: bool,
         assert a.transport.receiving() == set()
 
 
+@pytest.mark.linux
 def test_descriptor_refused_by_the_kernel_is_retried_on_later_ticks(
     hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -729,10 +737,13 @@ def test_descriptor_refused_by_the_kernel_is_retried_on_later_ticks(
     assert 2 <= len(refusals) < 100, "it was tried again without a pause"
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(("files", "then"), [(1 << 16, 1 << 16), (1000, 1024)])
 def test_transport_raises_the_open_file_limit_but_never_lowers_it(
     files: int, then: int, hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    import resource
+
     monkeypatch.setattr(open_files, "FILE_LIMIT", files)
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))

@@ -18,7 +18,7 @@ from offbeat.util.notices import say
 from offbeat.util.progress import progress_bar
 
 
-@pytest.mark.skipif(not hasattr(os, "openpty"), reason="needs a pseudo-terminal")
+@pytest.mark.linux
 def test_a_terminal_without_a_size_shows_the_bar(monkeypatch):
     reader, writer = os.openpty()
     with open(writer, "w", encoding="utf-8") as terminal, open(reader, "rb", 0) as screen:

@@ -43,6 +43,7 @@ def test_a_declared_name_is_found_on_the_class_or_its_instances():
             fail()
 
 
+@pytest.mark.linux
 def test_distribute_fails_at_start_if_a_required_private_name_is_missing(monkeypatch):
     model = nn.Linear(1, 1)
     monkeypatch.setitem(vars(torch_private.STEP_UNSCALES_GRADIENTS), "name", "_renamed")

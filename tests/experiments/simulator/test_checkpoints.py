@@ -312,7 +312,7 @@ def test_a_grid_saves_its_cells_on_sigterm_and_resumes_them(tmp_path, monkeypatc
     def terminated_once(self, *arguments, **keywords):
         evaluated.append(self.computed)
         if len(evaluated) == 2:
-            os.kill(os.getpid(), signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
         evaluate(self, *arguments, **keywords)
 
     monkeypatch.setattr(ReplicaSimulation, "_evaluate", terminated_once)

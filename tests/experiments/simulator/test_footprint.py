@@ -1,6 +1,5 @@
 """Refusing simulations that cannot fit in memory."""
 
-import sys
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -76,7 +75,7 @@ def test_running_out_of_memory_later_keeps_the_results(exhaust, backend):
     assert run.metrics
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("entry", "file"),
     [

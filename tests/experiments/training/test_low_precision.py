@@ -137,6 +137,7 @@ def train_and_resume(out):
         torch.testing.assert_close(loop(method, 0, state=narrow)[1], expected, atol=0.03, rtol=0)
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_distribute_does_not_drift_in_16_bits_and_resumes_from_either_precision(tmp_path):
     assert_fine(run_ranks(train_and_resume, 3, tmp_path))

@@ -61,6 +61,7 @@ def parameters_of(nodes) -> Tensor:
     return torch.stack([node.parameters for node in nodes])
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("steps", [1, 5, 10, STEPS])
@@ -71,6 +72,7 @@ def test_local_sgd_variants_match_pytorch_model_averagers_under_ddp(torch_s, ste
             close(ours, torch_s[method, momentum, 1][:, steps - 1])
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_post_local_sgd_with_momentum_differs_from_pytorch_as_documented(torch_s):
     method = PostLocalSGD(switch=SWITCH, local_steps=4)
@@ -87,6 +89,7 @@ def test_post_local_sgd_with_momentum_differs_from_pytorch_as_documented(torch_s
     assert apart.abs().max() > 1e-4
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("method", FROM_ZERO, ids=["local", "hierarchical"])
 def test_pytorch_averagers_by_default_average_after_the_first_step(torch_s, method):
     gradient = by_hand(small_experiment(method))

@@ -100,6 +100,7 @@ def in_a_loop(method, monkeypatch):
     return distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), method=method)
 
 
+@pytest.mark.linux
 def test_distribute_rejects_dispatched_async_sgd(monkeypatch):
     text = "^DispatchedAsyncSGD chooses the samples for each gradient, but with distribute"
     with pytest.raises(ValueError, match=text):
@@ -114,6 +115,7 @@ class Undeclared(AllReduceSGD):
         await node.gradient(batch=torch.arange(2))
 
 
+@pytest.mark.linux
 def test_choosing_samples_under_distribute_is_an_error(monkeypatch):
     with pytest.raises(RunError, match="a method cannot choose samples under distribute"):
         in_a_loop(Undeclared(), monkeypatch)

@@ -149,7 +149,7 @@ for path in sys.argv[1:]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.linux
 def test_peak_memory_grows_by_under_ten_percent_for_ten_times_the_images(tmp_path):
     Image.new("RGB", (160, 160), "teal").save(tmp_path / "image.bmp")
     for count in (200, 2000):

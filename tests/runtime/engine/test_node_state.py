@@ -41,6 +41,7 @@ from offbeat.runtime.engine.tasks import Finished
 from offbeat.schedule import Schedule
 from offbeat.tensors.flat_optimizer import UNUSABLE_OPTIMIZERS
 from offbeat.testing import small_experiment
+from offbeat.transport.wire.addresses import local_address
 from tests.support.node_states import Held
 from tests.support.runtime import Host, Member, are_quiescent
 
@@ -161,7 +162,6 @@ class Team:
     def __init__(
         self,
         experiment: Experiment,
-        folder: Path,
         saved: Mapping[int, bytes] = {},
         journals: Path | None = None,
         allowed: int = 1_000_000,
@@ -171,13 +171,12 @@ class Team:
         self.failures: list[BaseException] = []
         self.ticked = threading.Event()
         self.tickets = iter(range(allowed))
-        folder.mkdir(parents=True, exist_ok=True)
         self.hosts = [
             Host(
                 experiment.method,
                 self.setup.hosts,
                 index,
-                listen=f"unix:{folder}/{index}",
+                listen=local_address(index),
                 secret=b"secret",
                 may_compute=lambda node, request: next(self.tickets, None) is not None,
                 on_failure=self.failures.append,
@@ -288,23 +287,23 @@ def digits(method: Method, workers: int = 3, samples: int = 1600) -> Experiment:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SYNCHRONOUS)
-def test_synchronous_methods_resume_bitwise_identically_on_real_hosts(name: str, tmp_path: Path):
+def test_synchronous_methods_resume_bitwise_identically_on_real_hosts(name: str):
     experiment = digits(METHODS[name](**SETTINGS.get(name, {})))
-    with Team(experiment, tmp_path / "whole") as team:
+    with Team(experiment) as team:
         team.hosts[0].pause(7)
         for host in team.hosts:
             host.pause(7)
         team.begin()
         team.pause(7)
         whole = team.capture()
-    with Team(experiment, tmp_path / "first") as team:
+    with Team(experiment) as team:
         for host in team.hosts:
             host.pause(3)
         team.begin()
         assert team.pause(3) == [3]
         assert team.rounds() == {3}
         halfway = team.capture()
-    with Team(experiment, tmp_path / "second", halfway) as team:
+    with Team(experiment, halfway) as team:
         for host in team.hosts:
             host.pause(7)
         team.begin()
@@ -317,7 +316,7 @@ def test_synchronous_methods_resume_bitwise_identically_on_real_hosts(name: str,
 def test_any_method_can_be_paused_anywhere_and_its_run_still_replays(name: str, tmp_path: Path):
     experiment, journals = digits(METHODS[name]()), tmp_path / "journals"
     journals.mkdir()
-    with Team(experiment, tmp_path / "sockets", journals=journals, allowed=60) as team:
+    with Team(experiment, journals=journals, allowed=60) as team:
         for host in team.hosts:
             host.pause(2)
         team.begin()
@@ -337,13 +336,13 @@ def test_any_method_can_be_paused_anywhere_and_its_run_still_replays(name: str, 
 def test_a_resumed_run_replays_from_where_it_was_resumed(name: str, tmp_path: Path):
     experiment, journals = digits(METHODS[name]()), tmp_path / "journals"
     journals.mkdir()
-    with Team(experiment, tmp_path / "first") as team:
+    with Team(experiment) as team:
         for host in team.hosts:
             host.pause(5)
         team.begin()
         team.pause(5)
         saved = team.capture()
-    with Team(experiment, tmp_path / "second", saved, journals, allowed=60) as team:
+    with Team(experiment, saved, journals, allowed=60) as team:
         team.begin()
         team.settle()
         vector = experiment.method.model([n for h in team.hosts for n in h.snapshots()])
@@ -352,9 +351,9 @@ def test_a_resumed_run_replays_from_where_it_was_resumed(name: str, tmp_path: Pa
     assert torch.equal(replay_run(experiment, journals).vector, vector)
 
 
-def held_apart(experiment: Experiment, folder: Path, at_round: int = 3) -> Team:
+def held_apart(experiment: Experiment, at_round: int = 3) -> Team:
     """Return a team whose node 0 is mid-round, waiting for peers that paused before that round."""
-    team = Team(experiment, folder)
+    team = Team(experiment)
     for host in team.hosts:
         host.pause(at_round + (host.index == 0))
     team.begin()
@@ -363,8 +362,8 @@ def held_apart(experiment: Experiment, folder: Path, at_round: int = 3) -> Team:
 
 
 @pytest.mark.parametrize("name", ["AllReduceSGD", "SyncSGD", "DPSGD", "StochasticGradientPush"])
-def test_workers_waiting_for_paused_peers_all_pause_at_the_next_round(name: str, tmp_path: Path):
-    with held_apart(digits(METHODS[name]()), tmp_path) as team:
+def test_workers_waiting_for_paused_peers_all_pause_at_the_next_round(name: str):
+    with held_apart(digits(METHODS[name]())) as team:
         statuses = [host.status() for host in team.hosts]
         assert [status.paused for status in statuses[:3]] == [set(), {1}, {2}]
         assert [status.rounds for status in statuses[:3]] == [{0: 3}, {1: 3}, {2: 3}]
@@ -374,10 +373,10 @@ def test_workers_waiting_for_paused_peers_all_pause_at_the_next_round(name: str,
         assert len(team.capture()) == len(team.setup.hosts)
 
 
-def test_pause_advances_each_worker_one_round_if_a_lagging_worker_is_blocked(tmp_path: Path):
+def test_pause_advances_each_worker_one_round_if_a_lagging_worker_is_blocked():
     # Each step needs two gradients. Nodes 1 and 2 run five rounds while node 0 is paused. They are
     # then paused while node 0 waits for one of them, so no common round would work.
-    with Team(digits(BackupSyncSGD()), tmp_path) as team:
+    with Team(digits(BackupSyncSGD())) as team:
         for host in team.hosts:
             host.pause({0: 0, 1: 5, 2: 5})
         team.begin()
@@ -398,8 +397,8 @@ def test_pause_advances_each_worker_one_round_if_a_lagging_worker_is_blocked(tmp
         assert states[3].versions == (6,)  # Five steps from nodes 1 and 2, and one with node 0.
 
 
-def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
-    with held_apart(digits(SyncSGD()), tmp_path) as team:
+def test_a_node_in_the_middle_of_a_round_is_not_captured():
+    with held_apart(digits(SyncSGD())) as team:
         with pytest.raises(
             CaptureError, match=r"^node 0 \(worker\) is waiting for recv\(Pull.* middle"
         ):
@@ -412,9 +411,9 @@ def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
         assert list(team.hosts[1].capture()) == [1]
 
 
-def test_capture_requires_background_tasks_to_have_finished(tmp_path: Path):
+def test_capture_requires_background_tasks_to_have_finished():
     method = StreamingDiLoCo(local_steps=3, fragments=1, overlap=2)
-    with held_apart(digits(method), tmp_path, at_round=2) as team:
+    with held_apart(digits(method), at_round=2) as team:
         statuses = [host.status() for host in team.hosts]
         assert [status.paused for status in statuses] == [{0}, {1}, {2}]
         with pytest.raises(CaptureError, match=r"^node 0 \(outer_mean\) is waiting for recv\("):
@@ -426,8 +425,8 @@ def test_capture_requires_background_tasks_to_have_finished(tmp_path: Path):
         assert kept.pending[0].result.shape == team.setup.initial.shape
 
 
-def quota_team(experiment: Experiment, folder: Path, allowed: int, saved=None) -> Team:
-    team = Team(experiment, folder, saved or {})
+def quota_team(experiment: Experiment, allowed: int, saved=None) -> Team:
+    team = Team(experiment, saved or {})
     for host in team.hosts:
         host.executor._may_compute = lambda node, request: request.step < allowed
     team.begin()
@@ -436,16 +435,16 @@ def quota_team(experiment: Experiment, folder: Path, allowed: int, saved=None) -
 
 
 @pytest.mark.parametrize("name", ["AllReduceSGD", "SlowMo", "SyncSGD", "LocalSGD"])
-def test_run_with_an_exhausted_budget_resumes_with_a_larger_one(name: str, tmp_path: Path):
+def test_run_with_an_exhausted_budget_resumes_with_a_larger_one(name: str):
     experiment = digits(METHODS[name]())
-    with quota_team(experiment, tmp_path / "whole", 7) as team:
+    with quota_team(experiment, 7) as team:
         whole = team.capture()
-    with quota_team(experiment, tmp_path / "first", 4) as team:
+    with quota_team(experiment, 4) as team:
         assert team.pause() == [0]
         saved = team.capture()
         assert {read_state(data).round for rank, data in saved.items() if rank < 3} == {4}
         assert {read_state(data).requests for rank, data in saved.items() if rank < 3} == {4}
-    with quota_team(experiment, tmp_path / "second", 7, saved) as team:
+    with quota_team(experiment, 7, saved) as team:
         assert team.capture() == whole
 
 
@@ -496,20 +495,20 @@ class Announcing(Courteous):
         node.send(peer, Answer(ask.number))
 
 
-def test_capture_fails_if_the_round_sent_a_message_before_the_budget_ran_out(tmp_path: Path):
-    with quota_team(digits(Courteous(), 2), tmp_path / "a", 3) as team:
+def test_capture_fails_if_the_round_sent_a_message_before_the_budget_ran_out():
+    with quota_team(digits(Courteous(), 2), 3) as team:
         assert sorted(team.capture()) == [0, 1]
     text = r"node 0 \(worker\) is waiting for gradient\(\) in the middle .* cannot be saved"
     with (
-        quota_team(digits(Courteous(lazy=False), 2), tmp_path / "b", 3) as team,
+        quota_team(digits(Courteous(lazy=False), 2), 3) as team,
         pytest.raises(CaptureError, match=text),
     ):
         team.hosts[0].capture()
 
 
-def test_capture_fails_if_a_background_role_sends_before_it_receives(tmp_path: Path):
+def test_capture_fails_if_a_background_role_sends_before_it_receives():
     with (
-        quota_team(digits(Announcing(), 2), tmp_path, 3) as team,
+        quota_team(digits(Announcing(), 2), 3) as team,
         pytest.raises(
             CaptureError, match=r"node 0 \(answer\) is waiting for recv\(Ask\) in the middle"
         ),
@@ -526,8 +525,8 @@ class Pairing(Courteous):
         await node.recv(Ask)
 
 
-def test_capture_fails_if_a_background_role_has_read_a_message_in_its_round(tmp_path: Path):
-    with Team(digits(Pairing(), 2), tmp_path) as team:
+def test_capture_fails_if_a_background_role_has_read_a_message_in_its_round():
+    with Team(digits(Pairing(), 2)) as team:
         scheduler = team.hosts[0].scheduler
         for host in team.hosts:
             host.pause()
@@ -560,9 +559,9 @@ class Starting(Courteous):
         node.state(Counted).asked += 1
 
 
-def test_capture_fails_if_the_round_started_a_task_before_the_budget_ran_out(tmp_path: Path):
+def test_capture_fails_if_the_round_started_a_task_before_the_budget_ran_out():
     with (
-        quota_team(digits(Starting(), 2), tmp_path, 3) as team,
+        quota_team(digits(Starting(), 2), 3) as team,
         pytest.raises(
             CaptureError, match=r"node 0 \(worker\) is waiting for gradient\(\) in the middle"
         ),
@@ -570,8 +569,8 @@ def test_capture_fails_if_the_round_started_a_task_before_the_budget_ran_out(tmp
         team.hosts[0].capture()
 
 
-def test_state_is_unchanged_if_the_budget_runs_out_right_after_a_pause(tmp_path: Path):
-    with Team(digits(AllReduceSGD()), tmp_path) as team:
+def test_state_is_unchanged_if_the_budget_runs_out_right_after_a_pause():
+    with Team(digits(AllReduceSGD())) as team:
         for host in team.hosts:
             host.executor._may_compute = lambda node, request: request.step < 3
             host.pause(3)
@@ -584,8 +583,8 @@ def test_state_is_unchanged_if_the_budget_runs_out_right_after_a_pause(tmp_path:
         assert team.capture() == held
 
 
-def test_unread_messages_are_saved_and_restored(tmp_path: Path):
-    with quota_team(digits(AsyncSGD(), 1), tmp_path / "a", 2) as team:
+def test_unread_messages_are_saved_and_restored():
+    with quota_team(digits(AsyncSGD(), 1), 2) as team:
         scheduler = team.hosts[0].scheduler
         scheduler.deliver(0, 1, Ask(5))
         scheduler.deliver(0, 1, Ask(6))
@@ -593,15 +592,15 @@ def test_unread_messages_are_saved_and_restored(tmp_path: Path):
         saved = team.capture()
     state = read_state(saved[0])
     assert [(s, n, m.number) for s, n, m in state.unread] == [(1, 2, 5), (1, 3, 6)]
-    with Team(digits(AsyncSGD(), 1), tmp_path / "b", saved) as team:
+    with Team(digits(AsyncSGD(), 1), saved) as team:
         mailbox = team.hosts[0].scheduler.mailboxes[0]
         assert mailbox.counts == counts == {1: 4}
         assert [message.number for _, message in mailbox.unread()] == [5, 6]
         team.begin()
 
 
-def test_paused_worker_can_leave_or_be_stopped(tmp_path: Path):
-    with Team(digits(SGD(), 2), tmp_path) as team:
+def test_paused_worker_can_leave_or_be_stopped():
+    with Team(digits(SGD(), 2)) as team:
         for host in team.hosts:
             host.pause(1)
         team.begin()

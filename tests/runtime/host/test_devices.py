@@ -72,6 +72,7 @@ def in_a_loop(out: Path, device: str) -> None:
     assert all(tensor.isfinite().all() for tensor in model.state_dict().values())
 
 
+@pytest.mark.linux
 @ON_EACH
 def test_training_loop_saves_and_loads_state_and_continues_after_distribute(
     device: str, tmp_path: Path
@@ -97,6 +98,7 @@ def recorded(out: Path, device: str) -> None:
     torch.save([p.detach().cpu().reshape(-1) for p in model.parameters()], out / f"end-{rank}.pt")
 
 
+@pytest.mark.linux
 @ON_EACH
 def test_bfloat16_training_loop_replays_bitwise(device: str, tmp_path: Path):
     assert_fine(run_ranks(recorded, 2, tmp_path, device))

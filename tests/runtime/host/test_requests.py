@@ -66,7 +66,7 @@ def test_serve_request_times_out_after_its_request_is_withdrawn(begun, monkeypat
 def test_host_busy_waits_only_if_each_local_process_has_a_core(
     begun, monkeypatch: pytest.MonkeyPatch, cores, keeps_awake
 ):
-    monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(cores))
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(cores), raising=False)
     other, _, _ = begun(SGD())
     host, _, _ = begun(SGD(), rank=1, hosts=2, meet=[other])
     assert host.transport.spins == keeps_awake

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from offbeat.system.platforms import is_linux
 from offbeat.transport.wire.framing import HEADER, Kind, header
 from offbeat.transport.wire.send_queue import MAX_JOINED_BYTES, Outbox
 
@@ -22,7 +23,7 @@ class Socket:
         self.taken = b""
 
     def sendmsg(self, views: Sequence[memoryview], ancillary: Sequence[object], flags: int) -> int:
-        assert flags == socket.MSG_NOSIGNAL
+        assert flags == (socket.MSG_NOSIGNAL if is_linux() else 0)
         assert not ancillary
         offered = b"".join(views)
         if self._random.random() < 0.3:
@@ -70,6 +71,7 @@ def test_frame_that_the_socket_accepts_immediately_is_not_queued() -> None:
     assert not outbox
 
 
+@pytest.mark.linux
 def test_outbox_stalls_while_too_many_descriptors_are_in_flight(tmp_path: Path) -> None:
     class Lender:
         refusals = 2

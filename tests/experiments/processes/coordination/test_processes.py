@@ -59,6 +59,7 @@ from tests.support.runtime import Members, coordinator, lifecycle, run_processes
 
 # test_several_machines.py runs all other methods. On one machine, the whole budget is used even by
 # methods whose workers wait for each other at its end.
+@pytest.mark.linux  # Elsewhere, each process spends seconds on imports.
 @pytest.mark.parametrize(
     "name",
     [*ARITHMETIC_VARIANTS, "BackupSyncSGD", "RoundRobinSGD", "StaleSynchronousSGD", "FedAvg"],
@@ -185,6 +186,7 @@ def test_unpicklable_experiment_raises_a_clear_error():
         offbeat.run(SGD(), problem, cluster=Cluster(workers=2))
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_problem_with_many_tensors_runs_without_leaking_descriptors():
     split = Split(torch.randn(400, 2), torch.randn(400, 2))
@@ -268,6 +270,7 @@ def started(folder: Path, begun: str, seconds: float) -> Command:
 MOMENTS = [("run", 0.0), ("run", 0.1), ("run/journals/*.journal", 0.5)]
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(("begun", "seconds"), MOMENTS)
 def test_ctrl_c_ends_a_run_at_once_and_quietly(begun: str, seconds: float, tmp_path: Path):
     job = started(tmp_path, begun, seconds)
@@ -278,6 +281,7 @@ def test_ctrl_c_ends_a_run_at_once_and_quietly(begun: str, seconds: float, tmp_p
     assert not folders_of(job.pid)
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(("begun", "seconds"), MOMENTS)
 def test_nothing_outlives_a_launcher_that_is_killed(begun: str, seconds: float, tmp_path: Path):
     job = started(tmp_path, begun, seconds)
@@ -371,6 +375,7 @@ def assert_stopped_worker_is_named() -> None:
     assert not state.exists() or state.read_text().rpartition(")")[2].split()[0] == "Z"
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_silent_worker_is_killed_if_the_run_can_continue_without_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -392,6 +397,7 @@ def test_silent_worker_is_killed_if_the_run_can_continue_without_it(
     assert_replays(run, tmp_path)
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_two_workers_that_hang_in_succession_are_both_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -421,6 +427,7 @@ def kill_own_server() -> None:
     assert_stopped_worker_is_named()
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_a_silent_process_is_named_and_killed_even_without_its_fork_server():
     """`multiprocessing` then reports that the process has exited, and does not kill it."""
