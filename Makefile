@@ -16,7 +16,7 @@ READY := .venv/.ready
 # Packages are installed without bytecode, so let Python cache it on first import.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo test test-all quick-tests slow-tests coverage compat simulator-tests
+.PHONY: setup demo test test-all quick-tests slow-tests coverage compat
 .PHONY: docs wheel chaos lint types format clean
 
 # uv is faster than pip but ignores pip's configuration, which may select a smaller torch build or
@@ -91,14 +91,6 @@ compat: compat-oldest compat-newest
 compat-%: | $(HAS_UV)
 	$(call wheel_environment,'$(TORCH_$*)' '.[test]' '.[analysis]')
 	build/$@/$(SCRIPTS)/$(PYTEST) -m 'not slow'
-
-# The tests that macOS and Windows can run, on a wheel.
-PORTABLE := cluster compression core experiments/simulator methods/test_authors_traces.py \
-	methods/test_conformance.py methods/test_theory.py topology
-
-simulator-tests: | $(HAS_UV)
-	$(call wheel_environment,'.[test]')
-	build/$@/$(SCRIPTS)/$(PYTEST) -m 'not slow' $(addprefix tests/,$(PORTABLE))
 
 # The documentation site, in build/docs/site. A warning fails the build.
 docs: $(READY)

@@ -51,10 +51,10 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make compat-${{ matrix.versions }} PYTHON=python
 
-  simulator:
-    name: The simulator on ${{ matrix.os }}
+  other-systems:
+    name: The quick tests on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 45
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -64,9 +64,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
-      - if: runner.os == 'Windows'
-        run: choco install make --no-progress
-      - run: make simulator-tests PYTHON=python
+      - run: python -m pip install -e ".[test]"
+      - run: pytest -m "not slow" -ra -n 3 --dist worksteal
 
   wheel:
     name: The wheel
