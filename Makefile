@@ -24,6 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 install = $(UV) $(1) || $(PIP) $(1)
 
 $(HAS_UV):
+	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit("offbeat requires Python 3.11 or later; name one, as in: make demo PYTHON=python3.12")'
 	$(PYTHON) -m venv .venv
 	$(PIP) uv
 	touch $@

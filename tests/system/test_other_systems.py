@@ -1,12 +1,17 @@
 """What differs on Windows and macOS, tested by replacing `sys.platform` in one module."""
 
+import os
+import shutil
+import subprocess
 import sys
-from types import SimpleNamespace
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from offbeat.system import capacity, platforms
 from offbeat.util.errors import RunError
+from offbeat.util.userfile import reference_to
 
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
@@ -25,3 +30,21 @@ def test_memory_is_known_on_windows(monkeypatch):
     monkeypatch.setitem(sys.modules, "psutil", psutil)
     monkeypatch.setattr(capacity, "sys", SimpleNamespace(platform="win32"))
     assert (capacity.memory_capacity(), capacity.memory_available()) == (800, 500)
+
+
+def test_a_library_in_dist_packages_is_named_as_a_module(monkeypatch):
+    module = ModuleType("library")
+    module.__file__ = "/usr/local/lib/python3/dist-packages/library.py"
+    monkeypatch.setitem(sys.modules, "library", module)
+    assert reference_to("library", "Model") == "library.Model"
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="make is not installed")
+def test_make_refuses_an_old_python_before_it_creates_an_environment(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.version_info = (3, 9, 6)")
+    makefile = Path(__file__).parents[2] / "Makefile"
+    command = ["make", "-f", makefile, ".venv/.uv", f"PYTHON={sys.executable}", "PIP=false"]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "requires Python 3.11 or later" in done.stderr
+    assert not (tmp_path / ".venv").exists()

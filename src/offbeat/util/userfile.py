@@ -160,7 +160,8 @@ def reference_to(module_name: str, name: str) -> str:
     # A top-level file of the user's may not be importable elsewhere, so refer to it by path.
     if module is not None and file is not None and not getattr(module, "__package__", None):
         path = Path(file).resolve()
-        if "site-packages" not in path.parts and module_name not in sys.stdlib_module_names:
+        is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+        if not is_installed and module_name not in sys.stdlib_module_names:
             return f"{path}:{name}"
     return f"{module_name}.{name}"
 
