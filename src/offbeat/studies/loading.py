@@ -17,6 +17,7 @@ from typing import Any
 import yaml
 from pydantic import ValidationError
 
+from ..system.platforms import is_linux, linux_message
 from ..textio import yaml12
 from ..textio.text import DataError, read_text
 from ..util.formats import pop_format_version
@@ -87,12 +88,27 @@ def reload_study(study: Study, scale: str, overrides: Settings, path: Path | Non
 
 
 def with_fallback(study: Study) -> Study:
-    """Switch to the study's fallback problem if its own needs a package that is missing."""
+    """Skip the parts that this system cannot run, and replace a problem that is not installed."""
+    study = _without_linux_parts(study)
     fallback = study.fallback
     if fallback is None or "problem" in study.overrides or find_spec(fallback.without):
         return study
     study = reload_study(study, study.scale, {"problem": fallback.problem})
     return study.model_copy(update={"changes": [fallback.note, *study.changes]})
+
+
+def _without_linux_parts(study: Study) -> Study:
+    """Outside Linux, skip the parts that measure memory and those that depend on them."""
+    measuring = {name for name, part in study.parts.items() if part.runner == "memory"}
+    if is_linux() or not measuring:
+        return study
+    kept = [name for name in study.parts if measuring.isdisjoint(with_parts(study, [name]).parts)]
+    reason = linux_message("the measurement of memory")
+    if not kept:
+        raise StudyError(reason)
+    note = f"Skipped {', '.join(name for name in study.parts if name not in kept)}: {reason}."
+    study = reload_study(with_parts(study, kept), study.scale, {})
+    return study.model_copy(update={"changes": [note, *study.changes]})
 
 
 def earlier_designs(study: Study) -> Iterator[Study]:

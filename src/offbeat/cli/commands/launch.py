@@ -147,6 +147,7 @@ def launch(options: Sequence[str]) -> int:
     """Run `offbeat launch`. Without torchrun options, the script replaces this process."""
     parser = _Parser(parents=[torchrun.get_args_parser()], add_help=False, allow_abbrev=False)
     parsed, unknown = _add_offbeat_options(parser).parse_known_args(options)
+    require_linux("offbeat launch", UsageError)
     if unknown:
         option = unknown[0].partition("=")[0]
         known = {name.replace("_", "-") for name in options_of(parser)}
@@ -211,7 +212,6 @@ def _parse_settings(parsed: argparse.Namespace) -> Settings:
     values = {name: getattr(parsed, name) for name in names}
     options = {name: value for name, value in values.items() if value is not None}
     try:
-        require_linux("offbeat launch")
         if (ranks_per_worker := options.get("ranks_per_worker", 1)) < 1:
             raise ValueError(f"--ranks-per-worker is {ranks_per_worker}; it must be positive")
         if "offload_outer" in options:
