@@ -2,10 +2,11 @@
 
 import os
 import re
+from pathlib import Path
 
 import pytest
 
-from offbeat.util.files import move, write_text
+from offbeat.util.files import check_writable, move, write_text
 from tests.support.open_files import OpenFiles
 
 
@@ -44,3 +45,18 @@ def test_an_unchanged_file_is_not_replaced(table, opened):
     write_text(table, "old\n")
     assert opened.now == 0
     assert os.listdir(table.parent) == [table.name]
+
+
+def test_a_denied_folder_is_tried_once_and_a_writable_one_is_left_empty(tmp_path, monkeypatch):
+    check_writable(tmp_path)
+    assert not os.listdir(tmp_path)
+    tried = []
+
+    def deny(path, mode):
+        tried.append(path.parent)
+        raise PermissionError
+
+    monkeypatch.setattr(Path, "open", deny)
+    with pytest.raises(PermissionError):
+        check_writable(tmp_path)
+    assert tried == [tmp_path]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.run_files import RUN_FILES
-from ..util.files import PARTIAL_PREFIX, move, set_aside
+from ..util.files import PARTIAL_PREFIX, content_names, move, set_aside
 from ..util.replacing import keeping_run, replace_files
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
@@ -45,7 +44,7 @@ def is_foreign(path: Path) -> bool:
     """Return whether a path holds something, but not a run or a cell, even a damaged one."""
     if not path.is_dir():
         return path.exists()
-    names = set(os.listdir(path))
+    names = content_names(path)
     # A user's own folder can have a metrics.csv or a model.safetensors.
     is_run = not names.isdisjoint(["run.json", RESULT_FILE]) or len(names & {*RUN_FILES}) > 2
     return bool(names) and not is_run

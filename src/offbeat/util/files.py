@@ -20,6 +20,7 @@ PARTIAL_PREFIX = ".part-"
 """Name prefix of files and directories that are still being written."""
 _OLD_PREFIX = f"{PARTIAL_PREFIX}old-"
 """Name prefix of a directory that is being replaced."""
+_FILE_MANAGERS_NAMES = {".DS_Store", "desktop.ini", "Thumbs.db", ".ipynb_checkpoints"}
 _BLOCK_BYTES = 16 << 20
 _RETRY_SECONDS = 3.0
 _ACCESS_DENIED, _SHARING_VIOLATION = 5, 32
@@ -93,6 +94,21 @@ def write_text(path: Path, text: str) -> None:
     """Atomically replace `path` with a UTF-8 text file."""
     with atomic_write(path) as part:
         part.write_text(text, encoding="utf-8")
+
+
+def content_names(directory: Path) -> set[str]:
+    """Return the names in a directory, if it exists, without drafts and file managers' files."""
+    names = {path.name for path in directory.glob("*")} - _FILE_MANAGERS_NAMES
+    return {name for name in names if not name.startswith(PARTIAL_PREFIX)}
+
+
+def check_writable(directory: Path) -> None:
+    """Raise OSError if no file can be created in a directory."""
+    # On Windows, `tempfile` would try two billion names before it reports a denied access.
+    probe = directory / partial_name()
+    probe.open("xb").close()
+    with suppress(OSError):  # Another program may already be reading it.
+        probe.unlink()
 
 
 def set_aside(path: Path) -> None:
