@@ -25,6 +25,7 @@ from typing import Any, Literal, Self
 from .experiments.experiment import Experiment
 from .experiments.metrics import COLUMNS, Metrics
 from .experiments.serialization import to_config
+from .system.shell import install_command
 from .util.errors import is_failure
 
 LOGGED_METRICS = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
@@ -254,7 +255,7 @@ def _import_extra(package: str, extra: str) -> Any:
     try:
         return importlib.import_module(package)
     except ImportError:
-        raise ValueError(f"{package} is not installed: pip install 'offbeat[{extra}]'") from None
+        raise ValueError(f"{package} is not installed: {install_command(extra)}") from None
 
 
 if __name__ == "__main__":

@@ -212,10 +212,10 @@ def test_an_unwritable_journal_directory_is_reported(copied: Path, capsys, monke
 
 
 def test_an_unwritable_run_directory_is_reported_before_training(copied: Path, capsys, monkeypatch):
-    def refuse(**_: object) -> None:
+    def refuse(directory: Path) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
-    monkeypatch.setattr("tempfile.TemporaryFile", refuse)
+    monkeypatch.setattr("offbeat.cli.directories.check_writable", refuse)
     before = contents(copied)
     assert told(capsys) == "offbeat: cannot write to kept: Read-only file system"
     assert contents(copied) == before

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -11,6 +10,8 @@ from functools import partial
 from pathlib import Path
 
 from ..experiments import locks
+from ..system.shell import quote
+from ..util.files import check_writable, content_names
 from .errors import UsageError, one_line, usage_errors
 
 # To "claim" a directory is to lock it. These raise UsageError if another run holds the lock.
@@ -48,7 +49,7 @@ def _create_directory(out: str | None, name: str, new_folders: list[Path]) -> Pa
         if out is None:
             directory = _timestamped_directory(requested, name)
             new_folders.insert(0, directory)
-        tempfile.TemporaryFile(dir=directory).close()  # Check that it is writable.
+        check_writable(directory)
     except OSError as error:
         reason = error.strerror or error
         if out is None:
@@ -71,8 +72,8 @@ def _require_empty(directory: Path) -> None:
     """Raise UsageError if the directory has files. Suggest `--resume` if it has a checkpoint."""
     if any(directory.glob("checkpoints/*/checkpoint.json")):
         raise UsageError(
-            f"--out {directory} is not empty; continue its run with --resume {directory} instead "
-            "of --out, or choose another directory"
+            f"--out {directory} is not empty; continue its run with --resume {quote(directory)} "
+            "instead of --out, or choose another directory"
         )
     if not is_empty(directory):
         raise UsageError(f"--out {directory} is not empty; choose another directory")
@@ -83,7 +84,7 @@ def existing_directory(directory: Path) -> Generator[Path]:
     """Yield an existing directory if it is writable. The block runs under `usage_errors`."""
     try:
         # Fail now, because some methods write nothing here until training has ended.
-        tempfile.TemporaryFile(dir=directory).close()
+        check_writable(directory)
     except OSError as error:
         raise UsageError(f"cannot write to {directory}: {error.strerror or error}") from error
     with usage_errors():
@@ -103,4 +104,5 @@ def _timestamped_directory(parent: Path, name: str) -> Path:
 
 def is_empty(directory: Path, *ignored: Path) -> bool:
     """Return whether a run directory is empty, apart from its lock and the `ignored` files."""
-    return set(directory.iterdir()) <= {directory / locks.LOCK_FILE_NAME, *ignored}
+    paths = {directory / name for name in content_names(directory)}
+    return paths <= {directory / locks.LOCK_FILE_NAME, *ignored}

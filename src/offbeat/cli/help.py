@@ -103,7 +103,7 @@ COMMANDS = {
         synopsis="[METHOD ... | DIR ...] [OPTIONS]",
         examples=(
             "AllReduceSGD ADPSGD --cluster one-straggler",
-            "AsyncSGD 'LocalSGD(local_steps=16)' --rates 0.03,0.1",
+            'AsyncSGD "LocalSGD(local_steps=16)" --rates 0.03,0.1',
             "SyncSGD AsyncSGD --tune none --optimizer.lr 0.03 --seeds 0,1",
             "AllReduceSGD DiLoCo --script train.py --workers 4",
         ),
@@ -195,7 +195,7 @@ COMMANDS = {
         synopsis="PROBLEM ... [OPTIONS]",
         examples=(
             "SparseSVM --scheme all",
-            "'SparseSVM(skew=0.75)' --workers 4,16 --epochs 5",
+            '"SparseSVM(skew=0.75)" --workers 4,16 --epochs 5',
             "Digits --workers 2,8",
         ),
         common={
@@ -255,12 +255,12 @@ COMMANDS = {
     "methods": CommandHelp(
         summary="List the methods and their guarantees, or describe given methods.",
         synopsis="[METHOD ...] [--sent]",
-        examples=("", "ADPSGD 'LocalSGD(local_steps=16)'"),
+        examples=("", 'ADPSGD "LocalSGD(local_steps=16)"'),
     ),
     "topologies": CommandHelp(
         summary="Show the traffic and mixing rate of topologies, or draw them.",
         synopsis="[TOPOLOGY ...] [OPTIONS]",
-        examples=("--workers 32", "Ring 'Torus(rows=4)' --draw topologies.png"),
+        examples=("--workers 32", 'Ring "Torus(rows=4)" --draw topologies.png'),
     ),
     "problems": CommandHelp(
         summary="List the built-in datasets and models, and their availability.",

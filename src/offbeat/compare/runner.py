@@ -14,6 +14,7 @@ from ..experiments.runs import Run
 from ..grid.executor import Execution, Executor
 from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
+from ..system.shell import path_literal
 from ..util.errors import Failure
 from ..util.notices import say
 from ..util.progress import Counter, count_runs
@@ -99,7 +100,8 @@ class ComparisonRunner:
     def _how_to_repeat(self) -> str:
         plan, grids, options = self.plan, self._grids, self._options
         if grids.is_kept:
-            return f'pass tuned="{plan.directory}" (--tuned) instead of the arguments of the search'
+            tuned = path_literal(str(plan.directory))
+            return f"pass tuned={tuned} (--tuned) instead of the arguments of the search"
         keeps_extend = options.extend is None and grids.tune == "grid"
         return how_to_repeat(
             plan.tuning_seeds,

@@ -28,6 +28,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from ..core.trace import Trace
+from ..system.shell import quote
 from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
@@ -239,7 +240,7 @@ def require_finished(folder: Path) -> None:
         command = "simulate" if (folder / "checkpoints" / "history").exists() else "run"
         raise ValueError(
             f"the run in {folder} is unfinished but has checkpoints: "
-            f"resume it with `offbeat {command} --resume {folder}`"
+            f"resume it with `offbeat {command} --resume {quote(folder)}`"
         )
     raise ValueError(f"{folder} has no run.json: not a run directory, or the run did not finish")
 

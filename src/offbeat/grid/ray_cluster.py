@@ -17,6 +17,7 @@ from typing import Any
 from unittest.mock import patch
 
 from ..system.interrupts import signal_handler
+from ..system.shell import install_command
 from ..util.patches import replace
 from ..util.private_names import Library, require
 from .backends import BackendError, Ray, host_and_port
@@ -36,7 +37,7 @@ def connected(settings: Ray, local_cpus: int) -> Generator[Any]:
     try:
         ray: Any = importlib.import_module("ray")
     except ImportError as error:
-        raise BackendError("the Ray backend requires Ray: pip install 'offbeat[ray]'") from error
+        raise BackendError(f"the Ray backend requires Ray: {install_command('ray')}") from error
     if ray.is_initialized():
         if settings.address not in (None, "auto") or settings.working_dir is not None:
             raise BackendError(

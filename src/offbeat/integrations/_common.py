@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..core.method import Method
+from ..system.shell import install_command
 
 LIGHTNING_CANNOT_SHARE = (
     "Lightning cannot share batches, because it ends each rank's epoch after len(loader) batches; "
@@ -26,7 +27,7 @@ def require_package(package: str, extra: str) -> None:
     """Raise ModuleNotFoundError, naming the extra to install, if `package` is missing."""
     if importlib.util.find_spec(package) is None:
         raise ModuleNotFoundError(
-            f"{package} is not installed: pip install 'offbeat[{extra}]'", name=package
+            f"{package} is not installed: {install_command(extra)}", name=package
         )
 
 

@@ -15,6 +15,7 @@ from typing import Literal
 
 from ..compression import Identity
 from ..core.method import Method
+from ..system.shell import quote
 
 Operation = Literal["all-reduce", "all-gather", "send and receive"]
 
@@ -134,10 +135,11 @@ def untuned_note(method: Method) -> str | None:
         return None
     if any(getattr(method, name) != getattr(kind, name) for name in outer):
         return None
+    variant = quote(f"{kind.__name__}(outer_lr=1.0, outer_momentum=0.7)")
     return (
         f"the outer settings of {kind.__name__} are untuned defaults, which can lose to LocalSGD "
-        f"on small models; to tune them, list variants such as '{kind.__name__}(outer_lr=1.0, "
-        "outer_momentum=0.7)' in offbeat compare, and include lower learning rates in --rates"
+        f"on small models; to tune them, list variants such as {variant} in offbeat compare, "
+        "and include lower learning rates in --rates"
     )
 
 

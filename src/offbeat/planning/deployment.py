@@ -7,7 +7,6 @@ All three come from one object, so that the printed job is the one that was pred
 from __future__ import annotations
 
 import math
-import shlex
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -22,6 +21,7 @@ from ..core.method import Method, ServerMethod
 from ..methods import AllReduceSGD, DeMo, LocalSGD, PowerSGD, SparseLoCo, StreamingDiLoCo
 from ..methods.capabilities import allows_backend, backend_operation, is_built_in, runs_in_script
 from ..methods.elastic import min_workers_of, supports_min_workers
+from ..system.shell import quote
 from ..util.labels import label
 from . import links
 from .clusters import has_jitter, parameter_count, scale_bandwidth, scale_latency
@@ -228,7 +228,7 @@ class Deployment:
         for name, value in options.items():
             words.append(f"--{name.replace('_', '-')}")
             if value is not True:
-                words.append(shlex.quote(label(value)))
+                words.append(quote(label(value)))
         if self.shares_batches:
             words.append("--share-batches")
         return " ".join([*words, "--save-consensus consensus.pt --out runs/train train.py"])
@@ -240,7 +240,7 @@ class Deployment:
         if not (_has_command_line_name(method) and runs_in_script(method)):
             return None
         is_elastic = min_workers_of(method) is not None
-        return shlex.quote(label(replace(method, min_workers=None) if is_elastic else method))
+        return quote(label(replace(method, min_workers=None) if is_elastic else method))
 
 
 def deploy(method: Method, cluster: Cluster, gpus: int = 1) -> Deployment:

@@ -83,7 +83,7 @@ def test_a_replay_uses_the_kernels_of_its_recording(tmp_path, monkeypatch):
     assert torch.equal(replay_run(run.experiment, journals).vector, run.vector)
     with monkeypatch.context() as patch:
         patch.setattr(conv_pool, "LANES", 0)
-        with pytest.raises(JournalError, match="reinstall offbeat with a C compiler"):
+        with pytest.raises(JournalError, match="reinstall offbeat with GCC or Clang"):
             replay_run(run.experiment, journals)
 
     (journals / FUSED_CONV).unlink()  # As earlier releases recorded it.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import shlex
 from collections.abc import Sequence
 
 from rich.table import Table
@@ -13,6 +12,7 @@ from ... import analysis
 from ...experiments.notes import CALLER_SUMMARIZES
 from ...report.analysis import Results, write_page
 from ...report.analysis import analyze as analyze_runs
+from ...system.shell import command_line, quote
 from ...util.callers import set_context_var
 from ...util.notices import say
 from ..directories import locked_output_directory
@@ -44,10 +44,10 @@ def analyze(options: Sequence[str]) -> int:
         with usage_errors(), set_context_var(CALLER_SUMMARIZES):
             results = analyze_runs(parsed.directories, progress=True, **settings)
         results.save(out)
-        write_page(results, out / "report.html", shlex.join(["offbeat", "analyze", *options]))
+        write_page(results, out / "report.html", command_line("offbeat", "analyze", *options))
     _print(results)
     print(f"wrote report.html, analysis.csv and analysis.json to {out}")
-    print(f"for image files, run `offbeat export {shlex.quote(str(out))} --format png`")
+    print(f"for image files, run `offbeat export {quote(out)} --format png`")
     return 0 if len(results.analyses) == len(results.members) else 1
 
 

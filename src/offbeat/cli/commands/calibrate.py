@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import shlex
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -28,7 +26,9 @@ from ...experiments.runs import load_run
 from ...methods import AllReduceSGD
 from ...runtime.rendezvous.launchers import current_launcher, local_rank
 from ...system.platforms import require_linux
+from ...system.shell import quote
 from ...util.errors import RunError
+from ...util.files import check_writable
 from ...util.notices import say
 from ..errors import UsageError, one_line, usage_errors, writing
 from ..main import is_safe_to_fork
@@ -79,7 +79,7 @@ def calibrate(options: Sequence[str]) -> int:
         out.parent.mkdir(parents=True, exist_ok=True)
         result.save(out)
         print_named_lines(
-            [("saved in", str(out)), ("next", f"offbeat plan --cluster {shlex.quote(str(out))}")]
+            [("saved in", str(out)), ("next", f"offbeat plan --cluster {quote(out)}")]
         )
     return 0
 
@@ -104,7 +104,7 @@ def _parser() -> ArgumentParser:
     add("--overwrite", action="store_true", help="Replace the file if it exists.")
     add("--seconds", type=float | str, default=50, help="Approximate time to measure for.")
     add("--timeout", type=float | str, default=600, help="Seconds to wait for another rank.")
-    add("--compressor", type=str | None, help="Also time a compressor: 'TopK(fraction=0.01)'.")
+    add("--compressor", type=str | None, help='Also time a compressor: "TopK(fraction=0.01)".')
     return parser
 
 
@@ -116,7 +116,7 @@ def _require_writable(parsed: Namespace) -> None:
         raise UsageError(f"{out} already exists; choose another --out, or add --overwrite")
     with writing(out):
         folder = next(parent for parent in out.absolute().parents if parent.exists())
-        tempfile.TemporaryFile(dir=folder).close()
+        check_writable(folder)
 
 
 def _fit_saved(parsed: Namespace) -> Calibration:

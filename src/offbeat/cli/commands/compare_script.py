@@ -31,6 +31,7 @@ from ...grid.storage import make_room
 from ...planning.scripts import comparison
 from ...planning.scripts.comparison import Result
 from ...planning.scripts.jobs import MANIFEST, Jobs, final_value
+from ...system.shell import quote
 from ...textio.csv_output import write_rows
 from ...util.labels import file_name
 from ...util.notices import say
@@ -126,7 +127,7 @@ def compare_script(
         try:
             measured = _train_all(jobs, methods, searches, seeds, goal)
         except KeyboardInterrupt:
-            say(f"interrupted: rerun the command with --out {directory} to resume")
+            say(f"interrupted: rerun the command with --out {quote(directory)} to resume")
             return INTERRUPTED
         comparison.require_equal_steps(measured)
         comparison.add_loss_gaps(measured)

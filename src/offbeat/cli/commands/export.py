@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
 from ...experiments.runs import load_run
 from ...report.export import write_csv_tables, write_perfetto
+from ...system.shell import in_folder
 from ..errors import UsageError, one_line, writing
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
@@ -116,5 +116,5 @@ def _export_results(directories: list[str], kind: Any, out: Path, values: dict[s
         paths = export_results(directories, kind, out, **values)
     print(f"wrote {', '.join(path.name for path in paths)} to {out}")
     if kind == "document":
-        print(f"compile it with: cd {shlex.quote(str(out))} && pdflatex main.tex")
+        print(f"compile it with: {in_folder(out, 'pdflatex main.tex')}")
     return 0

@@ -8,7 +8,6 @@ PyTorch problem is only simulated, to count its collisions.
 from __future__ import annotations
 
 import itertools
-import shlex
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -41,6 +40,7 @@ from ...hogwild.training import instance_for
 from ...problems import PROBLEMS as MODEL_PROBLEMS
 from ...problems import Problem
 from ...system.cores import available_cores
+from ...system.shell import command_line, path_literal, quote
 from ...util.call_syntax import call_to_config, did_you_mean
 from ...util.labels import label
 from ...util.notices import say
@@ -96,7 +96,7 @@ def hogwild(options: Sequence[str]) -> int:
         if not outcomes:
             raise UsageError(failures[0])
         save(outcomes, directory)
-        command = shlex.join(["offbeat", "hogwild", *options])
+        command = command_line("offbeat", "hogwild", *options)
         written = write_pages(outcomes, directory, command)
     print_outcomes(outcomes, console())
     for failure in failures:
@@ -146,7 +146,7 @@ def _parser() -> ArgumentParser:
         parser,
         "problems",
         f"Sparse problems to train: {', '.join(PROBLEMS)} or my_file.py:MyProblem. Pass settings "
-        "as in 'SparseSVM(skew=0.75)' or 'SparseSVM(train=\"my.svm\")'. Or one problem of "
+        'as in "SparseSVM(skew=0.75)" or "SparseSVM(train=my.svm)". Or one problem of '
         "`offbeat simulate`, such as my_file.py:make, to count the collisions in each of its "
         f"tensors; it takes only --{', --'.join(MODEL_OPTIONS)}.",
     )
@@ -232,7 +232,8 @@ def _parser() -> ArgumentParser:
 def _parse_problem(text: str) -> SparseProblem | Problem:
     name, names = text.partition("(")[0], [*PROBLEMS, *MODEL_PROBLEMS]
     if name.lower().endswith((".csv", ".tsv")):
-        raise UsageError(f"to train on the table {name}, give the problem 'CSV(path=\"{name}\")'")
+        problem = quote(f"CSV(path={path_literal(name)})")
+        raise UsageError(f"to train on the table {name}, give the problem {problem}")
     if "." not in name and name not in names:
         known = f"; choose from {', '.join(names)}"
         raise UsageError(f"unknown problem {name}{did_you_mean(name, names, known)}")

@@ -41,7 +41,7 @@ def methods(options: Sequence[str]) -> int:
     add_names(
         parser,
         "names",
-        "Methods to describe, such as ADPSGD or 'LocalSGD(local_steps=16)'. By default, "
+        'Methods to describe, such as ADPSGD or "LocalSGD(local_steps=16)". By default, '
         "lists all methods.",
     )
     parser.add_argument(

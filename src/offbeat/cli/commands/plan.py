@@ -7,7 +7,6 @@ also train that small *proxy* problem, and are ranked by their time to a target 
 from __future__ import annotations
 
 import functools
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
@@ -29,6 +28,7 @@ from ...report.columns import Column, fit_tables
 from ...report.plan import text, write_page
 from ...system.cores import available_cores
 from ...system.parallel import WorkerKilled
+from ...system.shell import command_line
 from ...util.notices import say
 from ...util.progress import counting_progress
 from ..directories import locked_output_directory
@@ -50,10 +50,11 @@ _REPORT_COLUMNS = ("range", "batches/s", "sent per\nstep", "mean\nstaleness")
 
 def plan(options: Sequence[str]) -> int:
     """Run `offbeat plan` and return its exit code."""
-    command = shlex.join(["offbeat", "plan", *options])
+    command = command_line("offbeat", "plan", *options)
     # Reject `--method`, `--method=NAME` and `--method.SETTING`.
     if any(option.partition("=")[0].partition(".")[0] == "--method" for option in options):
-        raise UsageError("give methods as arguments: offbeat plan ADPSGD 'DiLoCo(local_steps=100)'")
+        example = command_line("offbeat", "plan", "ADPSGD", "DiLoCo(local_steps=100)")
+        raise UsageError(f"give methods as arguments: {example}")
     parser = _parser()
     arguments, parsed, explicit = _parse_options(parser, options)
     given = arguments.given
@@ -166,7 +167,7 @@ def _parser() -> ArgumentParser:
     add_names(
         parser,
         "methods",
-        "Methods, such as AllReduceSGD 'DiLoCo(local_steps=100)' my_file.py:MyMethod. "
+        'Methods, such as AllReduceSGD "DiLoCo(local_steps=100)" my_file.py:MyMethod. '
         "They are planned as given. Defaults to eight common ones and a tuned Streaming DiLoCo.",
     )
     add("--parameters", type=str | None, help="Model size, such as 1e9 or 1.3B.")

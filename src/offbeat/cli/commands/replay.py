@@ -10,6 +10,7 @@ from ...api import replay as replay_run
 from ...experiments.run_files import require_finished
 from ...experiments.saved import NO_MODEL_MESSAGE
 from ...experiments.training.replay import replay_difference
+from ...system.shell import quote
 from ..directories import require_unclaimed
 from ..errors import UsageError, one_line, usage_errors
 from ..output import print_summary
@@ -33,7 +34,7 @@ def replay(options: Sequence[str]) -> int:
     if mode != "processes":
         raise UsageError(
             f"{directory} contains a {mode} run; only real runs can be replayed. Repeat it with "
-            f"`offbeat simulate --config {directory}/experiment.yaml`"
+            f"`offbeat simulate --config {quote(directory / 'experiment.yaml')}`"
         )
     try:
         replayed = replay_run(directory)

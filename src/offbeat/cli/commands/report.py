@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from ...system.shell import quote
 from ..errors import UsageError, writing
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
@@ -19,7 +20,7 @@ def report(options: Sequence[str]) -> int:
         "--target",
         type=float | str | None,
         help="Rank methods by the time to this target, such as 0.9 (accuracy), loss=0.3 or "
-        "'mae<=2'. Defaults to the comparison's target. Without one, the final value ranks.",
+        '"mae<=2". Defaults to the comparison\'s target. Without one, the final value ranks.',
     )
     parser.add_argument(
         "--baseline",
@@ -35,7 +36,7 @@ def report(options: Sequence[str]) -> int:
     if (suffix := out.suffix.lower()[1:]) in ("pdf", "svg", "png", "tex"):
         raise UsageError(
             f"--out {out}: a report is an HTML file; use `offbeat export "
-            f"{parsed.directories[0]} --format {suffix.replace('tex', 'latex')}`"
+            f"{quote(parsed.directories[0])} --format {suffix.replace('tex', 'latex')}`"
         )
     with writing(out):
         _write(list(map(Path, parsed.directories)), out, parsed.target, parsed.baseline)

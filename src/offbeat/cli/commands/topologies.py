@@ -31,7 +31,7 @@ def topologies(options: Sequence[str]) -> int:
     add_names(
         parser,
         "names",
-        "Topologies, such as Ring 'Torus(rows=4)' my_file.py:MyTopology. Defaults to all "
+        'Topologies, such as Ring "Torus(rows=4)" my_file.py:MyTopology. Defaults to all '
         "that have no required settings.",
     )
     parser.add_argument(

@@ -22,6 +22,7 @@ from ...experiments.metrics import advice_on_missing, available_metrics, higher_
 from ...experiments.outcome import TARGET_STOPS
 from ...experiments.reaching import sustained_scores, time_to_target
 from ...experiments.runs import Metrics, Run
+from ...system.shell import quote
 from ...util.arguments import quoted
 
 Mode = Literal["min", "max"]
@@ -106,7 +107,7 @@ class Target:
         if mode is None:
             raise ValueError(
                 f"target is {quoted(given)}; cannot tell whether higher or lower {metric} is "
-                f"better: use '{metric}>=VALUE' or '{metric}<=VALUE'"
+                f"better: use {quote(f'{metric}>=VALUE')} or {quote(f'{metric}<=VALUE')}"
             )
         if usual_mode is not None and mode != usual_mode:
             better = "lower" if usual_mode == "min" else "higher"

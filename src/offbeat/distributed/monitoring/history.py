@@ -37,6 +37,7 @@ from ...experiments.scripts import (
     script_run,
 )
 from ...loggers import SubprocessLogger, open_logger
+from ...system.shell import quote
 from ...textio.csv_output import write_rows
 from ...util.notices import Routine, say
 from ..output import ErrorGuard, Output, watch_output
@@ -140,7 +141,7 @@ class RunDirectory:
             with suppress(Exception) if self._error_guard.has_failed else self._log_guard:
                 logger.close()
         if run.metrics and not (self._error_guard.has_failed or self._log_guard.has_failed):
-            say(Routine(f"recorded the job; see `offbeat report {self._folder}`"))
+            say(Routine(f"recorded the job; see `offbeat report {quote(self._folder)}`"))
 
     def _note(self, text: str) -> None:
         if text not in self.history.run.notes:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from offbeat.system.shell import install_command
 from offbeat.util.notices import say, say_once
 
 ANY_CLASSES = "any"
@@ -21,7 +22,7 @@ def import_extra(package: str, extra: str) -> Any:
     try:
         return importlib.import_module(package)
     except ImportError as error:
-        raise ValueError(f"cannot import {package}: pip install 'offbeat[{extra}]'") from error
+        raise ValueError(f"cannot import {package}: {install_command(extra)}") from error
 
 
 def store_paths_as_text(problem: object) -> None:

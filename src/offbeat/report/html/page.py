@@ -11,7 +11,6 @@ from __future__ import annotations
 import base64
 import io
 import re
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -27,6 +26,7 @@ from ...experiments.config_diff import without_addresses
 from ...experiments.run_files import versions
 from ...experiments.setting_text import problem_name
 from ...sweep import Rows
+from ...system.shell import command_line
 from ...textio import yaml12
 from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
@@ -191,7 +191,7 @@ def repeat_command(named: NamedRun) -> str:
     path = Path("experiment.yaml")
     if named.directory is not None:
         path = named.directory / path
-    return shlex.join(["offbeat", command, "--config", str(path)])
+    return command_line("offbeat", command, "--config", path)
 
 
 def _title(by_problem: Sequence[Ranking]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import shlex
 from collections import Counter
 
 from ...charts.drawing import draw
@@ -11,6 +10,7 @@ from ...charts.images import save_figure
 from ...charts.markup import markdown_text
 from ...experiments.run_files import versions
 from ...report.html.document import render_template
+from ...system.shell import command_line
 from ...util.files import atomic_write
 from ..formatting import setup_caption
 from ..results import StudyResult, published_tables, study_exhibits
@@ -33,7 +33,7 @@ def write_report(result: StudyResult) -> None:
         "study": study,
         "result": result,
         "built_in": built_in,
-        "overrides": shlex.join(_override_options(study)),
+        "overrides": command_line(*_override_options(study)),
         "setup": setup_caption(
             result.data, study.part_of(study.claims[0].of if study.claims else {})
         ),
@@ -65,4 +65,4 @@ def _command(study: Study, built_in: bool) -> str:
     options += _override_options(study)
     if not any(part.seeds for part in study.parts.values()):
         options.append(f"--num_seeds={study.seeds}")
-    return shlex.join(["offbeat", "study", study.name if built_in else study.path.name, *options])
+    return command_line("offbeat", "study", study.name if built_in else study.path.name, *options)

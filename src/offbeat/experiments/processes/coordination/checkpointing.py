@@ -16,6 +16,7 @@ from torch import Tensor
 from ....encoding import EncodingError
 from ....runtime.engine.node_state import CaptureError, read_state
 from ....runtime.engine.status import Snapshot
+from ....system.shell import quote
 from ....util.notices import say
 from ...serialization import to_config
 from ...training.checkpoint import (
@@ -228,7 +229,7 @@ class Checkpointer:
         if (directory := self._state.directory) is None:
             return "the run has no directory, so it cannot be resumed"
         if checkpoints(directory):
-            return f"continue with `offbeat run --resume {directory}`"
+            return f"continue with `offbeat run --resume {quote(directory)}`"
         return "there is no checkpoint to resume from; enable them with --checkpoint SECONDS"
 
     def metadata(self, ranks: Iterable[int]) -> Checkpoint:
