@@ -39,8 +39,10 @@ def quoting_advice(options: Sequence[str]) -> str:
 
 def tolerate_any_output() -> None:
     """Make stdout print "?" for a character that its encoding lacks, instead of raising."""
-    raising = ("strict", "surrogateescape")
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors in raising:
+    if not isinstance(sys.stdout, io.TextIOWrapper):
+        return
+    errors, is_unicode = sys.stdout.errors, sys.stdout.encoding == "utf-8"
+    if errors == "strict" or (errors == "surrogateescape" and not is_unicode):
         codecs.register_error(_ERROR_HANDLER, _escape_or_replace)
         sys.stdout.reconfigure(errors=_ERROR_HANDLER)
 
