@@ -35,7 +35,7 @@ from offbeat.testing import small_experiment
 from offbeat.util import progress
 from tests.support.releases import unpack
 
-pytest_plugins = ["pytester", "tests.support.selection"]
+pytest_plugins = ["pytester", "tests.support.selection", "tests.support.utf8"]
 
 # A shell makes background jobs and their children ignore SIGINT, so restore the handler.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,6 +1,7 @@
 """`offbeat calibrate` in local processes and under launchers."""
 
 import os
+import shutil
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -127,7 +128,7 @@ def test_local_failure_reports_its_source_line_and_keeps_the_previous_file():
 )
 def test_invalid_input_prints_a_single_error(options, message, first_release, capsys):
     for run in ("simulated", "real"):
-        Path(run).symlink_to(first_release / run)
+        shutil.copytree(first_release / run, run)
     assert main(["calibrate", *options]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line

@@ -1,6 +1,6 @@
 """Fitting a trace recovers the cluster that produced it."""
 
-from pathlib import Path
+import shutil
 
 import pytest
 
@@ -13,7 +13,7 @@ from offbeat.experiments.runs import load_run
 @pytest.fixture(autouse=True)
 def released_run(first_release, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("real").symlink_to(first_release / "real")
+    shutil.copytree(first_release / "real", "real")
 
 
 @pytest.mark.parametrize("method", ["SyncSGD", "AsyncSGD", "DPSGD", "SyncSGD(colocated=True)"])

@@ -1,4 +1,5 @@
 import gzip
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -32,7 +33,7 @@ def test_decompressed_mnist_is_read_and_limit_keeps_the_first_images(tmp_path, m
     folder.mkdir(parents=True)
     for source in (REAL_DATA / "mnist").glob("*.gz"):
         if source.name.startswith("train-images"):
-            (folder / source.name).symlink_to(source)
+            shutil.copy(source, folder)
         else:
             (folder / source.stem).write_bytes(gzip.decompress(source.read_bytes()))
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
@@ -49,7 +50,7 @@ def test_decompressed_mnist_is_read_and_limit_keeps_the_first_images(tmp_path, m
 def test_missing_mnist_file_is_reported_with_its_url_and_checksum(tmp_path):
     for source in (REAL_DATA / "mnist").glob("t*.gz"):
         if source.name != "t10k-labels-idx1-ubyte.gz":
-            (tmp_path / source.name).symlink_to(source)
+            shutil.copy(source, tmp_path)
     with pytest.raises(DataError) as caught:
         MNIST(data_dir=str(tmp_path)).data()
     assert one_line(caught) == (

@@ -266,8 +266,9 @@ def whole(tmp_path_factory: pytest.TempPathFactory, six) -> list[bytes]:
     return tables(out)
 
 
+@pytest.mark.linux
 @pytest.mark.slow
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
+@pytest.mark.parametrize("how", ["SIGKILL", "SIGINT"])
 def test_a_killed_or_interrupted_sweep_resumes_and_gives_the_same_table(how, six, whole):
     Path("hold").touch()
     process = Command("sweep", *six, "out", "--jobs", "2")
@@ -276,15 +277,15 @@ def test_a_killed_or_interrupted_sweep_resumes_and_gives_the_same_table(how, six
     assert process.code is None
     below = children_of(process.pid)
     assert len(below) >= 2
-    if how == signal.SIGKILL:
-        os.kill(process.pid, how)
+    if how == "SIGKILL":
+        os.kill(process.pid, signal.SIGKILL)
     else:
-        process.send(how)
+        process.send(signal.SIGINT)
     code, _, told = process.finish(60)
     wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in below))
     kept = {path: path.stat().st_mtime_ns for path in done()}
     assert 2 <= len(kept) < 6
-    if how == signal.SIGINT:
+    if how == "SIGINT":
         assert code == 130
         line = f"offbeat: interrupted: {len(kept)} of 6 cells are done; rerun the command"
         assert told.startswith(line)

@@ -1,3 +1,4 @@
+import contextlib
 import subprocess
 import sys
 
@@ -50,7 +51,8 @@ def test_class_directories_are_split_and_other_files_are_skipped(tmp_path):
     write(tmp_path, (".ipynb_checkpoints", "__MACOSX"))
     for name in ("bus/._0.png", "bus/Thumbs.db", "README.txt"):
         (tmp_path / name).touch()
-    (tmp_path / "bus/loop").symlink_to(tmp_path)
+    with contextlib.suppress(OSError):  # On Windows, links need a privilege.
+        (tmp_path / "bus/loop").symlink_to(tmp_path)
     problem = ImageFolder(path=tmp_path, size=8)
     data = problem.data()
     splits = data.train, data.validation, data.test
