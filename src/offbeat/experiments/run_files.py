@@ -107,7 +107,7 @@ def _write_files(directory: Path, run: _Result, directions: Mapping[str, bool]) 
         "error": run.error,
         "notes": run.notes,
         "description": run.description.record(),
-        "versions": versions(),
+        "versions": getattr(run, "_versions", None) or versions(),
         "fused_conv": run.fused_conv,
         "layout": {"names": run.layout.names, "shapes": run.layout.shapes},
         "evaluations": len(run.metrics),
@@ -168,6 +168,7 @@ def read_run(folder: Path) -> dict[str, Any]:
         sizes = record["bytes"]  # The size of each file when saved, or None for a script's job.
         outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
         outcome["inputs"] = record["inputs"] if is_record(record.get("inputs") or {}) else None
+        outcome["_versions"] = {k: str(v) for k, v in dict(record.get("versions") or {}).items()}
         outcome["_saved_directions"] = dict(record.get("higher_is_better", {}))
     with _reading(folder / "experiment.yaml", sizes) as path:
         description = describe_saved(read_settings(path), record.get("description"))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import io
+import linecache
 import marshal
 import os
 import pickle
@@ -61,7 +62,7 @@ class Pickler(cloudpickle.Pickler):
         if obj is dataclasses.MISSING:  # Compared by identity.
             return getattr, (dataclasses, "MISSING")
         if type(obj) is CodeType:  # cloudpickle 3.1.3 drops the file name, which errors report.
-            return marshal.loads, (marshal.dumps(obj),)
+            return _rebuild_code, (marshal.dumps(obj), _cell_of(obj))
         if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
             return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
         if type(obj) is _LRU_CACHE_TYPE and obj.__module__ == "__main__":
@@ -80,6 +81,20 @@ class Pickler(cloudpickle.Pickler):
             return NotImplemented  # Pickle it by name, since the child imports the script.
         self.definitions.append(_Definition(obj, obj.__qualname__, is_current))
         return reduced
+
+
+def _cell_of(code: CodeType) -> Any:
+    """Return the `linecache` entry with a notebook cell's source, which no file has, or None."""
+    entry = linecache.cache.get(code.co_filename, ())
+    return entry if len(entry) == 4 and entry[1] is None else None  # It has no modification time.
+
+
+def _rebuild_code(marshaled: bytes, cell: Any) -> CodeType:
+    """Restore code with its source, from which a run records the checksum of its syntax."""
+    code = marshal.loads(marshaled)
+    if cell is not None:
+        linecache.cache[code.co_filename] = cell
+    return code
 
 
 def _rebuild_lru_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:

@@ -11,6 +11,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
 PathName = str | os.PathLike[str]
+LF, CRLF = b"\n", b"\r\n"
+_TABLES = (".csv", ".tsv", ".json", ".jsonl", ".yaml", ".yml", ".toml", ".ini", ".cfg")
+"""Files whose line endings mean nothing. In other text, such as a corpus, they may be data."""
 
 
 def files_in(path: PathName) -> Iterator[str]:
@@ -77,13 +80,19 @@ def file_cache(
     return lambda read: FileCache(read, paths, maxsize)
 
 
-@file_cache(lambda path: [path], maxsize=1 << 16)
-def checksum(path: str) -> int:
-    """Return the CRC-32 of a file, or of the names and contents of the files in a directory."""
+@file_cache(lambda path, *_: [path], maxsize=1 << 16)
+def checksum(path: str, newline: bytes | None = None) -> int:
+    """Return the CRC-32 of a file, or of the names and contents of the files in a directory.
+
+    With `newline`, tables and config files count as if their lines ended with it.
+    """
     result, root = 0, os.path.expanduser(path)
     for file in files_in(root):
         result = zlib.crc32(os.fsencode(file[len(root) :].replace(os.sep, "/")), result)
         with suppress(OSError), open(file, "rb") as content:
             while chunk := content.read(1 << 20):
+                if newline and file.lower().endswith(_TABLES):
+                    chunk += content.readline(1 << 20)  # Do not part a CR from its LF.
+                    chunk = chunk.replace(CRLF, LF).replace(LF, newline)
                 result = zlib.crc32(chunk, result)
     return result

@@ -180,6 +180,12 @@ def test_a_damaged_checkpoint_falls_back_to_the_one_before(killed, file):
     assert is_same_run(run, Simulation(EXPERIMENT).run())
 
 
+def test_a_checkpoint_resumes_after_git_has_converted_its_line_endings(killed):
+    for path in (*killed.rglob("*.yaml"), *killed.rglob("*.json")):
+        path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
+    assert resumed(killed).notes == []
+
+
 def test_another_torch_version_resumes_with_a_notice(killed, monkeypatch, capsys):
     other = checkpointing.versions() | {"torch": "9.9"}
     monkeypatch.setattr(checkpointing, "versions", lambda: other)

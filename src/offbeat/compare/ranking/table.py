@@ -22,7 +22,7 @@ from ...experiments.curves import (
     progress_axis,
 )
 from ...experiments.description import Description, has_staleness
-from ...experiments.identity.edits import data_notes
+from ...experiments.identity.edits import data_notes, machine_notes
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.naming import LR_SETTING, setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
@@ -335,7 +335,7 @@ class ResultsTable:
                 f"The target has no effect, since the problem has no {metric_label(target.metric)}"
                 f"; methods are compared on {metric_label(self.measure)}"
             )
-        return notes + mixed_rule_notes(self.runs)
+        return notes + mixed_rule_notes(self.runs) + machine_notes(self.runs)
 
     def _complete_entries(self) -> list[tuple[str, Entry]]:
         """Return the entries without an error, each with a name that identifies its row."""

@@ -2,11 +2,13 @@
 
 Settings do not describe the user's code or data, so checksums do. Each decides one question:
 
-- May saved work be reused? `input_record` compares the checksums of everything that an experiment
+- May saved work be reused? `input_record` stores the checksums of everything that an experiment
   reaches (`inputs`) and the results of one minibatch (`fingerprint`). If a call has only new
-  problems, `fixed_data` compares the data that it does not vary.
-- Are runs seeds of one experiment? `edits` compares the bytecode of the user's `definitions`, and
-  the row of the sweep or comparison that each run came from (`origins`).
+  problems, `fixed_data` compares the data that it does not vary. `other_machines` has the rule for
+  work from another machine, which compares a `tolerant` description instead.
+- Are runs seeds of one experiment? `edits` compares the user's `definitions`, by their bytecode or
+  across Pythons by their `syntax`, and the row of the sweep or comparison that each run came from
+  (`origins`).
 - Did runs train on the same tensors? `data_checksums` reads a sample of them for every run, and all
   of them for saved grids and for the names of swept data.
 - Did another process import the same code? `imported_code` compares its definitions.

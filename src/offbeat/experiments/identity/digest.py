@@ -54,11 +54,13 @@ class Digester:
             or notebook, that were reached. An error message uses their names to say what changed.
         is_plain: whether only values that a config file describes completely were reached. If so,
             comparing the configs is enough, and the checksum need not be stored.
+        newline: see `checksum`.
     """
 
     def __init__(self) -> None:
         self.named = defaultdict[str, set[int]](set)
         self.is_plain = True
+        self.newline: bytes | None = None
         self._seen: dict[tuple[int, bool], tuple[object, int]] = {}
         """The checksum of each visited object, which is held so that its id is not reused."""
         self._user_modules: dict[str, bool] = {}
@@ -72,7 +74,7 @@ class Digester:
             return crc(value)
         if isinstance(value, str | PurePath):
             text = str(value)
-            return checksum(text) if files and is_file(text) else crc(text)
+            return checksum(text, self.newline) if files and is_file(text) else crc(text)
         key = id(value), files
         if key not in self._seen:
             self._seen[key] = value, 0  # A placeholder that breaks reference cycles.
@@ -251,7 +253,10 @@ class PortableDigester(Digester):
 
     def _add_source(self, module: str, file: str) -> None:
         self._folders.add(os.path.dirname(file))
-        self.named[self._file_name(module, file)].add(source_checksum(file))
+        self.named[self._file_name(module, file)].add(self._source_checksum(file))
+
+    def _source_checksum(self, file: str) -> int:
+        return source_checksum(file)
 
     def _file_name(self, module: str, file: str) -> str:
         return os.path.basename(file)
@@ -308,6 +313,21 @@ def operations_of(code: CodeType) -> list[tuple[str, Any]]:
         (name, bisect.bisect_left(offsets, argument) if each.opcode in dis.hasjrel else argument)
         for each, name, argument in kept
     ]
+
+
+@functools.lru_cache(maxsize=4096)
+def summarize_code(code: CodeType) -> tuple[int, set[str], set[str]]:
+    """Return the checksum of code, and the names of the globals and attributes that it reads."""
+    components, global_names, attributes = list[object](), set[str](), set(code.co_names)
+    for operation, argument in operations_of(code):
+        if isinstance(argument, CodeType):
+            argument, inner_globals, inner_attributes = summarize_code(argument)
+            global_names |= inner_globals
+            attributes |= inner_attributes
+        elif operation in ("LOAD_GLOBAL", "LOAD_NAME"):
+            global_names.add(argument)
+        components.append((operation, Digester().digest(argument, files=False)))
+    return crc(*components), global_names, attributes
 
 
 def is_file(text: str) -> bool:

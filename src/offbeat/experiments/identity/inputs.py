@@ -35,28 +35,42 @@ _log = logging.getLogger(__name__)
 
 
 def inputs_of(
-    parts: Iterable[Experiment | Mapping[str, Any]], kind: type[Digester] = Digester
+    parts: Iterable[Experiment | Mapping[str, Any]],
+    kind: type[Digester] = Digester,
+    newline: bytes | None = None,
 ) -> Inputs:
     """Return the inputs of experiments, or of mappings from names to parts of experiments.
 
     These are the files that they name, the user's code with the modules and globals that it uses,
     and the data and initial model of the user's own problems. Built-in parts have no other inputs.
+    See `checksum` for `newline`.
     """
     by_name = defaultdict[str, set[int]](set)
     for name, part in distinct_parts(parts):
-        for path in paths_of(part):
-            by_name[os.path.basename(os.path.normpath(path))].add(checksum(path))
-        digester = kind()
-        digests = [digester.digest(source) for source in (part, *factories_of(part))]
-        if is_own_problem(part):
-            digests.append(_data_and_model_checksum(part, digester))
-        # A failed read is no edit, although releases up to 0.6 stored a checksum for it.
-        is_unknown = digests[-1] == 0 and kind is not Digester
-        if not (digester.is_plain or is_unknown):  # A plain part's settings describe it fully.
-            by_name[name].add(crc(*digests))
-        for key, checksums in digester.named.items():
+        for key, checksums in digest_part(name, part, kind(), newline).items():
             by_name[key] |= checksums
     return combine_checksums(by_name)
+
+
+def digest_part(
+    name: str, part: Any, digester: Digester, newline: bytes | None, *, with_model: bool = True
+) -> Mapping[str, set[int]]:
+    """Return the checksums of one part by name, given a new digester."""
+    digester.newline = newline
+    for path in paths_of(part):
+        digester.named[file_name(path)].add(checksum(path, newline))
+    digests = [digester.digest(source) for source in (part, *factories_of(part))]
+    if is_own_problem(part):
+        digests.append(_data_and_model_checksum(part, digester, with_model))
+    # A failed read is no edit, although releases up to 0.6 stored a checksum for it.
+    is_unknown = digests[-1] == 0 and type(digester) is not Digester
+    if not (digester.is_plain or is_unknown):  # A plain part's settings describe it fully.
+        digester.named[name].add(crc(*digests))
+    return digester.named
+
+
+def file_name(path: str) -> str:
+    return os.path.basename(os.path.normpath(path))
 
 
 def combine_checksums(by_name: Mapping[str, set[int]]) -> Inputs:
@@ -92,6 +106,16 @@ def paths_of(part: Any) -> Iterator[str]:
 def changed_inputs(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str | None:
     """Name the inputs that differ, if any, in a clause such as "data.csv was changed"."""
     names = [name for name in {**saved, **current} if saved.get(name) != current.get(name)]
+    return describe_change(names)
+
+
+def differing_names(old: Inputs, new: Inputs) -> list[str]:
+    """Compare only the names that both have."""
+    return [name for name in new if old.get(name, new[name]) != new[name]]
+
+
+def describe_change(names: Sequence[str]) -> str | None:
+    """Return the clause of `changed_inputs` for these names."""
     # A part's checksum also covers its files and definitions. Prefer their more specific names.
     if specific := [name for name in names if name not in _PART_NAMES]:
         return f"{_format_names(specific)} {'was' if len(specific) == 1 else 'were'} changed"
@@ -144,13 +168,14 @@ def factories_of(part: object) -> Iterator[object]:
             yield pkgutil.resolve_name(import_path(value))
 
 
-def _data_and_model_checksum(problem: Problem, digester: Digester) -> int:
+def _data_and_model_checksum(problem: Problem, digester: Digester, with_model: bool) -> int:
     """Return a checksum of the data and the initial model, which may come from any file."""
     digester.is_plain = False
     try:
         with using_threads(1), GlobalRandomState(0).active():
             data = digester.digest(problem.data())
-            return crc(data, digester.digest(dict(problem.model().state_dict())))
+            weights = dict(problem.model().state_dict()) if with_model else {}
+            return crc(data, digester.digest(weights))
     except Exception as error:  # The user's code may raise anything; each run reports it.
         _log.info("cannot read the contents of %s: %s", type(problem).__name__, error)
         return 0

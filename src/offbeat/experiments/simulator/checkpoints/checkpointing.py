@@ -25,6 +25,7 @@ from ....util.errors import CaptureError
 from ....util.files import Content
 from ....util.notices import Printed, say, say_once
 from ...identity.input_record import InputRecord, check_inputs, record_inputs
+from ...identity.other_machines import Uncheckable, output_warning, processor, version_changes
 from ...run_files import versions
 from ...serialization import to_config
 from ...training.checkpoint import (
@@ -224,6 +225,11 @@ class Checkpointing:
         saved.require_same(simulation.experiment)
         if not self.is_optional:
             self.inputs, change = check_inputs(saved.inputs, [simulation.experiment])
+            if isinstance(change, Uncheckable):
+                raise CheckpointError(
+                    f"the checkpoint {saved.path} cannot be checked on this machine, because "
+                    f"{change}; resume it on the machine that saved it, or start a new run"
+                )
             if change:
                 raise CheckpointError(
                     f"the checkpoint {saved.path} is from before {change}; undo the change, or "
@@ -242,18 +248,15 @@ class Checkpointing:
                 f"the checkpoint {saved.path} cannot be resumed ({type(error).__name__}: {error}); "
                 f"use offbeat {saved.versions.get('offbeat')} and the code that wrote it"
             ) from error
-        changes = [
-            f"{name} {saved.versions.get(name)} (now {version})"
-            for name, version in _versions(simulation).items()
-            if saved.versions.get(name) != version
-        ]
+        changes = version_changes(saved.versions, _versions(simulation))
         inexact = "the result may differ from that of an uninterrupted run"
         for name, reason in setup.speedups.failed_in_use(simulation.gradients.evaluator).items():
             self._note(f"the checkpoint uses {name}, although {reason}; start a new run")
         if setup.speedups.state is not None:
             self._note(f"{setup.speedups.state}, and checkpoints omit that state; {inexact}")
         if changes:
-            self._note(f"the checkpoint was written with {', '.join(changes)}; {inexact}")
+            warning = output_warning(saved.inputs.get("parts", []), self.inputs.get("parts", []))
+            self._note(f"the checkpoint was written with {', '.join(changes)}; {inexact}{warning}")
         elif differing:
             problem = (
                 f"node {differing[0]} did not reproduce its saved state: the code or the processor "
@@ -290,7 +293,7 @@ def with_checkpoints(
 def _versions(simulation: Simulation) -> dict[str, str]:
     setup = simulation.setup
     fusion = _DEFERRED if setup.models.deferred else "on" if setup.fused_conv else "off"
-    return versions() | {_FUSION: fusion}
+    return versions() | {_FUSION: fusion, "processor": f"{processor():08x}"}
 
 
 def _cannot_save(simulation: Simulation, problem: str) -> str:
