@@ -192,5 +192,5 @@ class DryRun(Simulation):
         if run.error is not None:
             raise RunError(run.error)
 
-    def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+    def _evaluate(self, *, final: bool = False) -> None:
         """Skip evaluation, since nothing is trained."""

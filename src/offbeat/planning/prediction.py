@@ -160,15 +160,15 @@ class _SteadyRun(DryRun):
             if has_many_messages and step < self._window_end:
                 self._window_end = step
                 # A worker stops when it has started its quota of gradients.
-                self.fault_schedule.quota = dict.fromkeys(self.setup.workers, step + 1)
+                self._budget.quota = dict.fromkeys(self.setup.workers, step + 1)
 
     def _end_asynchronous_period(self, rank: int, has_many_messages: bool) -> None:
         """Stop once every worker has had a whole period, and the run is long or costly enough."""
         self._unmeasured.discard(rank)
-        # `_granted` counts the gradients that all workers together have started.
-        has_enough_gradients = self._granted >= (self._window_end + 1) * len(self.setup.workers)
+        workers = len(self.setup.workers)
+        has_enough_gradients = self._budget.begun >= (self._window_end + 1) * workers
         if not self._unmeasured and (has_enough_gradients or has_many_messages):
-            self._end("samples")  # Stop as if the budget of samples were used up.
+            self._budget.end("samples")  # Stop as if the budget of samples were used up.
 
     def windows(self) -> _Windows:
         """Return each worker's window, which spans all its whole periods after the warm-up."""
@@ -207,7 +207,7 @@ class _FaultRun(DryRun):
             is_complete = self.clock.now >= self._horizon and round >= self._min_rounds
             if is_complete or self.computed + len(self.trace.rows["messages"]) > MAX_EVENTS:
                 self._ended_at = self.clock.now
-                self._end("samples")
+                self._budget.end("samples")
         super().request_gradient(task, request)
 
     def windows(self) -> _Windows:

@@ -117,16 +117,16 @@ class _Stoppable(Simulation):
 
     def stepped(self, node: Node, staleness: int, mixes: int) -> None:
         super().stepped(node, staleness, mixes)
-        self._report(self.computed * self._batch, self.clock.now / SECOND)
+        self._report(self._budget.samples, self.clock.now / SECOND)
 
-    def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+    def _evaluate(self, *, final: bool = False) -> None:
         """Consult the rule after each of `Simulation`'s evaluations, except for the final one."""
         rows_before = len(self.metrics)
-        super()._evaluate(now, final=final)
+        super()._evaluate(final=final)
         is_new = not final and len(self.metrics) > rows_before
         if is_new and self._rule(self.metrics) and self.stop is None:
             self.stop = "early"
-            raise _Stopped(self._recorded(None))
+            raise _Stopped(self._result.run(self.stop, None))
 
 
 def _simulate(

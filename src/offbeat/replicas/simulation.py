@@ -25,7 +25,8 @@ from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints.schema import declare
 from ..experiments.simulator.evaluation_schedule import next_evaluation
-from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation, _evaluation_key
+from ..experiments.simulator.evaluations import repeats_last
+from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation
 from ..experiments.training.divergence import (
     Diverged,
     divergence_error,
@@ -57,8 +58,8 @@ class ReplicaSimulation(Simulation):
     The run of a replica that diverges or is stopped ends at that moment. Its coordinates stay in
     the stacked vectors, where elementwise methods never mix them with those of other replicas.
 
-    `Simulation.run` can return only one run, so the overrides of `_evaluate` and `_result` leave it
-    by raising `_AllEnded`. `run_all` then builds each replica's run from `_endings`.
+    `Simulation.run` can return only one run, so the overrides of `_evaluate` and `_conclude` leave
+    it by raising `_AllEnded`. `run_all` then builds each replica's run from `_endings`.
     """
 
     def __init__(
@@ -138,23 +139,23 @@ class ReplicaSimulation(Simulation):
             return super().all_reduce(node, values, group, tag)
         return self._reductions.start(node, as_flat_tensor(values), group, tag)
 
-    def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+    def _evaluate(self, *, final: bool = False) -> None:
         """Evaluate the running replicas when `Simulation` asks, and apply the stop rule."""
-        for replica in self._measure(self._running, now, final=final):
+        for replica in self._measure(self._running, final=final):
             rule, rows = self._should_stop, self._histories[replica]
-            self._next_evaluation = next_evaluation(self.experiment, self.evaluation, rows)
+            self._evaluations.due = next_evaluation(self.experiment, self.evaluation, rows)
             if not final and rule is not None and rule(replica, rows):
                 self._finish(replica, "early", None)
         if not self._running:
             raise _AllEnded
 
-    def _measure(self, replicas: list[int], now: int | None, *, final: bool) -> list[int]:
+    def _measure(self, replicas: list[int], *, final: bool) -> list[int]:
         """Evaluate some replicas and return those that have a new row of metrics."""
-        nodes = self._evaluated_nodes
+        nodes = self._evaluations.nodes
         nodes = with_in_flight(self.method, nodes, self.in_flight) if final else nodes
         progress = {
-            "seconds": (self.clock.now if now is None else now) / SECOND,
-            "samples": self.computed * self._batch,
+            "seconds": self._evaluations.seconds,
+            "samples": self._budget.samples,
             "steps": self.steps,
             "bytes": self.bytes_sent,
         }
@@ -165,8 +166,7 @@ class ReplicaSimulation(Simulation):
         changed: list[int] = []
         for replica, (row, model) in zip(replicas, measured, strict=True):
             self._models[replica], history = model, self._histories[replica]
-            # Skip a row that only repeats the previous evaluation.
-            if not history or _evaluation_key(history[-1]) != _evaluation_key(row):
+            if not repeats_last(row, history):
                 history.append(row)
                 changed.append(replica)
         return changed
@@ -190,20 +190,20 @@ class ReplicaSimulation(Simulation):
                         self.setup.data.train,
                     )
                 except Diverged as error:
-                    self._measure([replica], self._last_change, final=True)
+                    self._measure([replica], final=True)
                     self._finish(replica, "error", str(error))
             if not self._running:
                 raise _AllEnded
         self._losses.fromlist(losses)
 
-    def _result(self, error: str | None) -> Run:
+    def _conclude(self, error: str | None) -> Run:
         """End the remaining replicas, and raise `_AllEnded` so that `run_all` builds the runs."""
         try:
             if self.stop == "interrupted":
                 raise KeyboardInterrupt
             if error is not None:
                 raise RunError(error)
-            self._evaluate(self._last_change, final=True)
+            self._evaluate(final=True)
         finally:
             self.scheduler.close()
         for replica in list(self._running):
@@ -220,7 +220,7 @@ class ReplicaSimulation(Simulation):
             "seconds": self.last_gradient / SECOND,
             "stop": stop,
             "error": error,
-            "notes": self._notes(stop, self._histories[replica]),
+            "notes": self._result.notes(stop, self._histories[replica]),
         }
 
     def _run_of(
@@ -236,9 +236,9 @@ class ReplicaSimulation(Simulation):
                 table = table.copy()
                 table["loss"] = np.array(self._losses[replica :: self.replicas])[:length]
             trace.rows[name].extend(table)
-        self._last_model = self._models[replica]
+        self._evaluations.last_model = self._models[replica]
         return replace(
-            self._recorded(None),
+            self._result.run(self.stop, None),
             experiment=self._experiments[replica],
             metrics=self._histories[replica],
             trace=trace,

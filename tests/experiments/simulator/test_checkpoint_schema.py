@@ -19,14 +19,17 @@ from tests.support.simulator_checkpoints import SIMULATIONS, Saved, SavingOnce, 
 
 NOT_STORED = {
     "simulation": "experiment method setup matrix gradients inputs on_departure scheduler trace "
-    "clock metrics costs post meetings fault_schedule replicas _shared _all_reduce _progress "
-    "_initial _is_large _allowed _priced _tracker _experiments _should_stop _stacked _running "
-    "_histories _losses _reductions _on_demand _drops_gradients _drops_in_transit "
-    "_counts_completed _overlap",
+    "clock metrics costs post meetings fault_schedule replicas _shared _all_reduce _initial "
+    "_is_large _priced _experiments _should_stop _stacked _running _histories _losses _reductions "
+    "_on_demand _overlap _budget _evaluations _result",
+    "_budget": "_batch_size _min_workers _allowed _whole_quota _drops_unfinished _counts_completed "
+    "_drops_in_transit",
+    "_evaluations": "progress tracker _simulation _budget _on_demand",
+    "_result": "traceback _simulation _evaluations _overlap",
     "scheduler": "executor method _ready _current _draining",
     "clock": "_tie_break",
     "trace": "rows",
-    "membership": "coordinator _cluster _simulation _whole_quota",
+    "membership": "coordinator _cluster _simulation _budget",
     "coordinator": "_clock _scheduler _latency",
     "meetings": "algorithm clock scheduler trace post _cluster _costs _hosts _outages _profiles "
     "_staggered _candidates",
@@ -83,6 +86,10 @@ def test_schema_covers_all_simulator_state_and_stores_no_private_names(name, tmp
     for key, part in simulation.parts().items():
         stored = schema.declared(schema.FIELDS, type(part)).values()
         assert vars(part).keys() - {*stored, *NOT_STORED[key].split()} == set(), key
+    paths = {path for fields in schema.FIELDS.values() for path in fields.values()}
+    for key in ("_budget", "_evaluations", "_result"):
+        unstored = {name for name in vars(getattr(simulation, key)) if f"{key}.{name}" not in paths}
+        assert unstored == set(NOT_STORED[key].split()), key
     for file in ("rounds", "simulator"):
         [path] = tmp_path.glob(f"checkpoints/*/{file}.safetensors")
         words = [word for _, word, _ in pickletools.genops(decode(path.read_bytes())["graph"])]

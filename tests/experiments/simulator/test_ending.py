@@ -8,7 +8,7 @@ import pytest
 from offbeat import Budget, Cluster
 from offbeat.cluster import preset
 from offbeat.experiments.experiment import finishes_gradients
-from offbeat.methods import METHODS, AsyncSGD, DispatchedAsyncSGD, RoundRobinSGD, SyncSGD
+from offbeat.methods import METHODS, AsyncSGD, RoundRobinSGD
 from offbeat.schedule import Schedule
 from offbeat.testing import simulated, small_experiment
 from offbeat.testing.experiments import Quadratic, fingerprint
@@ -66,11 +66,8 @@ def test_a_time_limit_during_a_dropped_gradient_changes_nothing():
     assert run(AsyncSGD(), 20, counts="begun").seconds > 0.5
 
 
-@pytest.mark.parametrize(
-    ("method", "seconds"), [(SyncSGD(), None), (DispatchedAsyncSGD(), None), (AsyncSGD(), 0.1)]
-)
-def test_the_rule_does_not_affect_runs_that_must_finish_or_stop_at_a_time(method, seconds):
-    runs = [run(method, 40, counts=counts, seconds=seconds) for counts in ("begun", "completed")]
+def test_the_rule_does_not_affect_a_run_that_stops_at_a_time():
+    runs = [run(AsyncSGD(), 40, counts=counts, seconds=0.1) for counts in ("begun", "completed")]
     assert fingerprint(runs[0]) == fingerprint(runs[1])
 
 

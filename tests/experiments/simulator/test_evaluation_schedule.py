@@ -203,7 +203,7 @@ def test_a_batch_norm_model_stops_in_range_with_few_exact_checks(rough, monkeypa
     run = (simulated := Simulation(rough)).run()
     assert 0.95 * 0.4 <= run.metrics[-1].train_loss <= 0.4
     assert calls == pytest.approx([1] * len(calls), abs=0.05)
-    assert 0 < len(calls) < simulated._loss_checks.count / 2
+    assert 0 < len(calls) < simulated._evaluations._loss_checks.count / 2
 
 
 @pytest.mark.parametrize("version", [5, 6])

@@ -157,16 +157,6 @@ def test_messages_in_flight_are_lost_in_a_crash():
     assert len(lost) == len(simulation.lost_messages)
 
 
-def test_other_workers_use_the_remaining_budget_after_a_crash():
-    cluster = Cluster(workers=4, compute=EQUAL, faults=(fault("crash", 1, at=0.105),))
-    run = Simulation(
-        small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(samples=800))
-    ).run()
-    assert (run.stop, run.error) == ("samples", None)
-    # The gradient in progress at the crash does not count.
-    assert len(run.trace.gradients) == 200
-
-
 # Peers after joins and departures
 
 

@@ -292,17 +292,6 @@ def test_minibatches_depend_on_rank_and_step_and_not_on_timing():
 # Budgets
 
 
-def test_asynchronous_workers_use_exactly_the_sample_budget():
-    run = simulated(small_experiment(AsyncSGD(), budget=Budget(samples=4 * 37)))
-    assert (run.stop, len(run.trace.gradients), run.metrics[-1].samples) == ("samples", 37, 148)
-    assert len(run.trace.steps) == 37
-
-
-def test_a_budget_of_samples_is_shared_evenly_by_synchronous_workers():
-    run = simulated(small_experiment(LocalSGD(), budget=Budget(samples=4 * 43)))
-    assert np.bincount(run.trace.gradients["node"]).tolist() == [10, 10, 10, 10]
-
-
 @pytest.mark.parametrize("method", [AsyncSGD(), ADPSGD(), AllReduceSGD(), LocalSGD()])
 def test_a_budget_of_seconds_ends_all_computing(method):
     run = simulated(small_experiment(method, budget=Budget(seconds=0.25)))

@@ -126,7 +126,7 @@ def test_overlap_sgp_matches_its_matrix_form_with_delayed_shares(overlap, latenc
     torch.testing.assert_close(parameters, x, rtol=0, atol=1e-10)
     in_flight = sum(shares for shares, _ in sent[steps - delay :])
     final = (x + in_flight).mean(dim=0)
-    torch.testing.assert_close(simulation._last_model, final, rtol=0, atol=1e-12)
+    torch.testing.assert_close(simulation._evaluations.last_model, final, rtol=0, atol=1e-12)
     missing = 5 - w.sum().item()
     assert (missing > 0.5) == (delay > 0), "what is under way is part of the sum"
 

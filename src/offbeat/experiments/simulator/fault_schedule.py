@@ -18,12 +18,13 @@ from ...runtime.engine.scheduler import Scheduler
 from ...runtime.engine.tasks import Task
 from ...util.errors import Diverged, RunError
 from ..training.experiment_setup import ExperimentSetup
+from .budget import GradientBudget
 from .coordinator import Coordinator
 from .delivery import Post
 from .modelled_collectives import ModelledCollectives
 
 NEVER = 1 << 62
-"""A count of rounds or gradients that is never reached."""
+"""A count of rounds that is never reached."""
 
 
 class FaultTarget(Protocol):
@@ -53,16 +54,13 @@ class FaultSchedule:
     sequences of minibatches and compute times continue where they stopped.
     """
 
-    def __init__(self, simulation: FaultTarget, cluster: Cluster, quota: int | None) -> None:
+    def __init__(self, simulation: FaultTarget, cluster: Cluster, budget: GradientBudget) -> None:
         self.departed: set[int] = set()
         self.leaving: set[int] = set()
         """The workers that will depart at the start of their next round."""
         self.slowed: dict[int, float] = {}
         """The factor by which each slowed worker's compute time is multiplied."""
-        self.quota = dict.fromkeys(range(cluster.workers), NEVER if quota is None else quota)
-        """The number of gradients that each worker may request in total."""
-        self._whole_quota = quota
-        """The quota of a worker that is present throughout, or None if there is no such limit."""
+        self._budget = budget
         self._simulation = simulation
         self._cluster = cluster
         self._lives: dict[int, int] = {}
@@ -213,13 +211,10 @@ class FaultSchedule:
         self._reconnect(rank)
         node = simulation.add_worker(rank, start)
         self._copy_progress(node, nodes)
-        first_round = node.round
-        # With a synchronous method, allow one gradient for each round that remains.
-        if self._whole_quota is not None:
-            self.quota[rank] = node.requests + self._whole_quota - first_round
+        self._budget.join(node)
         # Tell every node that this worker is present from that round on.
         for other in [*nodes, node]:
-            other.first_round[rank] = first_round
+            other.first_round[rank] = node.round
             other.departed.discard(rank)
         self.departed.discard(rank)
         simulation.scheduler.begin(node)

@@ -1,16 +1,17 @@
 """The names under which checkpoints store the simulator's classes, fields and callbacks.
 
 Stored names are part of `SIMULATOR_FORMAT`, and attribute names are not. In a declaration,
-`heap=_heap` stores the attribute `_heap` as "heap", and `now` is short for `now=now`. After
-renaming an attribute, change only the right side. Adding a field requires a new format, and a
-value for older checkpoints. Attributes that are derived from the experiment are not stored.
+`heap=_heap` stores the attribute `_heap` as "heap", and `now` is short for `now=now`. The right
+side may be a dotted path. After renaming or moving an attribute, change only that side. Adding a
+field requires a new format, and a value for older checkpoints. Attributes that are derived from
+the experiment are not stored.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping
-from functools import partial
+from functools import partial, reduce
 from random import Random
 from typing import Any, cast
 
@@ -86,8 +87,8 @@ def stored_name(name: str, version: int) -> str:
 def fields_of(instance: object) -> dict[str, Any]:
     """Return the declared fields of an object, by stored name."""
     fields: dict[str, Any] = {}
-    for name, attribute in declared(FIELDS, type(instance)).items():
-        value = getattr(instance, attribute)
+    for name, path in declared(FIELDS, type(instance)).items():
+        value = getattr(*_locate(instance, path))
         if isinstance(value, WeakTensorKeyDictionary):
             value = list(cast(Any, value).items())
         fields[name] = value.getstate() if isinstance(value, Random) else value
@@ -97,26 +98,34 @@ def fields_of(instance: object) -> dict[str, Any]:
 def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None:
     """Invert `fields_of`. Raises KeyError if a field is missing."""
     saved = {stored_name(name, version): value for name, value in saved.items()}
-    for name, attribute in declared(FIELDS, type(instance)).items():
+    for name, path in declared(FIELDS, type(instance)).items():
         if version < ADDED_IN.get(name, 1):
             continue
-        current = getattr(instance, attribute, None)
+        owner, attribute = _locate(instance, path)
+        current = getattr(owner, attribute, None)
         if isinstance(current, WeakTensorKeyDictionary | defaultdict):  # Refill it in place.
             cast(Any, current).clear()
             cast(Any, current).update(saved[name])
         elif isinstance(current, Random):
             current.setstate(saved[name])
         else:
-            object.__setattr__(instance, attribute, saved[name])
+            object.__setattr__(owner, attribute, saved[name])
+
+
+def _locate(instance: object, path: str) -> tuple[object, str]:
+    """Return the object that holds the last attribute of a dotted path, and that attribute."""
+    *owners, attribute = path.split(".")
+    return reduce(getattr, owners, instance), attribute
 
 
 # Objects that the resuming simulation already has
 
 declare(
     Simulation,
-    "steps computed last_gradient stop last_model=_last_model granted=_granted refused=_refused "
-    "wakes=_wakes waiting_since=_waiting_since next_evaluation=_next_evaluation "
-    "loss_checks=_loss_checks",
+    "steps computed=_budget.completed last_gradient stop=_budget.stop "
+    "last_model=_evaluations.last_model granted=_budget.begun refused=_budget.refused "
+    "wakes=_wakes waiting_since=_waiting_since next_evaluation=_evaluations.due "
+    "loss_checks=_evaluations._loss_checks",
     callbacks="computed=_computed wake=_wake time_is_up=_time_is_up",
 )
 declare(Scheduler, "nodes tasks mailboxes receivers=_receivers next_id=_next_id")
@@ -125,7 +134,7 @@ declare(Trace, "kinds kind_numbers=_kind_numbers")
 declare(Evaluation, "checks_left=_checks_left batch_size=_batch_size")
 declare(
     FaultSchedule,
-    "departed leaving slowed quota lives=_lives requests=_requests",
+    "departed leaving slowed quota=_budget.quota lives=_lives requests=_requests",
     callbacks="befall=_befall recover=_recover notice=_notice",
 )
 declare(

@@ -1,0 +1,106 @@
+"""The result of a simulation, and its notes.
+
+A run returns the model that it evaluated last, so that its last row of metrics describes that
+model. Its `seconds` end with the last gradient that counted. The notes tell the user what may
+make the numbers misleading, such as a departed node or a fault that came too late to matter.
+"""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from ...runtime.engine.clock import SECOND, nanoseconds
+from ..identity.input_record import record_code
+from ..runs import Metrics, Run
+from ..training.divergence import rising_loss_notes
+from ..training.schedulers import schedule_length_notes
+from ..training.setting_notes import setting_notes
+from .evaluation_schedule import schedule_notes
+from .evaluations import Evaluations, SimulationState
+from .network import has_unequal_links
+from .overlap import Overlap
+
+NO_WORKERS = "all workers have crashed or left"
+
+
+class Result:
+    """Builds a `Run` from the present state of a simulation, without changing that state."""
+
+    def __init__(
+        self, simulation: SimulationState, evaluations: Evaluations, overlap: Overlap
+    ) -> None:
+        self._simulation, self._evaluations, self._overlap = simulation, evaluations, overlap
+        self.traceback = ""
+        """The frames of the user's code in the error that ended the run, if any."""
+
+    def run(
+        self, stop: str | None, error: str | None, buffers: dict[str, Tensor] | None = None
+    ) -> Run:
+        """Return the run up to the last evaluation, with `stop` as the reason for its end."""
+        simulation, setup = self._simulation, self._simulation.setup
+        if (model := self._evaluations.last_model) is None:
+            model = simulation.method.model(self._evaluations.nodes)
+        buffers = setup.buffers(model) if buffers is None else buffers
+        return Run(
+            experiment=simulation.experiment,
+            mode="simulated",
+            metrics=simulation.metrics,
+            trace=simulation.trace,
+            vector=model.clone(),
+            layout=setup.layout,
+            buffers=buffers,
+            seconds=simulation.last_gradient / SECOND,
+            stop=stop or "finished",
+            error=error,
+            traceback=self.traceback,
+            notes=self.notes(stop, simulation.metrics),
+            resolved={"evaluator": simulation.gradients.evaluator},
+            fused_conv=setup.fused_conv,
+            inputs=record_code(simulation.experiment, setup.models.checksum),
+        )
+
+    def notes(self, stop: str | None, rows: list[Metrics]) -> list[str]:
+        """Return the notes of a run that ends now, with the reason `stop` and these metrics."""
+        simulation, tracked = self._simulation, self._evaluations.tracker.samples
+        experiment, setup = simulation.experiment, simulation.setup
+        departed = sorted(simulation.fault_schedule.departed)
+        has_workers = any(rank in setup.workers for rank in simulation.scheduler.nodes)
+        has_continued = stop != "error" and has_workers
+        outcome = "; the remaining nodes continued" if has_continued else ""
+        notes = [f"node {rank} departed{outcome}" for rank in departed]
+        if departed and stop != "error" and not has_workers:
+            notes.append(NO_WORKERS)
+        if simulation.fault_schedule.coordinator is not None:
+            notes += simulation.fault_schedule.coordinator.quorum.notes()
+        notes += self._delay_notes()
+        if has_continued and stop != "interrupted":
+            notes += self._late_fault_notes()
+        notes += self._overlap.notes
+        notes += schedule_notes(experiment, simulation.evaluation, rows, tracked)
+        notes += schedule_length_notes(setup.schedule, rows[-1].samples if rows else 0)
+        links = "unequal" if has_unequal_links(experiment.cluster) else "equal"
+        notes += setting_notes(setup, rows, stop, links)
+        return setup.notes + notes + rising_loss_notes(rows)
+
+    def _delay_notes(self) -> list[str]:
+        experiment, nodes = self._simulation.experiment, self._simulation.nodes
+        # Subtract each worker's last request, for a gradient that the budget did not grant.
+        steps = max((max(node.versions[0], node.requests - 1) for node in nodes), default=0)
+        if experiment.delay_std or not 0 < steps <= experiment.delay:
+            return []
+        return [
+            f"no gradient was applied: the delay is {experiment.delay:,} steps, but no optimizer "
+            f"took more than {steps:,}; lower the delay or raise the budget"
+        ]
+
+    def _late_fault_notes(self) -> list[str]:
+        end, faults = self._simulation.last_gradient, self._simulation.experiment.cluster.faults
+        # A fault after the last gradient is applied if the next one was cut off by a limit.
+        applied = int(self._simulation.trace.faults["at_ns"].max(initial=end))
+        late = [fault for fault in faults if nanoseconds(fault.at) > applied]
+        if not late or end == 0:
+            return []
+        return [
+            f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
+            f"ended at {end / SECOND:.3g} s; schedule it earlier or raise the budget"
+        ]
