@@ -4,6 +4,7 @@ import ast
 import linecache
 import pickle
 import platform
+import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -223,6 +224,13 @@ def test_an_earlier_release_is_checked_elsewhere_after_one_call_on_its_machine(m
         sweep(notebook(), 0, 1)
 
 
+def test_rounding_is_not_called_an_edit_of_an_earlier_release():
+    saved = as_earlier_release(record_inputs([notebook()]))
+    rounded = notebook(CELL.replace("y = ", "x *= 1 + 1e-6\ny = "))
+    assert isinstance(check_inputs(saved, [rounded])[1], Uncheckable)
+    assert check_inputs(saved, [notebook(CELL.replace("tanh", "cos"))])[1] == "Net was changed"
+
+
 def test_code_without_source_cannot_be_checked_by_another_python(move):
     saved = record_inputs([notebook(has_source=False)])
     move()
@@ -321,9 +329,22 @@ def test_the_line_endings_of_a_table_are_no_edit(saved_with, is_earlier):
         assert check_inputs(saved, table(newline, last=b"8"))[1] == "data.csv was changed"
 
 
-def test_a_manifest_with_conflict_markers_says_how_to_combine_both_sides():
-    sweep(notebook(), 0)
-    text = Path("out/sweep.yaml").read_text()
-    Path("out/sweep.yaml").write_text(f"{text}<<<<<<< HEAD\na: 1\n=======\na: 2\n>>>>>>> main\n")
+@pytest.mark.parametrize("name", ["sweep", "comparison"])
+def test_a_manifest_with_conflict_markers_says_how_to_combine_both_sides(name):
+    def train(*seeds):
+        if name == "sweep":
+            return sweep(notebook(), *seeds)
+        return offbeat.compare_methods(
+            [AsyncSGD()], notebook(), tune="none", seeds=seeds, directory="out"
+        )
+
+    train(0, 1)
+    shutil.copytree("out", "theirs")
+    train(0, 2)
+    shutil.copytree("out", "ours")
+    path = Path("out", f"{name}.yaml")
+    path.write_text(f"{path.read_text()}<<<<<<< HEAD\na: 1\n=======\na: 2\n>>>>>>> main\n")
     with pytest.raises(ValueError, match=r"conflict markers.*whole directory.*compare_runs"):
-        sweep(notebook(), 0)
+        train(0, 1, 2)
+    [entry] = offbeat.compare_runs(["ours", "theirs"]).entries
+    assert sorted(run.description.seed for run in entry.runs) == [0, 1, 2]
