@@ -183,8 +183,10 @@ def _sums(arrays: Iterable[np.ndarray]) -> list[float]:
     for k, chunk in enumerate(chunks):
         values = chunk.astype(np.float64)
         values[~(np.abs(values) < 1e100)] = -1.0  # JSON cannot store a sum that is not finite.
-        squares += float(values @ values)
-        total += cmath.exp(1j * k**2) * complex(*(_weights()[:, : len(values)] @ values))
+        # Unlike `@`, `einsum` uses no threads, which are far slower on a busy machine.
+        squares += float(np.einsum("i,i", values, values))
+        sums = np.einsum("ki,i", _weights()[:, : len(values)], values)
+        total += cmath.exp(1j * k**2) * complex(*sums)
     return [float(f"{each:.8g}") for each in (math.sqrt(squares), total.real, total.imag)]
 
 
