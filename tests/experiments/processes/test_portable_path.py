@@ -8,12 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from offbeat.cluster import Cluster
-from offbeat.experiments.processes.coordination.processes import run_processes
-from offbeat.experiments.processes.spawning import spawning
 from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.system import forks, open_files, platforms
 from offbeat.system.workers import WorkerContext
 from tests.support.real_runs import experiment
+from tests.support.runtime import run_processes, spawning
 
 
 @pytest.fixture
