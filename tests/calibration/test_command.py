@@ -114,10 +114,10 @@ def test_local_failure_reports_its_source_line_and_keeps_the_previous_file():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--seconds=0"], "seconds is 0"),
-        (["--workers=0"], "workers is 0"),
+        pytest.param(["--seconds=0"], "seconds is 0", marks=pytest.mark.linux),
+        pytest.param(["--workers=0"], "workers is 0", marks=pytest.mark.linux),
         (["--cluster.latency=1"], "--cluster.latency does not apply"),
-        (["--compressor=TopJ"], "did you mean TopK"),
+        pytest.param(["--compressor=TopJ"], "did you mean TopK", marks=pytest.mark.linux),
         (["missing"], "missing has no run.json"),
         (["simulated"], "not measurements"),
         (["real", "--workers=4"], "--workers does not apply to a saved run"),
@@ -134,6 +134,7 @@ def test_invalid_input_prints_a_single_error(options, message, first_release, ca
     assert message in line
 
 
+@pytest.mark.linux
 def test_ranks_that_share_a_gpu_use_gloo(monkeypatch):
     monkeypatch.setattr(group, "_gpu", lambda device: "the only GPU")
     store, cuda = torch.distributed.HashStore(), torch.device("cuda")

@@ -33,6 +33,7 @@ from offbeat.experiments.runs import Run, load_run
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import METHODS
 from offbeat.schedule import Polynomial
+from offbeat.system.platforms import is_linux
 from tests.support.commands import Command
 
 PARSER = experiment_parser("offbeat simulate")
@@ -758,7 +759,7 @@ def test_package_exports_resolve_and_unknown_names_raise_attribute_error():
     for name in offbeat.__all__:
         assert getattr(offbeat, name) is not None
         assert name in dir(offbeat)
-    assert inspect.isfunction(offbeat.distribute)
+    assert inspect.isfunction(offbeat.distribute) or not is_linux()
     assert offbeat.topologies.Ring().out_neighbors(0, 3, 0) == (2, 1)
     with pytest.raises(AttributeError, match="module 'offbeat' has no attribute 'simulat'"):
         _ = offbeat.simulat

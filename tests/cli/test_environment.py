@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import stat
 import subprocess
@@ -61,7 +62,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("run.json", b"null", "run.json is corrupt: the run mode is missing"),
         ("journals/node-0.journal", None, "node-0.journal"),
         ("journals/node-0.journal", b"", "node-0.journal is not a journal file"),
-        ("journals/node-0.journal", ..., "node-0.journal cannot be read: Is a directory"),
+        ("journals/node-0.journal", ..., "node-0.journal cannot be read: "),
     ],
 )
 def test_replay_names_the_damaged_file(name, content, line, real: Path, capsys):
@@ -134,6 +135,7 @@ def test_directory_lock_uses_a_private_writable_file_as_nfs_requires(monkeypatch
     assert not list(Path("run").iterdir())
 
 
+@pytest.mark.linux
 def test_directory_lock_fails_if_its_file_was_removed_after_opening(monkeypatch):
     def removed_meanwhile(file: int) -> bool:
         Path("run/.lock").unlink()
@@ -151,7 +153,7 @@ def test_a_stale_lock_file_is_ignored_unless_it_cannot_be_opened():
     assert main(["simulate", *SMALL, "--out", "out"]) == 0
     assert not Path("out/.lock").exists()
     Path("out/.lock").mkdir()
-    told = r"cannot open out/\.lock: Is a directory; delete it if no run is using the directory"
+    told = r"cannot open out.\.lock: [\w ]+; delete it if no run is using the directory"
     with pytest.raises(UsageError, match=told), lock_directory(Path("out")):
         pass
 
@@ -184,9 +186,10 @@ def test_overlong_paths_and_the_meta_device_are_rejected(capsys):
 
 def test_an_unwritable_default_output_directory_is_reported(capsys, tmp_path: Path):
     (tmp_path / "runs").write_text("no folder\n")
-    line = f"offbeat: cannot write to {tmp_path}/runs: File exists; choose another directory with "
+    runs = re.escape(str(tmp_path / "runs"))
+    line = rf"offbeat: cannot write to {runs}: [\w ]+; choose another directory with --out"
     for command in ("run", "simulate"):
-        assert told(capsys, command, *SMALL) == f"{line}--out"
+        assert re.fullmatch(line, told(capsys, command, *SMALL))
 
 
 # Environment variables of torchrun
@@ -195,6 +198,7 @@ def test_an_unwritable_default_output_directory_is_reported(capsys, tmp_path: Pa
 RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29400"}
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("variables", "line", "code"),
     [

@@ -100,7 +100,13 @@ def test_every_help_example_passes_validation(line, without_training):
         assert main(arguments) == 0
 
 
-@pytest.mark.parametrize("name", REQUIRED)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.linux) if name == "calibrate" else name
+        for name in REQUIRED
+    ],
+)
 def test_common_options_in_the_help_pass_validation_together(name, without_training):
     Path("FILE").write_text("seed: 2\n")
     # These two select other ways to start a run.

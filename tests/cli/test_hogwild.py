@@ -2,6 +2,7 @@
 
 import csv
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from offbeat.cli import main
 from offbeat.hogwild import load
 from offbeat.report.hogwild.figures import charts, hogwild_exhibits
 from offbeat.report.hogwild.table import rows
+from offbeat.system.shell import quote
 
 SMALL = "SparseSVM(rows=300,features=2000,nonzeros=10)"
 
@@ -205,12 +207,12 @@ def test_diverged_runs_are_reported_and_the_others_are_saved(unrendered, tmp_pat
         (["Digits", "--scheme", "hogwild"], "--scheme applies only to sparse problems"),
         (["Digits", "--step", "0"], "the learning rate is 0; it must be positive"),
         (["SparseSVM", "Digits"], "Digits is a PyTorch problem; give it alone"),
-        (["my.csv"], """give the problem 'CSV(path="my.csv")'"""),
+        (["my.csv"], "give the problem " + quote('CSV(path="my.csv")')),
         (["SparseSVM(row=5)"], "SparseSVM has no setting 'row'; did you mean rows or rho?"),
         (["SparseSVM(rows=many)"], "rows must be an integer, not 'many'"),
         (["SparseSVM(rows=0)"], "rows is 0; it must be at least 1"),
         (["SparseSVM(rows=5"], "SparseSVM(rows=5"),
-        (['SparseSVM(train="/none.svm")'], "file /none.svm does not exist"),
+        (['SparseSVM(train="/none.svm")'], f"file {Path('/none.svm')} does not exist"),
         (["SparseSVM", "--scheme", "hogwidl"], "unknown scheme hogwidl; did you mean hogwild"),
         (["SparseSVM", "--threads", "0"], "workers is 0; it must be at least 1"),
         (["SparseSVM", "--workers", "-3"], "workers is -3; it must be at least 1"),

@@ -207,7 +207,9 @@ def test_an_unwritable_journal_directory_is_reported(copied: Path, capsys, monke
         mkdir(path, *arguments, **named)
 
     monkeypatch.setattr(Path, "mkdir", refuse)
-    assert told(capsys) == "offbeat: cannot write to kept/journals: Read-only file system"
+    assert (
+        told(capsys) == f"offbeat: cannot write to {Path('kept/journals')}: Read-only file system"
+    )
     assert contents(copied) == before
 
 

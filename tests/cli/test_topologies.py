@@ -1,5 +1,7 @@
 """`offbeat topologies`: its table, its drawings and its error messages."""
 
+from pathlib import Path
+
 import pytest
 
 from offbeat.cli import main
@@ -106,7 +108,10 @@ def test_properties_of_one_peer_exponential_star_and_random_matching_match_known
             "Hypercube needs a power-of-two number of workers, not 6",
         ),
         (["Ring", "--draw", "ring.gif"], "--draw ring.gif: the path must end in .png or .svg"),
-        (["Ring", "--draw", "no/ring.png"], "cannot write to --draw no/ring.png: No such file"),
+        (
+            ["Ring", "--draw", "no/ring.png"],
+            f"cannot write to --draw {Path('no/ring.png')}: No such file",
+        ),
         (["Ring", "--round", "1"], "--round requires --draw PATH"),
         (["SmallWorld(neighbors=3)"], "neighbors is 3: expected an even integer >= 2"),
         (["EdgeList(path='none.txt')"], "none.txt does not exist"),

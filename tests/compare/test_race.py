@@ -71,6 +71,7 @@ def test_a_race_needs_the_final_values_of_whole_runs(other):
         offbeat.compare_methods([AsyncSGD()], tune="race", **other)
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("option", ["--tune race", "--tuning_seeds 7"])
 def test_a_script_has_no_race_or_tuning_seeds(option, capsys):
     assert main(f"compare DiLoCo --workers 2 --script train.py {option}".split()) == 2

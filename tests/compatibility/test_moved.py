@@ -30,6 +30,7 @@ def test_pickles_with_old_paths_load():
     assert pickle.loads(b"coffbeat.experiment\nBudget\n.") is offbeat.Budget
 
 
+@pytest.mark.linux
 def test_submodules_of_a_moved_package_import_under_their_old_paths():
     assert current_path("offbeat.runtime.loop.step.nodes") == "offbeat.distributed.step.nodes"
     assert current_path("offbeat.runtime.looped") == "offbeat.runtime.looped"
@@ -40,6 +41,7 @@ def test_submodules_of_a_moved_package_import_under_their_old_paths():
         importlib.import_module("offbeat.runtime.loop.missing")
 
 
+@pytest.mark.linux
 def test_every_old_path_in_the_table_of_moved_modules_maps_to_an_existing_module():
     for old in MOVES:
         assert importlib.util.find_spec(current_path(old)), old
@@ -53,6 +55,7 @@ def test_no_old_module_path_still_exists_as_a_source_file():
         assert not (path / "__init__.py").exists()
 
 
+@pytest.mark.linux
 def test_both_c_extensions_are_in_use():
     """They are optional, so a stale module name would disable them without an error."""
     assert queues.AVAILABLE

@@ -5,7 +5,6 @@ import enum
 import importlib
 import inspect
 import json
-import os
 import pkgutil
 import re
 from pathlib import Path
@@ -53,13 +52,14 @@ def find(place):
         return importlib.import_module(place.replace(":", "."))
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("interface", INTERFACES, ids=RELEASES)
-def test_public_names_keep_their_arguments_and_attributes(interface):
+def test_public_names_keep_their_arguments_and_attributes(interface, pytestconfig):
     for place, released in interface["names"].items():
         try:
             value = find(place)
         except ImportError as error:
-            if "'offbeat[" in str(error) and not os.environ.get("CI"):
+            if "'offbeat[" in str(error) and not pytestconfig.getoption("--known-skips-only"):
                 continue  # An extra is not installed.
             raise
         present = {f".{attribute}" for attribute in dir(value)}

@@ -27,7 +27,7 @@ from offbeat.methods import SGD, Hogwild
 from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import read_state
 from offbeat.schedule import Constant, Cosine
-from offbeat.system.forks import worker_context
+from offbeat.system.forks import import_timeout, worker_context
 from offbeat.testing import Quadratic, simulated, small_experiment
 from offbeat.transport.wire.addresses import local_address
 from tests.support.runtime import Host, run_processes
@@ -261,7 +261,7 @@ def test_concurrent_processes_lose_no_step_counts():
     for process in started:
         process.start()
     for _ in started:
-        assert ready.acquire(timeout=60)
+        assert ready.acquire(timeout=60 + import_timeout(2))
     for _ in started:
         go.release()
     for process in started:

@@ -228,7 +228,6 @@ print("weight", model.module.weight.item())
 
 
 @pytest.mark.slow
-@pytest.mark.linux
 def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(tmp_path, monkeypatch):
     (project := tmp_path / "project" / "data").mkdir(parents=True)
     monkeypatch.chdir(project.parent)
@@ -259,7 +258,6 @@ exit 1
 """
 
 
-@pytest.mark.linux
 def test_a_failed_job_reports_its_first_error_with_the_path_of_the_users_file(
     tmp_path, monkeypatch, capsys
 ):

@@ -2,6 +2,7 @@
 
 import csv
 import json
+from pathlib import Path
 
 import pytest
 
@@ -113,7 +114,10 @@ def test_the_export_command_writes_perfetto_and_csv_files(run, tmp_path, capsys)
         (["export", "nowhere"], "nowhere has no run.json"),
         (["export"], "directory"),
         (["export", "run", "--format", "gif"], "format must be one of"),
-        (["export", "run", "--out", "missing/trace.json"], "cannot write --out missing/trace.json"),
+        (
+            ["export", "run", "--out", "missing/trace.json"],
+            f"cannot write --out {Path('missing/trace.json')}",
+        ),
     ],
 )
 def test_bad_input_gives_a_single_error_and_writes_nothing(

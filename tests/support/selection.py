@@ -10,6 +10,7 @@ from offbeat.system.platforms import is_linux
 LINUX_ONLY = (
     "distributed",
     "integrations",
+    "planning/test_scripts.py",
     "runtime/host/test_process_groups.py",
     "runtime/rendezvous",
     "support/test_namespaces.py",

@@ -18,6 +18,7 @@ from offbeat.methods import AsyncSGD
 from offbeat.problems import Objective
 from offbeat.sweep.real import failed_by_accident
 from offbeat.system.forks import MISSING_GUARD_CODE
+from offbeat.system.shell import quote
 from tests.support.directories import contents
 from tests.support.runtime import processes
 
@@ -188,7 +189,7 @@ def test_a_worker_that_meets_a_locked_directory_reports_the_missing_guard(tmp_pa
 
 def test_a_list_of_compute_times_on_the_command_line(capsys):
     assert main(["simulate", "--cluster.compute", "[0.01,0.04]"]) == 2
-    assert "--cluster.slow '{1: 4.0}'" in capsys.readouterr().err
+    assert "--cluster.slow " + quote("{1: 4.0}") in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """The reactor's event loop, and its handover between the reactor thread and other threads."""
 
-import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -190,19 +190,21 @@ def test_calls_and_ticks_run_even_if_stand_by_is_never_followed_by_serve() -> No
 
 
 def test_serve_handles_each_event_once_in_the_calling_thread(served: Served) -> None:
-    reading, writing = os.pipe()
-    os.set_blocking(reading, False)
+    reading, writing = socket.socketpair()
+    reading.setblocking(False)
     got: list[tuple[int, bytes]] = []
-    served.reactor.watch(reading, lambda: got.append((threading.get_ident(), os.read(reading, 1))))
+    served.reactor.watch(
+        reading.fileno(), lambda: got.append((threading.get_ident(), reading.recv(1)))
+    )
     for number in range(200):
-        os.write(writing, bytes([number]))
+        writing.send(bytes([number]))
         assert served.reactor.serve(lambda wanted=number + 1: len(got) >= wanted)
     assert [content for _, content in got] == [bytes([number]) for number in range(200)]
     # The reactor thread may still have been polling when the first byte arrived.
     assert [thread for thread, _ in got[1:]] == [threading.get_ident()] * 199
     served.reactor.stop()
-    os.close(reading)
-    os.close(writing)
+    reading.close()
+    writing.close()
 
 
 needs_queues = pytest.mark.skipif(
@@ -333,15 +335,15 @@ def test_handler_error_during_serve_is_reported_and_stops_the_reactor(served: Se
     def fail() -> None:
         raise ZeroDivisionError
 
-    reading, writing = os.pipe()
+    reading, writing = socket.socketpair()
     served.reactor.serve(lambda: True)
-    served.reactor.watch(reading, fail)
-    os.write(writing, b"x")
+    served.reactor.watch(reading.fileno(), fail)
+    writing.send(b"x")
     assert served.reactor.serve(lambda: False) is False
     assert served.ended.wait(PATIENCE)
     assert [type(error) for error in served.errors] == [ZeroDivisionError]
-    os.close(reading)
-    os.close(writing)
+    reading.close()
+    writing.close()
 
 
 class Alarm(Exception):

@@ -95,7 +95,10 @@ def test_concurrent_threads_each_see_their_own_patch_of_one_attribute(kind):
 
 @pytest.fixture(scope="module")
 def sources():
-    return {str(path.relative_to(SOURCE)): path.read_text("utf-8") for path in SOURCE.rglob("*.py")}
+    return {
+        path.relative_to(SOURCE).as_posix(): path.read_text("utf-8")
+        for path in SOURCE.rglob("*.py")
+    }
 
 
 def reasons(text):

@@ -154,7 +154,8 @@ def test_problem_config_records_its_factory_and_arguments(
 ):
     """Checkpoints store this config, and the processes of a run compare it."""
     config = to_config(experiment_of("--problem", f"own_things.py:{options[0]}", *options[1:]))
-    assert json.loads(json.dumps(config["problem"]).replace(f"{file}:", "")) == said
+    prefix = json.dumps(f"{file}:").strip('"')
+    assert json.loads(json.dumps(config["problem"]).replace(prefix, "")) == said
     Path("experiment.yaml").write_text(yaml12.dump(config))
     assert to_config(load_experiment(Path("experiment.yaml"))) == config
 
