@@ -127,7 +127,9 @@ def _kinds_to_time(counts: Counter[Kind]) -> list[Kind]:
 
 def _peak_memory_bytes() -> float:
     if sys.platform == "win32":
-        return math.nan
+        import psutil
+
+        return psutil.Process().memory_info().peak_wset
     try:
         import resource
     except ImportError:
