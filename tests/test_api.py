@@ -134,7 +134,7 @@ def test_a_failed_run_prints_only_the_frames_of_the_users_code(train, capsys):
     run = train(AsyncSGD(), Digits(hidden=2), optimizer=Broken, **QUICK)
     printed = capsys.readouterr().err
     assert run.error in printed
-    assert re.findall(r'File ".*/(\w+.py)", line \d+, in (\w+)', printed) == [
+    assert re.findall(r'File ".*[/\\](\w+.py)", line \d+, in (\w+)', printed) == [
         ("test_api.py", "step")
     ]
 

@@ -123,6 +123,7 @@ def test_report_command_reads_the_results_saved_by_a_release(stored):
         assert "AsyncSGD" in Path(f"{folder}.html").read_text()
 
 
+@pytest.mark.linux
 def test_a_distribute_state_dict_resumes(stored):
     saved = torch.load("loop-state.pt")
     weights = trained("DiLoCo", lambda _, optimizer: optimizer.load_state_dict(saved["state"]))

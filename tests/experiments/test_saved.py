@@ -66,7 +66,7 @@ def test_experiment_code_is_announced_and_imported_on_first_access(named, capsys
     shutil.rmtree("theirs")
     assert type(run.experiment.method).__name__ == "Theirs"
     assert comparison.experiment is run.experiment
-    notice = f"offbeat: importing {named}, named by theirs/experiment.yaml"
+    notice = f"offbeat: importing {named}, named by {Path('theirs/experiment.yaml')}"
     assert capsys.readouterr().err.splitlines() == [notice, "EXECUTED"]
     assert replace(run, experiment=replace(run.experiment, seed=9)).description.seed == 9
 

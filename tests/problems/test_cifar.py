@@ -134,17 +134,17 @@ def test_wrong_file_size_is_reported_with_the_expected_size(tmp_path):
     content = contents(TEN)["data_batch_3.bin"]
     expected = "24584 expected for 8 records of 3073 bytes"
     assert damaged(tmp_path, TEN, "data_batch_3.bin", content[:-1]) == (
-        f"{tmp_path}/data_batch_3.bin is truncated: 24583 bytes, {expected}"
+        f"{tmp_path / 'data_batch_3.bin'} is truncated: 24583 bytes, {expected}"
     )
     assert damaged(tmp_path, TEN, "data_batch_3.bin", content + b"xy") == (
-        f"{tmp_path}/data_batch_3.bin is too long: 24586 bytes, {expected}"
+        f"{tmp_path / 'data_batch_3.bin'} is too long: 24586 bytes, {expected}"
     )
 
 
 def test_out_of_range_label_is_reported(tmp_path):
     text = damaged(tmp_path, TEN, "test_batch.bin", records([0, 1, 2, 10, 4, 11, 6, 7]))
     assert text == (
-        f"{tmp_path}/test_batch.bin: record 3 (zero-based) has label 10; there are 10 "
+        f"{tmp_path / 'test_batch.bin'}: record 3 (zero-based) has label 10; there are 10 "
         "classes, 0 to 9"
     )
     coarse = records([[0, 0]] * 5 + [[20, 0]] + [[0, 0]] * 2)

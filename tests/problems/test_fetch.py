@@ -1,5 +1,6 @@
 import gzip
 import http.server
+import re
 import threading
 from dataclasses import replace
 
@@ -33,11 +34,15 @@ def test_nothing_is_downloaded_if_data_dir_is_given(tmp_path, site):
     file, packed = published("labels.gz", idx([1]), base)
     (folder / file.name).write_bytes(packed)
     (tmp_path / "given").mkdir()
-    with pytest.raises(DataError, match=f"^tiny is incomplete in {tmp_path}/given: get labels.gz"):
+    with pytest.raises(
+        DataError,
+        match="^" + re.escape(f"tiny is incomplete in {tmp_path / 'given'}: get labels.gz"),
+    ):
         obtain_files("tiny", [file], data_dir=str(tmp_path / "given"))
     assert not list((tmp_path / "given").iterdir())
     with pytest.raises(
-        DataError, match=f"incomplete in {tmp_path}/none, which is not a directory: get"
+        DataError,
+        match=re.escape(f"incomplete in {tmp_path / 'none'}, which is not a directory: get"),
     ):
         obtain_files("tiny", [file], data_dir=str(tmp_path / "none"))
 
@@ -109,15 +114,16 @@ def test_failed_download_lists_the_searched_folders(tmp_path, home, monkeypatch)
     file, _ = published("labels.gz", idx([1]), "nonsense://")
     with pytest.raises(DataError) as caught:
         obtain_files("tiny", [file])
+    cache = home / ".cache/offbeat/tiny"
     assert one_line(caught).startswith(
-        f"labels.gz is missing in {tmp_path}, {home}/.cache/offbeat/tiny; cannot download labels.gz"
+        f"labels.gz is missing in {tmp_path}, {cache}; cannot download labels.gz"
     )
 
 
 def test_a_cache_that_cannot_be_written_is_a_data_error(tmp_path):
     (tmp_path / "file").write_bytes(b"")
     file, _ = published("labels.gz", idx([1]))
-    with pytest.raises(DataError, match=r"cannot download labels.gz into .*file/cache"):
+    with pytest.raises(DataError, match=r"cannot download labels.gz into .*file.cache"):
         download(file, tmp_path / "file" / "cache")
 
 

@@ -97,7 +97,7 @@ def test_truncated_gzip_and_missing_files_are_reported(tmp_path):
     path = written(tmp_path, gzip.compress(LINES.encode())[:-9], "f.gz")
     with pytest.raises(DataError, match=r"f.gz cannot be read: Compressed file ended"):
         read_svmlight(path)
-    with pytest.raises(DataError, match=r"file .*/none does not exist"):
+    with pytest.raises(DataError, match=r"file .*none does not exist"):
         read_svmlight(tmp_path / "none")
 
 
@@ -157,7 +157,7 @@ def test_missing_file_of_a_named_dataset_is_reported_with_its_url(tmp_path, home
     with pytest.raises(DataError) as caught:
         LIBSVM(data_dir=str(tmp_path)).data()
     assert one_line(caught) == (
-        f"libsvm is incomplete in {tmp_path} (also searched {tmp_path}/libsvm): get a9a.t from "
+        f"libsvm is incomplete in {tmp_path} (also searched {tmp_path / 'libsvm'}): get a9a.t from "
         "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/a9a.t"
     )
     (tmp_path / "a9a.t").write_text(LINES)

@@ -54,8 +54,8 @@ def test_missing_mnist_file_is_reported_with_its_url_and_checksum(tmp_path):
     with pytest.raises(DataError) as caught:
         MNIST(data_dir=str(tmp_path)).data()
     assert one_line(caught) == (
-        f"mnist is incomplete in {tmp_path} (also searched {tmp_path}/mnist, "
-        f"{tmp_path}/MNIST/raw): get "
+        f"mnist is incomplete in {tmp_path} (also searched {tmp_path / 'mnist'}, "
+        f"{tmp_path / 'MNIST/raw'}): get "
         "t10k-labels-idx1-ubyte.gz "
         "(sha256 f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6) from "
         "https://ossci-datasets.s3.amazonaws.com/mnist/t10k-labels-idx1-ubyte.gz or "
@@ -148,7 +148,7 @@ def test_out_of_range_label_is_reported(site, tmp_path):
     with pytest.raises(DataError) as caught:
         read(files, data_dir=str(tmp_path / "site"))
     assert one_line(caught) == (
-        f"{tmp_path}/site/train-labels-idx1-ubyte.gz: record 6 (zero-based) has label 10; "
+        f"{tmp_path / 'site/train-labels-idx1-ubyte.gz'}: record 6 (zero-based) has label 10; "
         "there are 10 classes, 0 to 9"
     )
 

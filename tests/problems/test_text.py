@@ -102,13 +102,13 @@ def test_short_or_binary_texts_are_rejected(tmp_path, content, text):
 
 
 def test_missing_text_file_is_reported(tmp_path):
-    with pytest.raises(DataError, match=r"text .*/none does not exist"):
+    with pytest.raises(DataError, match=r"text .*none does not exist"):
         CharacterText(text=str(tmp_path / "none")).model()
 
 
 def test_wrong_tiny_shakespeare_file_fails_checksum_verification(tmp_path, home):
     assert not CharacterText(data_dir=str(tmp_path)).available()
-    (tmp_path / "input.txt").write_text("First Citizen:\n")
+    (tmp_path / "input.txt").write_bytes(b"First Citizen:\n")
     assert CharacterText(data_dir=str(tmp_path)).available()
     with pytest.raises(DataError, match=r"input.txt failed checksum verification: 15 by"):
         CharacterText(data_dir=str(tmp_path)).data()

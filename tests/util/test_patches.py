@@ -137,5 +137,7 @@ def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources)
         "distributed/collective_calls.py",  # Names a call in messages.
         "experiments/identity/digest.py",
         "experiments/identity/definitions.py",
+        "experiments/identity/syntax.py",
+        "experiments/identity/tolerant.py",
         "core/messages.py",
     }

@@ -1,6 +1,7 @@
 import functools
 import gc
 import itertools
+import os
 import sys
 import tracemalloc
 import weakref
@@ -135,7 +136,7 @@ def test_a_large_model_resumes_from_spooled_checkpoints(treat_as_large, monkeypa
     treat_as_large()
     monkeypatch.setattr("offbeat.encoding.write.SPOOLED", 0)
     spooled = encode_spooled(b"data")
-    assert isinstance(spooled, memoryview)
+    assert isinstance(spooled, memoryview) == (os.name == "posix")
     assert decode(decode(encode_spooled([spooled]))[0]) == b"data"
     check_resume(AllReduceSGD(), workers=2)
 

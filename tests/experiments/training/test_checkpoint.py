@@ -6,6 +6,7 @@ import functools
 import json
 import math
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -123,11 +124,11 @@ def damage(path: Path, how: str) -> None:
 @pytest.mark.parametrize(
     ("how", "text"),
     [
-        ("short", r"200/node-0.safetensors is corrupt: found 399 bytes, expected 400"),
-        ("changed", r"200/node-0.safetensors is corrupt: checksum mismatch"),
-        ("missing", r"200/node-0.safetensors cannot be read: No such file or directory"),
+        ("short", r"200.node-0.safetensors is corrupt: found 399 bytes, expected 400"),
+        ("changed", r"200.node-0.safetensors is corrupt: checksum mismatch"),
+        ("missing", r"200.node-0.safetensors cannot be read: No such file or directory"),
         ("no summary", r"200 is not a checkpoint: checkpoint.json is missing"),
-        ("half a summary", r"200/checkpoint.json is corrupt: "),
+        ("half a summary", r"200.checkpoint.json is corrupt: "),
         ("empty", r"200 is not a checkpoint: checkpoint.json is missing"),
     ],
 )
@@ -151,7 +152,9 @@ def test_corrupt_checkpoint_falls_back_to_the_previous_one(how: str, text: str, 
 
 
 def test_directory_without_a_complete_checkpoint_raises(tmp_path: Path):
-    with pytest.raises(CheckpointError, match=f"{tmp_path} has no checkpoint to resume from"):
+    with pytest.raises(
+        CheckpointError, match=re.escape(f"{tmp_path} has no checkpoint to resume from")
+    ):
         latest_checkpoint(tmp_path)
     (tmp_path / "checkpoints").mkdir()
     (tmp_path / "checkpoints" / ".part-64").mkdir()
@@ -198,7 +201,7 @@ def test_checkpoint_json_cannot_refer_to_files_outside_its_directory(tmp_path: P
     summary["files"]["../../secret"] = {"bytes": 1, "crc32": 0}
     summary["crc32"] = _summary_checksum(summary)
     (path / "checkpoint.json").write_text(json.dumps(summary))
-    with pytest.raises(CheckpointError, match="64/secret cannot be read"):
+    with pytest.raises(CheckpointError, match=r"64.secret cannot be read"):
         load_checkpoint(path)
 
 
@@ -277,6 +280,9 @@ def test_all_files_are_synced_before_the_checkpoint_is_renamed(tmp_path: Path, r
     at = record.index(("replace", "64"))
     files = {*(f"node-{rank}.safetensors" for rank in NODES), "experiment.yaml"}
     before = [name for call, name in record[:at] if call == "fsync"]
+    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot sync a directory.
+        assert (set(before[:-1]), before[-1]) == (files, "checkpoint.json")
+        return
     assert set(before[:-2]) == files
     assert before[-2:] == ["checkpoint.json", ".part-64"]
     assert ("fsync", "checkpoints") in record[at:]
@@ -298,7 +304,7 @@ def test_a_full_disk_loses_no_checkpoint(after: int, tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(os, "write", write)
     for samples in (100, 200):
-        with pytest.raises(CheckpointError, match=f"/{samples} cannot be written: No space left"):
+        with pytest.raises(CheckpointError, match=rf"\b{samples} cannot be written: No space left"):
             save(tmp_path, samples)
     assert {p: p.read_bytes() for p in tmp_path.rglob("*") if p.is_file()} == before
     assert kept(tmp_path) == ["100"]
@@ -315,6 +321,7 @@ def test_short_writes_produce_a_complete_checkpoint(tmp_path: Path, monkeypatch)
     assert {rank: loaded.node(rank) for rank in loaded.nodes} == NODES
 
 
+@pytest.mark.linux
 def test_full_tmpfs_keeps_the_previous_checkpoint(tmp_path: Path):
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=64k", "none", tmp_path], capture_output=True
@@ -365,7 +372,7 @@ def test_a_writer_killed_at_any_moment_leaves_a_whole_checkpoint(tmp_path: Path,
     # The old checkpoint is loaded up to some point, and the new one after it.
     assert seen == sorted(seen)
     assert set(seen) == {4, 5}
-    assert len(seen) > 13
+    assert len(seen) > (13 if hasattr(os, "O_DIRECTORY") else 11)
     assert kept(tmp_path) == ["100"]
 
 

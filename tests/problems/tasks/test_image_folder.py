@@ -127,7 +127,7 @@ def test_unusable_directories_raise_clear_errors(tmp_path):
         ("train/cat", "no labeled images"),
         ("test", "only the class 'fox'"),
         (".", "class 'fox', which has no training images"),
-        ("train", r"cannot read 2 of 20 images.*cat/0.PNG.*dog/7.PNG"),
+        ("train", r"cannot read 2 of 20 images.*cat.0.PNG.*dog.7.PNG"),
     ]:
         with pytest.raises(ValueError, match=message):
             simulate(ImageFolder(path=tmp_path / path, batch_size=4), 1)

@@ -28,7 +28,7 @@ SOURCES, REFERENCES = map(list, zip(*PAIRS, strict=True))
 
 @pytest.fixture
 def problem(tmp_path):
-    (tmp_path / "all.de").write_text("\r\n".join(SOURCES), encoding="utf-8-sig")
+    (tmp_path / "all.de").write_text("\r\n".join(SOURCES), encoding="utf-8-sig", newline="")
     (tmp_path / "all.en.gz").write_bytes(gzip.compress("\n".join([*REFERENCES, "\n"]).encode()))
     files = dict.fromkeys(("train", "validation", "test"), str(tmp_path / "all"))
     return Translation(**files, vocabulary=400, width=32, layers=1, dropout=0, batch_size=6)
@@ -90,7 +90,7 @@ def test_read_pairs_keeps_source_and_target_lines_aligned(tmp_path):
 
 def test_sacrebleu_is_needed_only_for_bleu(problem, monkeypatch):
     monkeypatch.setitem(sys.modules, "sacrebleu", None)
-    with pytest.raises(ValueError, match=r"pip install 'offbeat\[translation\]'"):
+    with pytest.raises(ValueError, match=r"pip install .offbeat\[translation\]."):
         problem.data()
     assert "bleu" not in simulate(replace(problem, bleu_sentences=0), 1).metrics[-1].extra
 
