@@ -76,7 +76,7 @@ def test_codec_size_equals_the_total_bytes_of_the_serialized_parts(sent):
 
 
 @pytest.mark.parametrize("take", [lambda x: x.t(), lambda x: x[:, ::2], lambda x: x[1]])
-@pytest.mark.parametrize("pooled", [False, True])
+@pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.linux)])
 def test_tensors_that_are_not_contiguous_are_sent(take, pooled):
     x = take(torch.arange(300_000.0).view(3, 100_000))
     pool = Pool() if pooled else None

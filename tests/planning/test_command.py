@@ -12,6 +12,7 @@ import offbeat.planning
 from offbeat.cli import main
 from offbeat.planning import model_settings
 from offbeat.planning.loss import steps_factor
+from offbeat.system.platforms import is_linux
 from offbeat.textio.csv_output import read_rows
 
 GOSGD = f"{Path(__file__).parents[2]}/examples/gosgd.py:GoSGD"
@@ -62,7 +63,8 @@ def test_plan_prints_and_saves_a_ranking(capsys):
             "1.9 times as fast as one machine",
             "Hogwild cannot run",
         ):
-            assert expected in text
+            # Commands have double quotes on Windows.
+            assert expected in text or (not is_linux() and expected.replace("'", '"') in text)
     figures = re.findall(r"previousElementSibling, (.*?)\)</script>", page)
     to_loss, utilization = (json.loads(figure)["data"] for figure in figures)
     diloco, ddp = read_rows(Path("out/plan.csv"))

@@ -3,7 +3,6 @@
 Python's UTF-8 mode would do that too, but it would hide offbeat's own use of the locale's encoding.
 """
 
-import locale
 import sys
 from pathlib import Path
 
@@ -26,7 +25,7 @@ def write(path, data, encoding=None, *args, **options):
 
 
 def pytest_configure(config):
-    if locale.getpreferredencoding(False).lower() != "utf-8":
+    if sys.platform == "win32":
         patch = pytest.MonkeyPatch()
         patch.setattr(Path, "read_text", read)
         patch.setattr(Path, "write_text", write)

@@ -100,6 +100,7 @@ def test_a_gradient_may_be_awaited_later_if_nothing_changed(begun):
     assert not failures
 
 
+@pytest.mark.linux
 def test_large_buffers_are_allocated_in_shared_memory(begun):
     host, node, _ = begun(SGD())
     pool = host.transport.pool
@@ -134,6 +135,7 @@ class Rewriting(Method):
         await node.gradient()
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("clones", [False, True])
 def test_modifying_a_vector_after_sending_it_ends_the_run(begun, clones):
     # The message stays unread in the receiver's mailbox.
