@@ -13,6 +13,7 @@ from offbeat.encoding import decode, encode
 from offbeat.methods import SGD
 from offbeat.optim import LAMB, Delayed, NormalDelay
 from offbeat.runtime.engine.node_state import OptimizerState
+from offbeat.system.platforms import is_linux
 from offbeat.tensors.flat_optimizer import ParameterOptimizer
 from offbeat.tensors.parameters import Layout
 from offbeat.testing import simulated, small_experiment
@@ -281,7 +282,8 @@ def test_zero_delay_matches_the_wrapped_optimizer_in_a_simulation():
     bare = small_experiment(SGD(), workers=1, lr=0.02, momentum=0.5)
     none = small_experiment(SGD(), workers=1, optimizer=functools.partial(delayed_sgd, delay=0))
     late = small_experiment(SGD(), workers=1, optimizer=delayed_sgd)
-    assert torch.equal(simulated(bare).vector, simulated(none).vector)
+    atol = 0 if is_linux() else 1e-12  # With PyTorch's build for Windows, they differ by rounding.
+    torch.testing.assert_close(simulated(bare).vector, simulated(none).vector, rtol=0, atol=atol)
     assert not torch.equal(simulated(bare).vector, simulated(late).vector)
 
 

@@ -98,6 +98,7 @@ def judged(module: nn.Module, split: Split) -> tuple[float, float]:
     return F.cross_entropy(outputs, split.targets).item(), right
 
 
+@pytest.mark.linux  # On Windows, PyTorch rounds a flat vector's update differently.
 @pytest.mark.parametrize("method", [SGD(), AllReduceSGD()])
 def test_one_worker_is_bitwise_identical_to_a_plain_loop_with_update_bn(method):
     problem = problem_of(network, train=2600)

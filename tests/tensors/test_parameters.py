@@ -83,6 +83,7 @@ def test_split_refuses_more_parts_than_tensors(parts):
         Layout.of(network()).split(parts)
 
 
+@pytest.mark.linux  # On Windows, PyTorch rounds a flat vector's update differently.
 @pytest.mark.parametrize(
     "make",
     [
@@ -179,6 +180,7 @@ LAYOUTS = [
 MAKES = [every(torch.optim.SGD, momentum=0.9), every(torch.optim.Adagrad), every(torch.optim.NAdam)]
 
 
+@pytest.mark.linux  # On Windows, PyTorch rounds a flat vector's update differently.
 @pytest.mark.parametrize("make", [*MAKES, alternating], ids=["SGD", "Adagrad", "NAdam", "groups"])
 @pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: str(layout.shapes))
 @pytest.mark.parametrize(("before", "after"), [(True, True), (True, False), (False, True)])
@@ -209,6 +211,7 @@ def test_optimizer_state_is_saved_per_tensor_and_restores_fused_or_unfused(
     assert torch.equal(x, whole._vector)
 
 
+@pytest.mark.linux  # On Windows, PyTorch rounds a flat vector's update differently.
 def test_an_optimizer_with_state_is_fused_only_if_its_step_counts_agree():
     """If the tensors have different step counts, it continues with separate tensors."""
 
