@@ -71,6 +71,8 @@ class UserCode(MetaPathFinder):
         """Find a module of the snapshot, or a parent package that is not in it."""
         if source := self.sources.get(fullname):
             spec = importlib.util.spec_from_file_location(fullname, source.path, loader=source)
+            # A run records the syntax of its code, whose file this node may lack.
+            linecache.lazycache(source.path, {"__name__": fullname, "__loader__": source})
         elif any(name.startswith(f"{fullname}.") for name in self.sources):
             spec = ModuleSpec(fullname, None, is_package=True)
         else:
