@@ -5,7 +5,6 @@ import multiprocessing
 import os
 import random
 from functools import partial
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -142,8 +141,7 @@ def test_augmented_runs_are_reproducible_regardless_of_prefetching_and_evaluatio
 @pytest.mark.parametrize("platform", ["linux", pytest.param("darwin", marks=pytest.mark.slow)])
 def test_prefetched_batches_get_new_random_numbers_for_each_gradient(platform, monkeypatch):
     if platform != "linux":  # Readers are spawned, so the local function must be pickled.
-        spawning = SimpleNamespace(platform=platform)
-        monkeypatch.setattr("offbeat.experiments.training.loading.sys", spawning)
+        monkeypatch.setattr("offbeat.experiments.training.loading.shares_imports", lambda: False)
     seen = []
 
     def collate(rows):
