@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 
-from .shared_arrays import Reduced
+from .shared_files import Reduced
 
 _IS_FORCED = ContextVar("_IS_FORCED", default=False)
 """Whether this thread's workers import the script even if it seems to have no guard."""

@@ -27,7 +27,8 @@ import numpy as np
 import torch
 
 from .main_script import children_import_main, script_file
-from .shared_arrays import Reduced, SharedArrays, require_sendable, unmapped
+from .shared_arrays import SharedArrays, require_sendable, unmapped
+from .shared_files import Reduced
 
 _LRU_CACHE_TYPE: Any = type(functools.cache(len))
 """The type of `lru_cache` wrappers, which cloudpickle only sends by name."""

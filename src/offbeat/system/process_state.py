@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from .shared_arrays import Reduced
+from .shared_files import Reduced
 
 _Setting = tuple[Callable[[], Any], Callable[[Any], Any]]
 """A getter and a setter."""

@@ -12,7 +12,7 @@ import pickle
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -21,18 +21,9 @@ import torch
 from numpy.typing import NDArray
 
 from ..util.torch_private import SHARED_FD
+from .shared_files import Reduced
 
 _ALIGNMENT = 64
-
-
-class Reduced:
-    """Unpickles as `function(*arguments)`."""
-
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self._reduced = function, arguments
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self._reduced
 
 
 class SharedArrays:
