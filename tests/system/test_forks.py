@@ -322,7 +322,8 @@ def test_the_program_has_another_fork_server_whose_children_get_interrupts(tmp_p
 
 
 SLOW_IMPORT = """
-import os, signal, time
+import os, signal, sys, time, types
+sys.modules["offbeat.util.torch_private"] = types.SimpleNamespace(SHARED_FD=None)  # It needs torch.
 from offbeat.system import forks
 from offbeat.system.parallel import parallel_map
 
@@ -347,7 +348,8 @@ else:
 @pytest.mark.parametrize("slow", ["1", "2"], ids=["probe", "worker"])
 def test_an_interrupt_does_not_wait_for_a_child_that_imports_the_script(tmp_path: Path, slow: str):
     path = without_torch(tmp_path)
-    (tmp_path / "empty" / "torch.py").write_text("class Tensor: ...\nclass nn: Parameter = Tensor")
+    names = "class Tensor: ...\nclass nn: Parameter = Tensor\nis_tensor = lambda value: False"
+    (tmp_path / "empty" / "torch.py").write_text(names)
     ended = run_script(tmp_path, SLOW_IMPORT, PYTHONPATH=path, SLOW=slow)
     assert (ended.stdout, ended.stderr) == ("interrupted\n", "")
 

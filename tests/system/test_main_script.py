@@ -22,7 +22,7 @@ from offbeat.experiments.identity.imported_code import (
 )
 from offbeat.experiments.training import loading
 from offbeat.methods import SGD, AllReduceSGD
-from offbeat.system import parallel
+from offbeat.system import forks, parallel
 from offbeat.system.main_script import children_import_main
 from offbeat.system.pickling import Pickler, needs_script
 from offbeat.util.userfile import reference_to
@@ -109,7 +109,7 @@ def test_standard_input_and_a_package_are_never_imported(script, names):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_forked", [sys.platform == "linux", False], ids=["default", "spawn"])
 def test_jobs_do_not_run_a_script_without_a_guard(script, is_forked, monkeypatch, capsys):
-    monkeypatch.setattr(parallel, "is_linux", lambda: is_forked)
+    monkeypatch.setattr(forks, "shares_imports", lambda: is_forked)
     problem = script(DEFINITIONS).make()
     assert sweep(problem, 2) == sweep(problem, 1)
     assert Path("starts").read_text() == "x"
