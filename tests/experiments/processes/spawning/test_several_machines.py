@@ -686,8 +686,8 @@ def test_interrupt_during_rendezvous_stops_the_waiting_machines(tmp_path: Path):
     ("rsh", "line"),
     [
         (
-            "'unclosed",
-            '--rsh is "\'unclosed", which is not valid shell syntax: No closing quotation',
+            "ssh 'unclosed",
+            '--rsh is "ssh \'unclosed", which is not valid shell syntax: No closing quotation',
         ),
         ("", "--rsh is empty; specify a command such as ssh"),
     ],
