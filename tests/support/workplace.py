@@ -42,7 +42,8 @@ def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ConstrainedLayoutEngine, "execute", lambda self, figure: None)
     # Use one core: worker processes take seconds to start and give the same results.
     monkeypatch.setattr("os.sched_getaffinity", lambda process: {0}, raising=False)
-    # Several pages define a model.py. Forget that module before and after each.
-    monkeypatch.setitem(sys.modules, "model", sys)
-    del sys.modules["model"]
+    # Several pages and tests have files of these names. Forget their modules before and after each.
+    for name in ("model", "my_problem"):
+        monkeypatch.setitem(sys.modules, name, sys)
+        del sys.modules[name]
     monkeypatch.chdir(folder)
