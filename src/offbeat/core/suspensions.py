@@ -14,6 +14,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from torch import Tensor
 
 from ..tensors.parameters import Dense, PiecewiseVector, SparseVector, Values
+from .senders import Senders
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -173,12 +174,15 @@ class Receive(Suspension[tuple[int, M]]):
     tag: tuple[int, int] | None
     departures: bool = False
     """Whether to stop waiting when any peer departs."""
+    senders: Senders | None = None
+    """On a server, what counts the message."""
 
     def __await__(self) -> Generator[Any, Any, tuple[int, M]]:
         # The scheduler sends the result inside a list, and holds that list until the next
         # suspension. Pop the result, so that the list does not keep alive a message buffer that
         # the sender may be waiting to reuse.
-        return (yield self).pop()
+        received = (yield self).pop()
+        return received if self.senders is None else self.senders.add(received)
 
     def accepts(self, source: int, message: Any) -> bool:
         return (self.source is None or self.source == source) and (

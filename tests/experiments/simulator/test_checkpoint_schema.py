@@ -122,7 +122,7 @@ def test_a_checkpoint_resumes_after_attributes_are_renamed(tmp_path, monkeypatch
 
 def test_a_newer_format_is_refused(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 7)
+        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 8)
         save(SIMULATIONS["shared"](), tmp_path)
-    with pytest.raises(checkpoint.CheckpointError, match="format version 7; expected 6"):
+    with pytest.raises(checkpoint.CheckpointError, match="format version 8; expected 7"):
         resumed("shared", tmp_path)

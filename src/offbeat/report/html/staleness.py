@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ...core.senders import NO_WORKER
 from ...core.trace import DELIVERED
 from ...experiments.runs import Run
 from .arrays import pack
@@ -47,17 +48,19 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
 
 
 def gradient_owners(run: Run) -> NDArray[np.int64]:
-    """Return the worker that computed each step's gradient, or else the node that applied it.
+    """Return the worker that caused each step, or else the node that applied it.
 
-    A server's trace does not record the worker. If a server takes one step per message of some
-    kind, its k-th step is attributed to the sender of the k-th such message. Otherwise its steps
-    are attributed to the server itself.
+    If none of a server's steps has a worker, and it takes one step per message of some kind, its
+    k-th step is attributed to the sender of the k-th such message.
     """
     steps, messages = run.trace.steps, run.trace.messages
-    owners = steps["node"].astype(np.int64)
+    recorded = run.trace._step_workers()["worker"]
+    owners = np.where(recorded == NO_WORKER, steps["node"], recorded).astype(np.int64)
     workers = run.description.workers
     for server in range(workers, workers + run.description.servers):
         server_steps = np.flatnonzero(steps["node"] == server)
+        if (recorded[server_steps] != NO_WORKER).any():
+            continue
         server_steps = server_steps[np.argsort(steps["version"][server_steps], kind="stable")]
         pushed = messages[(messages["to"] == server) & (messages["outcome"] == DELIVERED)]
         pushed = pushed[np.argsort(pushed["end_ns"], kind="stable")]

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from ...core.method import NextRound
 from ...core.node import Node
+from ...core.senders import Senders
 from ...core.suspensions import GradientRequest, Receive
 from ...encoding import decode, encode, encode_apart, encode_spooled
 from ...tensors.mixed_precision import cast_nested
@@ -66,6 +67,17 @@ class NodeState:
         return Snapshot(self.rank, is_server, flat, {type(state): state for state in self.states})
 
 
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ServerState(NodeState):
+    """The state of a server. Earlier releases saved a plain `NodeState`."""
+
+    senders: Senders
+
+
+def _with_senders(state: NodeState, node: Node) -> NodeState:
+    return state if node._senders is None else ServerState(**vars(state), senders=node._senders)
+
+
 def capture(scheduler: Scheduler, rank: int) -> bytes:
     """Serialize a node's state. None of its roles may run during the call.
 
@@ -94,7 +106,7 @@ def state_of(scheduler: Scheduler, rank: int, *, with_optimizer: bool = True) ->
         _repeats_gradient(scheduler, t, unread=bool(unread)) for t in scheduler.tasks[rank]
     )
     return replace(
-        _training_state(node, with_optimizer=with_optimizer),
+        _with_senders(_training_state(node, with_optimizer=with_optimizer), node),
         requests=node.requests - repeated,
         random=node.rng.getstate(),
         departed=tuple(sorted(node.departed)),
@@ -128,7 +140,8 @@ def capture_round(node: Node, *, with_optimizer: bool = True) -> Content:
         is_running = isinstance(value, Task) and value.outcome is None
         return Finished(None) if is_running else _task_result(value)
 
-    return encode_spooled(_state_with_rng(node, with_optimizer=with_optimizer), replace=substitute)
+    state = _state_with_rng(node, with_optimizer=with_optimizer)
+    return encode_spooled(_with_senders(state, node), replace=substitute)
 
 
 def checksum(node: Node, *, with_optimizer: bool = True) -> int:
@@ -229,6 +242,9 @@ def restore(scheduler: Scheduler, state: NodeState) -> None:
     node.rng.setstate(state.random)
     node.departed = set(state.departed)
     node.first_round = dict(state.first_round)
+    if node.is_server:
+        is_known = isinstance(state, ServerState)
+        node._senders = replace(state.senders) if is_known else Senders.unknown()
     mailbox.counts = dict(state.received)
     mailbox.by_type = {}
     for source, number, message in state.unread:

@@ -16,7 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from ....core.trace import Rows
+from ....core.senders import NO_WORKER
+from ....core.trace import STEP_WORKERS, TABLES, Rows
 from ....encoding import decode, encode
 from ...metrics import Metrics
 from ...training.checkpoint import Extent
@@ -60,6 +61,9 @@ class History:
         with self._path.open("rb") as file:
             while file.tell() < extent.bytes:
                 record = decode(file.read(int.from_bytes(file.read(_PREFIX_BYTES), "little")))
+                if STEP_WORKERS not in record:  # Format 7 added this series.
+                    steps = np.frombuffer(record["steps"], TABLES["steps"])
+                    record[STEP_WORKERS] = np.full(len(steps), NO_WORKER, "i4").tobytes()
                 for name, series in self._series.items():
                     _extend(series, record[name])
         self._mark_saved(extent)
