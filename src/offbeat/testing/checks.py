@@ -134,8 +134,9 @@ def check_serial_equivalence(method: Method) -> None:
     distance = (actual - expected).abs().max().item()
     assert torch.equal(actual, expected), (
         f"{alone!r} on one worker is not serial SGD: after 30 steps the parameters differ by up "
-        f"to {distance:.3g}; declare `serial` as the settings under which it is, such as "
-        "{'beta': 0.0}, or as None"
+        f"to {distance:.3g}; look for a bug, such as a gradient that is lost, scaled or applied "
+        "twice. If it differs by design, declare `serial` as the settings under which it does "
+        "not, such as {'beta': 0.0}, or as None"
     )
 
 

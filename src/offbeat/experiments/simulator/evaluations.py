@@ -51,6 +51,7 @@ class SimulationState(Protocol):
     metrics: list[Metrics]
     steps: int
     last_gradient: int
+    _waiting_since: dict[int, int]
 
     @property
     def nodes(self) -> list[Node]: ...

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from ...core.suspensions import Receive
+from ...methods.capabilities import is_built_in
 from ...runtime.engine.clock import SECOND, nanoseconds
 from ..identity.input_record import record_code
 from ..runs import Metrics, Run
@@ -21,6 +23,9 @@ from .network import has_unequal_links
 from .overlap import Overlap
 
 NO_WORKERS = "all workers have crashed or left"
+MIN_GRADIENTS_OF_OTHERS = 10
+"""A worker's wait gets a note only if the others completed this many gradients meanwhile."""
+MAX_LISTED_WAITS = 3
 
 
 class Result:
@@ -73,6 +78,8 @@ class Result:
         if simulation.fault_schedule.coordinator is not None:
             notes += simulation.fault_schedule.coordinator.quorum.notes()
         notes += self._delay_notes()
+        if stop != "error":
+            notes += self._long_wait_notes()
         if has_continued and stop != "interrupted":
             notes += self._late_fault_notes()
         notes += self._overlap.notes
@@ -91,6 +98,30 @@ class Result:
         return [
             f"no gradient was applied: the delay is {experiment.delay:,} steps, but no optimizer "
             f"took more than {steps:,}; lower the delay or raise the budget"
+        ]
+
+    def _long_wait_notes(self) -> list[str]:
+        """Note the workers of a user's method that awaited one message throughout the last half."""
+        simulation = self._simulation
+        method, workers, end = simulation.method, simulation.setup.workers, simulation.last_gradient
+        if is_built_in(method) or method.active_workers(len(workers)) < len(workers):
+            return []
+        waits = [
+            f"worker {node.rank} has waited for {task.waiting} since {since / SECOND:.3g} s"
+            for node in simulation.nodes
+            if not node.is_server
+            and (since := simulation._waiting_since.get(node.rank, end)) <= end / 2
+            for task in simulation.scheduler.tasks[node.rank]
+            if task.id == 0 and isinstance(task.waiting, Receive)
+        ]
+        completed = simulation.trace.gradients["end_ns"] if waits else None
+        if completed is None or (completed > end / 2).sum() < MIN_GRADIENTS_OF_OTHERS:
+            return []
+        more = len(waits) - MAX_LISTED_WAITS
+        listed = ", ".join(waits[:MAX_LISTED_WAITS]) + (f", like {more} more" if more > 0 else "")
+        return [
+            f"{listed}, while the others trained until {end / SECOND:.3g} s; unless a link is "
+            "that slow, check that the method sends this message"
         ]
 
     def _late_fault_notes(self) -> list[str]:
