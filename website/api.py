@@ -25,7 +25,7 @@ TASKS = {
     "simulate": Page(
         "simulate",
         "Train in the [simulator](../tutorials/getting-started.md), and read the results.",
-        "simulate Budget Cluster Run load_run Experiment TrainingState",
+        "simulate Budget Cluster Run load_run Experiment TrainingState LiveSimulation Update",
     ),
     "compare": Page(
         "compare",

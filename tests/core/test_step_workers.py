@@ -170,7 +170,7 @@ def test_workers_survive_saving_cutting_and_merging(tmp_path):
 
 def test_an_earlier_trace_has_an_empty_column(tmp_path):
     steps = offbeat.load_run(unpack("0.16.0", tmp_path) / "real").trace.to_dataframe("steps")
-    assert len(steps) and steps["worker"].isna().all()
+    assert set(steps["worker"].isna()) == {True}
 
 
 def test_data_frames_have_seconds_and_names():

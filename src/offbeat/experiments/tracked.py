@@ -6,9 +6,9 @@ import pkgutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from ..util.arguments import quoted
 from ..util.userfile import import_path, is_reference
@@ -17,6 +17,10 @@ from .metrics import Metrics
 Tracked = str | Callable[..., Any]
 """One of `TRACKED_NAMES`, or a function from a `TrainingState` to a dict of numbers."""
 TRACKED_NAMES = ("workers", "validation", "lr", "gradient_norm")
+
+
+def _without_model(vector: Tensor) -> NoReturn:
+    raise ValueError("this TrainingState does not come from a run; create it with model and named")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -29,6 +33,8 @@ class TrainingState:
         ranks: the ranks of those workers, in ascending order.
         metrics: this evaluation, including the progress, such as `metrics.seconds`.
         evaluate: maps any parameters (d,) to a dict of "loss", "train_loss" and other metrics.
+        model: maps any parameters (d,) to a new module in eval mode.
+        named: maps any vector (d,) to a dict of its views by parameter name.
     """
 
     parameters: Tensor
@@ -36,6 +42,8 @@ class TrainingState:
     ranks: list[int]
     metrics: Metrics
     evaluate: Callable[[Tensor], dict[str, float]]
+    model: Callable[[Tensor], nn.Module] = _without_model
+    named: Callable[[Tensor], dict[str, Tensor]] = _without_model
 
 
 def resolve_tracked(entries: object) -> tuple[Tracked, ...]:

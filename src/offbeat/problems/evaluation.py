@@ -156,7 +156,7 @@ def as_number(name: str, value: Any) -> float:
     if not is_number(value):
         got = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else type(value).__name__
         raise ValueError(f"metric {name!r} must be a single number, got {got}")
-    return float(value)
+    return float(value.detach() if isinstance(value, Tensor) else value)
 
 
 def _output_chunks(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:

@@ -11,12 +11,13 @@ It takes no virtual time, and is dated at the last event that could have changed
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
 from torch import Tensor
 
-from ...core.method import Method, ModelLost
+from ...core.method import Holder, Method, ModelLost
 from ...core.node import Node
 from ...core.trace import Rows, Trace
 from ...runtime.engine.clock import SECOND
@@ -26,6 +27,7 @@ from ...runtime.engine.status import Snapshot
 from ...tensors.vectors import LARGE
 from ..experiment import Experiment
 from ..runs import Metrics
+from ..tracked import TrainingState
 from ..training.evaluation import Evaluation
 from ..training.experiment_setup import ExperimentSetup, Progress
 from ..training.tracking import Tracker
@@ -131,12 +133,9 @@ class Evaluations:
         """Append a row of metrics unless nothing has changed, and stop if it meets the target."""
         simulation, nodes = self._simulation, self.nodes
         experiment, setup, metrics = simulation.experiment, simulation.setup, simulation.metrics
-        behind = {node.rank for node in simulation.nodes} - {node.rank for node in nodes}
         nodes = with_in_flight(simulation.method, nodes, simulation.in_flight) if final else nodes
-        totals = self.seconds, self._budget.samples, simulation.steps, simulation.post.bytes_sent
-        unbuilt = len(simulation.post.hosts) - len(nodes) - len(behind) if self._on_demand else 0
         try:
-            row, model = setup.measure(nodes, *totals, unbuilt)
+            row, model = self._measure(nodes)
         except ModelLost:
             return
         self.last_model = model
@@ -146,9 +145,7 @@ class Evaluations:
             self.last_model = None  # Free it: without faults, the final evaluation replaces it.
         if repeats_last(row, metrics):
             return
-        # `track` sees every live worker. Those that are behind are about to hold this model.
-        tracked = [*nodes, *(Snapshot(rank, False, model, {}) for rank in behind)]
-        metrics.append(row := self.tracker.extend(row, model, tracked))
+        metrics.append(row := self.tracker.extend(row, model, self._tracked(nodes, model)))
         if any(map(callable, experiment.track)):
             simulation.gradients.recheck()
         self.due = next_evaluation(experiment, simulation.evaluation, metrics)
@@ -159,6 +156,41 @@ class Evaluations:
                 self.progress(row)
             except StopIteration:
                 self._budget.end("early")
+
+    def _measure(self, nodes: Sequence[Holder], *, check: bool = True) -> tuple[Metrics, Tensor]:
+        simulation = self._simulation
+        totals = self.seconds, self._budget.samples, simulation.steps, simulation.post.bytes_sent
+        unbuilt = len(simulation.post.hosts) - len(simulation.nodes) if self._on_demand else 0
+        return simulation.setup.measure(nodes, *totals, unbuilt, check=check)
+
+    def _tracked(self, nodes: Sequence[Holder], model: Tensor) -> list[Holder]:
+        """Add the live workers that are behind the evaluated `nodes`, and about to hold `model`."""
+        behind = {node.rank for node in self._simulation.nodes} - {node.rank for node in nodes}
+        return [*nodes, *(Snapshot(rank, False, model, {}) for rank in behind)]
+
+    # These look at a paused simulation, and change nothing in it.
+
+    def present_model(self) -> Tensor:
+        """Return the model (d,) that an evaluation would see, or the last one if it is lost."""
+        try:
+            return self._simulation.method.model(self.nodes)
+        except ModelLost:
+            assert self.last_model is not None  # With faults, it is never dropped.
+            return self.last_model
+
+    def present_state(self) -> TrainingState:
+        model, row = self.present_model(), self._simulation.metrics[-1]
+        return self.tracker.state(row, model, self._tracked(self.nodes, model))
+
+    def present_metrics(self) -> list[Metrics]:
+        """Return the rows so far and one for `present_model`, without the user's functions."""
+        nodes, rows = self.nodes, [*self._simulation.metrics]
+        with suppress(ModelLost):
+            row, model = self._measure(nodes, check=False)
+            if not repeats_last(row, rows):
+                tracked = self._tracked(nodes, model)
+                rows.append(self.tracker.extend(row, model, tracked, built_in_only=True))
+        return rows
 
 
 def repeats_last(row: Metrics, rows: list[Metrics]) -> bool:

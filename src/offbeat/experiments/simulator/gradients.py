@@ -19,6 +19,7 @@ from ...problems.supervised import penalty_of
 from ...system.cores import available_cores
 from ...tensors.parameters import PiecewiseVector
 from ...tensors.vectors import LARGE
+from ...util.devices import using_threads
 from ...util.lazy_list import LazyList
 from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import (
@@ -34,6 +35,17 @@ from ..training.gradient_backends import (
 from ..training.vmap import VmapEvaluator, programs_of
 
 
+class _OnOneThread(Evaluator):
+    """Rounds as the pool does, which gives each gradient one of PyTorch's threads."""
+
+    def __init__(self, serial: Evaluator) -> None:
+        self._serial = serial
+
+    def answer(self, job: PendingGradient) -> None:
+        with using_threads(1):
+            self._serial.answer(job)
+
+
 class Gradients:
     """The workers' pending gradients. Each may be computed at any time before it is due."""
 
@@ -46,6 +58,8 @@ class Gradients:
         self._device = setup.initial.device
         self._fell_back = False
         """Whether the serial backend has replaced one that failed on this model."""
+        self._may_overlap = True
+        """Whether the pool may compute gradients on other threads, before they are due."""
         self._is_large = setup.initial.nbytes >= LARGE
         self._evaluator = self._make_evaluator()
         self._jobs: dict[GradientRequest, PendingGradient] = {}
@@ -72,6 +86,8 @@ class Gradients:
                 penalty=penalty,
                 expected_batches=batches,
             )
+        if self.evaluator == "pool" and not self._may_overlap:
+            return _OnOneThread(setup.serial_evaluator())
         threads = min(available_cores(), len(setup.workers))
         # On one thread, the serial backend gives the pool's results without its overhead.
         if self.evaluator == "pool" and (threads > 1 or setup.experiment.threads > 1):
@@ -84,6 +100,14 @@ class Gradients:
         """Replace the backend, which must have no jobs, by a new one with new models."""
         self._evaluator.close()
         self._evaluator = self._make_evaluator()
+
+    def stop_overlapping(self) -> None:
+        """Compute each gradient when it is due, with the same results. Call it before any `ask`."""
+        if self.evaluator == "pool":
+            self._may_overlap = False
+            if self._setup.experiment.threads == 1:
+                self.evaluator = "serial"
+            self.renew()
 
     def recheck(self) -> None:
         """Call this after a callback of the user's, which may change what their loss reads."""

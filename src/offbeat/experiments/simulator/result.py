@@ -10,6 +10,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from ...core.suspensions import Receive
+from ...core.trace import Trace
 from ...methods.capabilities import is_built_in
 from ...runtime.engine.clock import SECOND, nanoseconds
 from ..identity.input_record import record_code
@@ -46,11 +47,31 @@ class Result:
         if (model := self._evaluations.last_model) is None:
             model = simulation.method.model(self._evaluations.nodes)
         buffers = setup.buffers(model) if buffers is None else buffers
+        return self._build(stop, error, simulation.metrics, simulation.trace, model, buffers)
+
+    def so_far(self) -> Run:
+        """Return the run of a paused simulation. Continuing the simulation does not change it."""
+        simulation, trace = self._simulation, Trace()
+        trace.merge(simulation.trace)
+        rows, model = self._evaluations.present_metrics(), self._evaluations.present_model()
+        buffers = simulation.evaluation.buffers(model, is_last=False)
+        return self._build("interrupted", None, rows, trace, model, buffers)
+
+    def _build(
+        self,
+        stop: str | None,
+        error: str | None,
+        rows: list[Metrics],
+        trace: Trace,
+        model: Tensor,
+        buffers: dict[str, Tensor],
+    ) -> Run:
+        simulation, setup = self._simulation, self._simulation.setup
         return Run(
             experiment=simulation.experiment,
             mode="simulated",
-            metrics=simulation.metrics,
-            trace=simulation.trace,
+            metrics=rows,
+            trace=trace,
             vector=model.clone(),
             layout=setup.layout,
             buffers=buffers,
@@ -58,7 +79,7 @@ class Result:
             stop=stop or "finished",
             error=error,
             traceback=self.traceback,
-            notes=self.notes(stop, simulation.metrics),
+            notes=self.notes(stop, rows),
             resolved={"evaluator": simulation.gradients.evaluator},
             fused_conv=setup.fused_conv,
             inputs=record_code(simulation.experiment, setup.models.checksum),

@@ -286,15 +286,16 @@ class Evaluation:
         adapts = self.policy.adapts_evaluation
         return without_single_sample(size, self._problem, sample) if adapts else size
 
-    def buffers(self, vector: Tensor) -> dict[str, Tensor]:
+    def buffers(self, vector: Tensor, *, is_last: bool = True) -> dict[str, Tensor]:
         """Return the state_dict entries other than the trainable parameters.
 
-        A run needs them when it ends, so this also frees the batches that it has kept.
+        With `is_last`, the run is ending, so this also frees the batches that it has kept.
         """
         held, version = self._estimated or (None, 0)
         is_estimated = held is not None and held() is vector and version == vector._version
         with self._model_with(vector, estimate=not is_estimated) as module:
-            self._kept.clear()
+            if is_last:
+                self._kept.clear()
             state, trained = module.state_dict(), self._buffer.layout.names
             return {name: state[name].clone() for name in state if name not in trained}
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ...core.method import Holder
 from ...problems.evaluation import as_number
@@ -54,7 +54,9 @@ class Tracker:
             samples += len(setup.data.train)
         return samples
 
-    def extend(self, row: Metrics, model: Tensor, nodes: Sequence[Holder]) -> Metrics:
+    def extend(
+        self, row: Metrics, model: Tensor, nodes: Sequence[Holder], *, built_in_only: bool = False
+    ) -> Metrics:
         """Return the evaluation `row` of `model` (d,) with the tracked columns.
 
         Raises:
@@ -62,7 +64,7 @@ class Tracker:
         """
         for entry in self._entries:
             if not isinstance(entry, str):
-                columns = self._call(entry, self._state(row, model, self._workers(nodes)))
+                columns = {} if built_in_only else self._call(entry, self.state(row, model, nodes))
             elif entry == "workers":
                 columns = self._worker_columns(row, model, self._workers(nodes))
             elif entry == "validation":
@@ -113,7 +115,8 @@ class Tracker:
             columns["worst_worker_accuracy"] = float(accuracies.min())
         return columns
 
-    def _state(self, row: Metrics, model: Tensor, workers: Mapping[int, Tensor]) -> TrainingState:
+    def state(self, row: Metrics, model: Tensor, nodes: Sequence[Holder]) -> TrainingState:
+        workers = self._workers(nodes)
         initial, ranks = self._setup.initial, sorted(workers)
         unbuilt = initial.clone() if self._on_demand else initial  # One copy serves all of them.
         return TrainingState(
@@ -121,16 +124,36 @@ class Tracker:
             workers=[unbuilt if workers[r] is initial else workers[r].clone() for r in ranks],
             ranks=ranks,
             metrics=row,
-            evaluate=self._evaluate,
+            evaluate=self.evaluate,
+            model=self.model,
+            named=self.named,
         )
 
-    def _evaluate(self, vector: Tensor) -> dict[str, float]:
-        vector, initial = torch.as_tensor(vector).detach(), self._setup.initial
-        if vector.shape != initial.shape:
-            raise ValueError(
-                f"evaluate needs a vector of shape ({len(initial)},), got {tuple(vector.shape)}"
-            )
-        return self._setup.evaluation.columns(vector.to(initial), check=False)
+    def evaluate(self, vector: Tensor) -> dict[str, float]:
+        vector = self._whole(vector, "evaluate").detach().to(self._setup.initial)
+        return self._setup.evaluation.columns(vector, check=False)
+
+    def model(self, vector: Tensor) -> nn.Module:
+        vector = self._whole(vector, "model").detach().to(self._setup.initial)
+        buffers = self._setup.evaluation.buffers(vector, is_last=False)
+        return self._setup.models.trained(self.named(vector) | buffers, plain=True)
+
+    def named(self, vector: Tensor) -> dict[str, Tensor]:
+        layout = self._setup.layout
+        return dict(zip(layout.names, layout.views(self._whole(vector, "named")), strict=True))
+
+    def _whole(self, vector: Tensor | None, caller: str) -> Tensor:
+        """Return the argument as a tensor, or raise ValueError unless it covers the whole model."""
+        setup = self._setup
+        needs = f"{caller} needs a vector of shape ({setup.layout.size},)"
+        if vector is None:
+            raise ValueError(f"{needs}, got None; an update by node.load has no gradient")
+        shape = tuple((vector := torch.as_tensor(vector)).shape)
+        if shape == (setup.layout.size,):
+            return vector
+        is_shard = any(shape == (layout.size,) for layout in setup.server_layouts)
+        advice = ", which is one server's shard; use the whole model's parameters, or one server"
+        raise ValueError(f"{needs}, got {shape}{advice if is_shard else ''}")
 
     def _call(self, function: Callable[..., Any], state: TrainingState) -> dict[str, float]:
         setup, samples = self._setup, state.metrics.samples

@@ -1,0 +1,57 @@
+"""Keep the state of PyTorch that a paused simulation uses apart from that of its caller."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+
+from ...problems.seeding import GlobalRandomState
+from ..training.gradient_backends import seed_generators
+
+
+class RunGenerators:
+    """The global generators of a run. They begin as in a `seeded` block, and last across pauses."""
+
+    def __init__(self, seed: int, device: torch.device) -> None:
+        self._cpu, self._device = GlobalRandomState(seed), device
+        self._device_state = None
+        with self.active(advance=True):
+            seed_generators(seed, device)
+
+    @contextmanager
+    def active(self, *, advance: bool) -> Generator[None]:
+        """Use these generators in the block. Without `advance`, its draws are then forgotten."""
+        with self._cpu.active(advance=advance):
+            if self._device.type == "cpu":
+                yield
+                return
+            accelerator: Any = torch.get_device_module(self._device)
+            callers = accelerator.get_rng_state(self._device)
+            if self._device_state is not None:
+                accelerator.set_rng_state(self._device_state, self._device)
+            try:
+                yield
+            finally:
+                if advance:
+                    self._device_state = accelerator.get_rng_state(self._device)
+                accelerator.set_rng_state(callers, self._device)
+
+
+@contextmanager
+def plain_modes(device: torch.device, dtype: torch.dtype) -> Generator[None]:
+    """Leave the caller's `no_grad`, `inference_mode` and `autocast`, and set the default dtype."""
+    with torch.inference_mode(False), torch.enable_grad(), ExitStack() as stack:
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        torch.set_default_dtype(dtype)
+        for kind in filter(torch.is_autocast_enabled, {"cpu", device.type}):
+            stack.callback(torch.set_autocast_enabled, kind, True)
+            torch.set_autocast_enabled(kind, False)
+        # Only the outermost autocast block clears the cache of cast weights. If the model has a
+        # block of its own, that one must be the outermost, or the model would keep its old weights.
+        torch.autocast_increment_nesting()
+        while torch.autocast_decrement_nesting() > 0:
+            stack.callback(torch.autocast_increment_nesting)
+        yield
