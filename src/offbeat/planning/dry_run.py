@@ -147,6 +147,8 @@ class DryRun(Simulation):
         width: The width of the placeholder's layers.
     """
 
+    may_share_model = False
+
     def __init__(
         self,
         method: Method,

@@ -62,6 +62,8 @@ class ReplicaSimulation(Simulation):
     it by raising `_AllEnded`. `run_all` then builds each replica's run from `_endings`.
     """
 
+    may_share_model = False
+
     def __init__(
         self, experiments: Sequence[Experiment], should_stop: StopRule | None = None
     ) -> None:

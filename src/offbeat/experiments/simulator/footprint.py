@@ -24,6 +24,7 @@ from ...util.errors import RunError
 from ...util.notices import say
 from ..experiment import Experiment
 from ..training.experiment_setup import ExperimentSetup
+from .equal_workers import has_equal_workers
 
 NODE_BYTES = 6000
 """A low estimate of a node's Python objects (measured: 7.6 kB)."""
@@ -104,12 +105,13 @@ def needed_bytes(
         draws = gradients / getattr(method, "local_steps", 1) if is_known else 0
         built = max(active, built * -math.expm1(-draws / built))
     is_large = nbytes >= LARGE
-    copies = 1 if method.shares_parameters else built  # Copies of the model
+    are_equal = replicas == 1 and has_equal_workers(experiment)
+    copies = 1 if method.shares_parameters or are_equal else built  # Copies of the model
     if not (is_large and method.family == "local updates"):
         copies += active  # Pending gradients
     outer_step_copies = 2 * active if method.outer_steps else 0
     copies += outer_step_copies + _COPIES_OUTSIDE_NODES
-    copies += states * (1 if method.family == "parameter server" else active)
+    copies += states * (1 if method.family == "parameter server" or are_equal else active)
     copies += _public_copies(method, experiment.cluster.workers, int(active))
     vector_bytes = nbytes * replicas if torch.device(experiment.device).type == "cpu" else 0
     return copies * vector_bytes + built * NODE_BYTES + active * TRAINING_BYTES

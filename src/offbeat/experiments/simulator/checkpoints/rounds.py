@@ -159,7 +159,10 @@ class Recorder:
 
     @property
     def is_complete(self) -> bool:
-        return len(self.logs) == len(self._scheduler.nodes) and not self._earlier_tasks
+        nodes, equal = self._scheduler.nodes, self._simulation.equal_workers
+        if len(self.logs) < len(nodes) or self._earlier_tasks:
+            return False
+        return equal is None or equal.are_in_step(nodes.values())
 
     @property
     def missing(self) -> list[int]:

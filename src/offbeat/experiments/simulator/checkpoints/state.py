@@ -97,8 +97,13 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
     """
     device, version = simulation.setup.initial.device, checkpoint.simulator_format
     scheduler, parts, replay = simulation.scheduler, simulation.parts(), Replay(simulation)
-    for rank, log in loads(checkpoint.file(ROUNDS_FILE), version, device).items():
-        replay.rebuild(rank, replace(log, state=checkpoint.node(rank)), version)
+    logs, equal = loads(checkpoint.file(ROUNDS_FILE), version, device), simulation.equal_workers
+    if equal is not None:
+        equal.resume([log.surroundings.versions[0] for log in logs.values()])
+    for rank, log in logs.items():
+        node = replay.rebuild(rank, replace(log, state=checkpoint.node(rank)), version)
+        if equal is not None:
+            equal.restored(node, first=scheduler.nodes[next(iter(logs))])
     scheduler._ready.clear()
     tasks = {(task.node.rank, task.id): task for task in scheduler.waiting()}
     resolvers: dict[str, Callable[..., Any]] = {

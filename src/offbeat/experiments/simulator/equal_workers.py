@@ -1,0 +1,80 @@
+"""One vector and one optimizer step for simulated workers that are equal by construction."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from functools import partial
+
+from torch import Tensor
+
+from ...core.node import Node
+from ...core.suspensions import Gradient
+from ...methods.capabilities import is_one_of
+from ...methods.elastic import min_workers_of
+from ...schedule import Schedule
+from ...tensors.fast_paths import is_user_factory
+from ..experiment import Experiment
+
+
+def has_equal_workers(experiment: Experiment) -> bool:
+    """Return whether the rule of `EqualWorkers` holds."""
+    method, optimizer = experiment.method, experiment.optimizer
+    if not is_one_of(method, ("AllReduceSGD",)) or min_workers_of(method) is not None:
+        return False
+    settings = optimizer.keywords.values() if isinstance(optimizer, partial) else ()
+    is_stock = not (is_user_factory(optimizer) or any(map(callable, settings)))
+    is_built_in = type(experiment.schedule).__module__ == Schedule.__module__
+    return is_stock and is_built_in and not experiment.cluster.faults
+
+
+class EqualWorkers:
+    """Lets the workers of `AllReduceSGD` share their parameters and their optimizer.
+
+    They stay equal if the optimizer is a stock one, the schedule's exact class is built in, and no
+    worker fails or joins. A user's optimizer or schedule may draw random numbers or count its
+    calls, so it is still called for each worker.
+
+    The first worker to receive a step's mean applies it, and the others only count it. Nothing sees
+    that they hold the step early: all of their gradients are complete by then, evaluations leave
+    out workers that are behind, and checkpoints wait until none is.
+
+    Args:
+        vector: the storage (d,) for the shared parameters.
+    """
+
+    def __init__(self, vector: Tensor) -> None:
+        self.vector: Tensor | None = vector
+        """The storage for a new worker's parameters, or None if it needs its own."""
+        self._steps = 0
+        """The most steps that any worker has taken."""
+        self._share_optimizer = False
+
+    def resume(self, versions: Collection[int]) -> None:
+        """Prepare to restore workers that have taken these numbers of steps.
+
+        They differ only in a checkpoint of an earlier release. The workers then keep their own
+        vectors until the next step that none of them has taken.
+        """
+        self._steps = max(versions)
+        if min(versions) < self._steps:
+            self.vector = None
+
+    def restored(self, worker: Node, first: Node) -> None:
+        """Free the optimizer that a checkpoint has just given `worker`, if `first` has its equal."""
+        if self.vector is not None and first._optimizer is not None:
+            worker.take_optimizer(first.optimizer)
+
+    def are_in_step(self, workers: Iterable[Node]) -> bool:
+        """Return whether every worker has counted the latest step."""
+        return all(worker.versions[0] >= self._steps for worker in workers)
+
+    def apply(self, node: Node, mean: Tensor, gradient: Gradient, workers: Iterable[Node]) -> None:
+        """Take `node`'s step with the mean (d,) of all gradients, of which `gradient` is its own."""
+        is_first = node.versions[0] >= self._steps
+        if is_first and not self._share_optimizer:
+            for worker in workers:
+                worker.parameters = node.parameters
+                worker.take_optimizer(node.optimizer)
+            self._share_optimizer = True
+        node._step(mean, (gradient.version,), is_applied=self._share_optimizer and not is_first)
+        self._steps = node.versions[0]
