@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ..collectives.algorithm import Chunk, Tag, mean_in_order
 from ..core.messages import Codec
-from ..core.node import Node, stable_hash
+from ..core.node import Node
 from ..core.suspensions import Group
 
 Key = tuple[Group, Tag]
@@ -52,8 +52,7 @@ class Reductions:
 
     def start(self, node: Node, values: Tensor, group: Group, tag: Tag) -> Awaitable[Tensor]:
         """Contribute `values` to an all-reduce, and return an awaitable of the group's mean."""
-        # A tag starts with a hash of the group and a key. `Node.barrier` uses the key -1.
-        if tag[0] == stable_hash((group, -1)):  # A barrier's tensor is not stacked.
+        if node._is_barrier(tag):  # A barrier's tensor is not stacked.
             return self._all_reduce(node, values, group, tag)
         contributions = self._open.setdefault((group, tag), {})
         contributions[node.rank] = values.clone()

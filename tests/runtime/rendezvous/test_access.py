@@ -81,6 +81,15 @@ def exercise(store):
     return [*results, follow(store, "log", 2, "b"), store.check(["log/1"])]
 
 
+@pytest.mark.parametrize("sent", [("_entries_from", "log", 0), ("changed",), ("count", 1), ([],)])
+def test_an_unknown_request_drops_only_its_client(sent, serve):
+    address = f"tcp:127.0.0.1:{serve(PRIVATE).port}"
+    wrong, other = (PrivateStore(address, PRIVATE.secret, None, 30) for _ in range(2))
+    with pytest.raises(DistNetworkError):
+        wrong._request(*sent)
+    assert other.add("key", 2) == 2
+
+
 @pytest.mark.parametrize("wrapped", [False, True])
 def test_private_store_behaves_like_the_pytorch_store(wrapped, serve, tls):
     access = replace(PRIVATE, tls=tls["ours"])

@@ -44,8 +44,6 @@ _UNUSED_FIELDS = tuple(name for name in EXPERIMENT_FIELDS if name not in _USED_F
 _METHOD_KEYS = ("method", "methods")
 _PROXY_OPTIONS = ("target", "rates", "tune", "budget", "schedule", "partition")
 _TABLE_WIDTH = 100
-_REPORT_COLUMNS = ("range", "batches/s", "sent per\nstep", "mean\nstaleness")
-"""The columns that the terminal leaves to the report, so that its table fits `_TABLE_WIDTH`."""
 
 
 def plan(options: Sequence[str]) -> int:
@@ -259,16 +257,14 @@ def _proxy_settings(parsed: Namespace, experiment: Experiment, given: set[str]) 
 def _print(result: planning.Plan) -> None:
     print(f"{text.title(result)}\n{text.setup(result)}\n")
     shown = text.main_rows(result)
-    rows = text.table(result, shown)
-    omitted = [*_REPORT_COLUMNS, *(["utilization", "seconds to\nsame loss"] * bool(result.target))]
+    rows = text.table(result, shown, brief=True)
     head, *columns = (
         Column(
             title=title,
             cells=[escape(row[title]) for row in rows],
-            justify="left" if title == "bottleneck" else "right",
+            justify="left" if number == len(rows[0]) else "right",
         )
-        for title in rows[0]
-        if title not in omitted
+        for number, title in enumerate(rows[0], 1)
     )
     out = console()
     for table in fit_tables([head], columns, min(out.width, _TABLE_WIDTH)):

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ...core.messages import message
 from ...core.method import NextRound
-from ...core.node import Collective, Node
+from ...core.node import TAG_HASH_BITS, Collective, Node
 from ...core.suspensions import Group, PeerLost, Receive, Started
 from ...encoding.slices import Slice, cut_into_slices, read_slice, write_slice
 from ...tensors.parameters import Dense
@@ -29,8 +29,6 @@ from ..algorithm import Chunk, Tag
 from ..compressed import CompressedVector
 from .quorum import ADMIT, COORDINATOR, JOIN, SERVE, Request, Verdict
 
-_KEY_BITS = 32
-"""The width of a collective's key. The bits above it hold the epoch of an attempt."""
 SLICE_BYTES = 4 << 20
 """The size of the messages in which real processes transfer their state."""
 SLICES_IN_FLIGHT = 8
@@ -186,7 +184,7 @@ class Participant(ABC):
         if self.node.rank not in members:
             return None
         try:
-            result = await collective(members, (epoch << _KEY_BITS | tag[0], tag[1]))
+            result = await collective(members, (epoch << TAG_HASH_BITS | tag[0], tag[1]))
         except PeerLost as lost:
             self.tell(Request("suspect", tag, epoch, lost.peer))
             return None
@@ -298,7 +296,7 @@ class Participant(ABC):
             if self.slice_bytes:
                 self._discard_messages(Receive(StateSlice, None, None))
             for message_type in (Chunk, CompressedVector):
-                self._discard_messages(_Stale(message_type, None, (self.epoch << _KEY_BITS, 0)))
+                self._discard_messages(_Stale(message_type, None, (self.epoch << TAG_HASH_BITS, 0)))
 
     def _discard_messages(self, unwanted: Receive[Any]) -> None:
         while self.node.runtime.poll(self.node, unwanted) is not None:

@@ -60,7 +60,7 @@ class EqualWorkers:
             self.vector = None
 
     def restored(self, worker: Node, first: Node) -> None:
-        """Free the optimizer that a checkpoint has just given `worker`, if `first` has its equal."""
+        """Free the optimizer that a checkpoint has given `worker`, if `first` has its equal."""
         if self.vector is not None and first._optimizer is not None:
             worker.take_optimizer(first.optimizer)
 
@@ -69,7 +69,7 @@ class EqualWorkers:
         return all(worker.versions[0] >= self._steps for worker in workers)
 
     def apply(self, node: Node, mean: Tensor, gradient: Gradient, workers: Iterable[Node]) -> None:
-        """Take `node`'s step with the mean (d,) of all gradients, of which `gradient` is its own."""
+        """Take `node`'s step with the mean (d,) of all gradients, including its own `gradient`."""
         is_first = node.versions[0] >= self._steps
         if is_first and not self._share_optimizer:
             for worker in workers:

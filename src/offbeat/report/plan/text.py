@@ -112,8 +112,15 @@ def main_rows(plan: Plan) -> list[Row]:
     return [row for row in plan.rows if row.is_baseline or row in named]
 
 
-def table(plan: Plan, rows: Sequence[Row] | None = None) -> list[dict[str, str]]:
-    """Return the cells of `rows`, by default all, and of the baselines, keyed by column title."""
+def table(
+    plan: Plan, rows: Sequence[Row] | None = None, *, brief: bool = False
+) -> list[dict[str, str]]:
+    """Return the cells of `rows`, by default all, and of the baselines, keyed by column title.
+
+    The last column is text, and the others after the first are numbers. With `brief`, the table
+    leaves some columns to the report, so that it fits a terminal.
+    """
+    has_room = not (brief and plan.target)
     has_estimates = any(row.loss and not row.is_baseline for row in plan.rows)
 
     def cells(row: Row) -> dict[str, str]:
@@ -124,16 +131,19 @@ def table(plan: Plan, rows: Sequence[Row] | None = None) -> list[dict[str, str]]
         }
         to_loss = "-" if row.seconds_to_loss is None else number(row.seconds_to_loss)
         is_stale = has_staleness(row.deployment.method.family, prediction.staleness_max)
+        traffic = {
+            "sent per\nstep": size(prediction.bytes_per_step),
+            "mean\nstaleness": f"{prediction.staleness_mean:.1f}" if is_stale else "-",
+        }
         return {
             "method": row.title,
             **(proxy if plan.target else {}),
             "seconds\nper step": number(prediction.step_seconds),
-            **({"range": _range_text(row)} if row.step_range else {}),
-            **({"seconds to\nsame loss": to_loss} if has_estimates else {}),
-            "batches/s": number(prediction.throughput),
-            "utilization": f"{prediction.utilization:.1%}",
-            "sent per\nstep": size(prediction.bytes_per_step),
-            "mean\nstaleness": f"{prediction.staleness_mean:.1f}" if is_stale else "-",
+            **({"range": _range_text(row)} if row.step_range and not brief else {}),
+            **({"seconds to\nsame loss": to_loss} if has_estimates and has_room else {}),
+            **({} if brief else {"batches/s": number(prediction.throughput)}),
+            **({"utilization": f"{prediction.utilization:.1%}"} if has_room else {}),
+            **({} if brief else traffic),
             "GPU\nmemory": size(row.memory_bytes),
             "bottleneck": row.bottleneck,
         }

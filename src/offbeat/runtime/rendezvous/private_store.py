@@ -1,8 +1,8 @@
 """A c10d store that admits only clients with the secret, using the transport's handshake and TLS.
 
 PyTorch's `TCPStore` has no authentication. Here a `PrivateStore` sends each request as one frame,
-`(name, *arguments)`, and the `StoreServer` calls the `_Table` method of that name. Every request
-except `set` gets one reply, which is None if the keys that it waits for did not appear in time.
+`(name, *arguments)`, and the `StoreServer` looks the name up in `_REQUESTS`. Every request except
+`set` gets one reply, which is None if the keys that it waits for did not appear in time.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import socket
 import threading
 import traceback
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -87,6 +87,20 @@ class _Table:
         return entries
 
 
+_REQUESTS: dict[str, Callable[..., object]] = {
+    "set": _Table.set,
+    "compare_set": _Table.compare_set,
+    "add": _Table.add,
+    "delete": _Table.delete,
+    "count": _Table.count,
+    "wait": _Table.wait,
+    "get": _Table.get,
+    "claim": _Table.claim,
+    "follow": _Table.follow,
+}
+"""What a client may ask for. One that sends anything else is disconnected."""
+
+
 class StoreServer:
     """Serves a store in daemon threads, one for each authenticated client.
 
@@ -140,13 +154,15 @@ class StoreServer:
         ).start()
 
     def _serve(self, sock: socket.socket) -> None:
-        with sock, contextlib.suppress(OSError, EOFError, ValueError):
+        with sock, contextlib.suppress(OSError, EOFError, ValueError, TypeError):
             sock.setblocking(True)
             keep_alive(sock)
             while True:
                 name, *arguments = _receive(sock)
+                if name not in _REQUESTS:
+                    break
                 with self._table.changed:
-                    reply = getattr(self._table, name)(*arguments)
+                    reply = _REQUESTS[name](self._table, *arguments)
                 if name != "set":
                     _send(sock, SERVER, reply)
         self._clients.discard(sock)

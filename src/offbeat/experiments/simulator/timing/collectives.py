@@ -20,7 +20,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from ....cluster import Cluster
 from ....collectives import ALGORITHMS, BACKENDS
 from ....collectives.algorithm import CollectiveCost, Tag
-from ....core.node import Node, stable_hash
+from ....core.node import Node
 from ....core.suspensions import Group, Meet
 from ....runtime.engine.tasks import Task
 from ....tensors.parameters import Dense
@@ -30,8 +30,6 @@ from .buckets import candidate_buckets
 from .costs import Costs
 
 Hosts = tuple[int, ...]
-_KEY_MASK = 0xFFFFFFFF
-"""Selects the hash of a collective's group and key from its tag, without the membership epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +83,7 @@ class TimedCollectives(ModelledCollectives):
     def operand(self, node: Node, values: Dense, copy: Tensor, tag: Tag) -> Operand:
         """Return the size and timing of the method's `values`, of which `copy` is reduced."""
         costs = self._costs
-        if tag[0] & _KEY_MASK == stable_hash((node.workers, -1)):  # `Node.barrier` uses the key -1.
+        if node._is_barrier(tag):
             nbytes = copy.nbytes
         elif isinstance(values, Tensor):
             nbytes = costs.model.tensor_bytes(values)
