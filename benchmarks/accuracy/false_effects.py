@@ -77,8 +77,9 @@ def equal_rows(
     )
     verdicts: list[str] = []
     for scale in scales[:-1]:
-        lines = offbeat.effect(result, "problem.scale", on=metric, reference=scale).to_dataframe()
-        verdicts += lines.verdict[lines["problem.scale"].astype(float) > scale].tolist()
+        effect = offbeat.effect(result, "problem.scale", on=metric, reference=scale)
+        lines = effect.to_dataframe(numeric=True)
+        verdicts += lines.verdict[lines["problem.scale"] > scale].tolist()
     return verdicts, [len(entry.trials) for entry in result.entries]
 
 
@@ -93,7 +94,7 @@ def real_effects(settings: dict[str, Any]) -> list[bool]:
     straggler = Cluster(workers=8, slow={0: 4.0})
     times = compare([AllReduceSGD(), AsyncSGD()], Digits(), cluster=straggler, **timed)
     return [
-        offbeat.effect(result, of, on=on).to_dataframe().verdict.iloc[-1] == expected
+        offbeat.effect(result, of, on=on).to_dataframe(numeric=True).verdict.iloc[-1] == expected
         for result, of, on, expected in (
             (delays, "delay", "accuracy", "lower"),
             (batches, "problem.batch_size", "loss", "higher"),

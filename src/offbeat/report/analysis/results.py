@@ -30,6 +30,7 @@ from ...textio.csv_output import write_rows
 from ...textio.text import read_text
 from ...util.files import write_text
 from ...util.formats import FormatError, format_entry, pop_format_version
+from ...util.frames import with_numbers
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -199,8 +200,13 @@ class Results:
     def _repr_html_(self) -> str:
         return self.titled_table().html(self.notes)
 
-    def to_dataframe(self) -> DataFrame:
-        """Return one row per run, with its group, seed, distinguishing settings and measures."""
+    def to_dataframe(self, *, numeric: bool | None = None) -> DataFrame:
+        """Return one row per run, with its group, seed, distinguishing settings and measures.
+
+        Args:
+            numeric: whether a setting whose values are all numbers becomes a numeric column. By
+                default, the values are text, and a notice says so.
+        """
         from pandas import DataFrame
 
         members = {name: self.member(name) for name in self.analyses}
@@ -208,7 +214,8 @@ class Results:
             {"run": name, "group": member.group, "seed": member.seed, **member.values}
             for name, member in members.items()
         ]
-        return DataFrame(identities).assign(**self.columns())
+        settings = (name for member in members.values() for name in member.values)
+        return with_numbers(DataFrame(identities), settings, numeric).assign(**self.columns())
 
     def save(self, directory: Path | str) -> None:
         """Write the scalars to analysis.csv, and all results to analysis.json."""

@@ -22,6 +22,7 @@ from ...experiments.naming import setting_label, value_words
 from ...experiments.setting_text import legend_label, with_unit
 from ...experiments.work import EQUAL_TIME_NOTE, untimed_differences
 from ...sweep import Rows
+from ...util.frames import with_numbers
 from ...util.notices import Advice, with_advice, without_advice
 from .design import design_of
 from .pairing import Line, Pairing, is_ratio, joined
@@ -91,21 +92,27 @@ class Effects:
         self._pairing, self._design, self._of = pairing, pairing.design, pairing.of
         self._lines, self._advises = lines, True
 
-    def to_dataframe(self) -> DataFrame:
+    def to_dataframe(self, *, numeric: bool | None = None) -> DataFrame:
         """Return one row per line and metric.
 
-        The columns are the settings as text, `metric`, `mean`, `estimate`, `lower`, `upper`,
-        `verdict` and `note`. Accuracies are fractions, and a number that does not exist is NaN.
+        The columns are the settings, `metric`, `mean`, `estimate`, `lower`, `upper`, `verdict` and
+        `note`. Accuracies are fractions, and a number that does not exist is NaN.
+
+        Args:
+            numeric: whether a setting whose values are all numbers becomes a numeric column. By
+                default, the values are text, and a notice says so.
         """
         from pandas import DataFrame
 
         fields = ("estimate", "lower", "upper", "verdict", "note")
-        return DataFrame(
+        frame = DataFrame(
             {**line.condition, self._of: line.value, "metric": metric, "mean": line.summary.mean}
             | {name: getattr(line, name) for name in fields}
             for metric, lines in self._lines.items()
             for line in lines
         )
+        settings = (name for variant in self._design.variants for name in variant.record.varied)
+        return with_numbers(frame, settings, numeric)
 
     def __repr__(self) -> str:
         return "\n\n".join(map(repr, self._printed_tables()))
