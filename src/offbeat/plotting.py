@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import matplotlib as mpl
 from matplotlib import pyplot
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from .charts.colors import Colors, resolve_colors
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
 from .charts.model import Chart
+from .charts.style import preferred
+from .experiments.metrics import available_metrics
+from .report.parts import Where, part_of
 from .report.plots import timeline_figure
 from .report.ready_made import exhibits_of
-from .report.runs.curves import chart_of
+from .report.runs.curves import FINAL_PREFIX, chart_of
 from .report.runs.ranking import Ranking, rankings
-from .report.runs.sources import Sources
+from .report.runs.sources import NamedRun, Sources
 from .report.runs.tuning import reject_other_axes, tuning_chart
 from .report.sweep import shortened_names
+from .util.notices import join_names
 
 if TYPE_CHECKING:
     from .report.ready_made import Measured
@@ -31,18 +36,23 @@ def plot(
     metrics: str | Sequence[str] | None = None,
     *,
     kind: Literal["heatmap", "timeline", "tuning"] | None = None,
+    where: Where | None = None,
     x: str | None = None,
     y: str | None = None,
     xscale: Scale | None = None,
     yscale: Scale | None = None,
     xlabel: str | None = None,
     ylabel: str | None = None,
+    title: str | None = None,
     labels: Labels | None = None,
+    colors: Colors | None = None,
     size: tuple[float, float] | None = None,
     target: float | str | None = None,
     ax: Axes | None = None,
 ) -> Figure:
     """Plot results for a paper. Runs that differ only in their seed become a mean with a band.
+
+    Entries of Matplotlib's `rcParams` that differ from their defaults override the figure's style.
 
     Args:
         results: a run, comparison, sweep, study or analysis, or its directory; several runs, in a
@@ -53,8 +63,12 @@ def plot(
             A study or an analysis takes the name of one of its figures.
         kind: "heatmap" draws a sweep over its first two numeric settings, with a panel for each
             value of any others. "timeline" draws when each node computes, waits and sends, for the
-            first seed of each series. It takes only `labels` and `size`. "tuning" draws the score
-            of a comparison's trials against the learning rate, and marks the selected one.
+            first seed of each series. It takes only `where`, `title`, `labels` and `size`.
+            "tuning" draws the score of a comparison's trials against the learning rate, and marks
+            the selected one.
+        where: the part of a sweep or comparison to draw, such as `{"delay": [0, 4]}`. A key is
+            "method", or a swept or varied setting. A setting with one value left is no longer an
+            axis or a panel.
         x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
             metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
             A sweep shows its final values, and `x` may name a swept setting. With any other `x`
@@ -67,9 +81,11 @@ def plot(
             `suboptimality` that gets there by rounding.
         xlabel: the label of the horizontal axis.
         ylabel: the label of the vertical axis.
+        title: the title above the figure, or above `ax`.
         labels: new names for the series, in order or by their current names.
+        colors: Matplotlib colors for the series, in order or by their names.
         size: the width and height in inches. Defaults to one column of a paper, or to two columns
-            if there are several panels.
+            if there are several panels. That default grows with `font.size`.
         target: a target to mark, such as 0.9 or "loss=0.3". Defaults to a comparison's own.
         ax: existing axes to draw all the metrics on. They keep their size and fonts.
 
@@ -84,28 +100,34 @@ def plot(
         )
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
+    title = "" if title is None else str(title)
+    if where is not None and where != {}:
+        results = part_of(results, where, axes=(x, y))
     if kind == "timeline":
-        unused = (metrics, x, y, xscale, yscale, xlabel, ylabel, target, ax)
+        unused = (metrics, x, y, xscale, yscale, xlabel, ylabel, colors, target, ax)
         if any(argument is not None for argument in unused):
-            raise ValueError("a timeline takes only labels and size; remove the other arguments")
-        return _shown_once(_timelines(results, labels, size))
-    chart = look.apply(_chart(results, names, kind, x, y, target, labels, overlay=ax is not None))
+            raise ValueError(
+                "a timeline takes only labels and size, where and title; remove the other arguments"
+            )
+        (ranking,) = rankings(cast("Sources", results), labels=labels, joined=True)
+        first_runs = {name: runs[0] for name, runs in ranking.groups.items()}
+        return _shown_once(timeline_figure(first_runs, _new_figure(), title, size))
+    labeled_chart = partial(_chart, results, names, kind, x, y, target, overlay=ax is not None)
+    chart = look.apply(labeled_chart(labels))
+    # The keys of `colors` may also be the names that `labels` replaces.
+    original = labeled_chart(None) if labels and isinstance(colors, Mapping) else chart
+    by_name = {} if colors is None else resolve_colors(chart, colors, original)
     if ax is not None:
         if len(chart.panels) > 1:
             raise ValueError(f"this figure has {len(chart.panels)} panels; call plot without ax")
-        draw_on(ax, chart)
+        draw_on(ax, chart, title, by_name)
         root: Any = ax.figure.figure  # `ax.figure` may be a subfigure.
         return root
-    return _shown_once(draw(chart, pyplot.figure(dpi=150)))
+    return _shown_once(draw(chart, _new_figure(), title, by_name))
 
 
-def _timelines(results: Any, labels: Labels | None, size: tuple[float, float] | None) -> Figure:
-    groups = (item for each in rankings(results, labels=labels) for item in each.groups.items())
-    first_runs = {name: runs[0] for name, runs in groups}
-    figure = timeline_figure(first_runs, partial(pyplot.figure, dpi=150))
-    if size is not None:
-        figure.set_size_inches(size)
-    return figure
+def _new_figure() -> Figure:
+    return pyplot.figure(dpi=preferred("figure.dpi", 150))
 
 
 def _shown_once(figure: Figure) -> Figure:
@@ -134,7 +156,7 @@ def _chart(
     exhibits = exhibits_of(results, figure_names, kind, {"x": x, "target": target}, y)
     if exhibits is None:
         ranking = _only_ranking(results, target, labels)
-        names = metrics or [ranking.target.metric]
+        names = _shared_metrics(ranking, metrics)
         # "lr" is also a column of the table, which has the learning rate before the schedule.
         tracks_rate = any(
             "lr" in run.description.config.get("track", ()) for run in ranking.table.runs
@@ -147,7 +169,32 @@ def _chart(
 
 
 def _only_ranking(results: Any, target: float | str | None, labels: Labels | None) -> Ranking:
-    ranking, *others = rankings(results, target, labels=labels)
-    if others:
-        raise ValueError("these runs have different problems or splits; plot them separately")
+    """Return one ranking of all runs, also if their problems differ."""
+    (ranking,) = rankings(results, target, labels=labels, joined=True)
+    if len(splits := {run.description.evaluate_on for run in ranking.table.runs}) > 1:
+        raise ValueError(
+            f"these runs were evaluated on different splits ({', '.join(sorted(splits))}); plot "
+            "them separately"
+        )
     return ranking
+
+
+def _shared_metrics(ranking: Ranking, metrics: Sequence[str] | None) -> Sequence[str]:
+    """Return the metrics to draw. Raises ValueError if only some of the problems have one."""
+    by_problem: dict[str, list[NamedRun]] = {}
+    for each in ranking.named:
+        by_problem.setdefault(each.group.problem, []).append(each)
+    recorded = {
+        members[0].group.name: available_metrics(r for m in members for r in m.run.metrics)
+        for members in by_problem.values()
+    }
+    unshared = set[str]().union(*recorded.values()) - set.intersection(*map(set, recorded.values()))
+    main = ranking.target.metric
+    for name in (names := metrics or ["loss" if main in unshared else main]):
+        if (metric := name.removeprefix(FINAL_PREFIX)) in unshared:
+            lacking = join_names(label for label in recorded if metric not in recorded[label])
+            raise ValueError(
+                f"{metric!r} was not recorded for {lacking}; choose a metric that all these "
+                "problems have, or plot them separately"
+            )
+    return names

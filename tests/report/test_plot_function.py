@@ -180,8 +180,9 @@ def test_runs_of_one_script_share_figures_and_are_named_by_what_differs(
         "SGD, lr 0.1, --out b, --amp (real)",
         "SGD, lr 0.5 (real)",
     ]
-    with pytest.raises(ValueError, match="different problems"):
-        offbeat.plot([*runs, job("other.py")])
+    first, other = legend(offbeat.plot([runs[0], job("other.py")]))
+    assert "train.py" in first
+    assert "other.py" in other
     runs[0].summary = "96% of the steps were balanced"
     page = offbeat.write_report(runs, tmp_path / "r").read_text("utf-8")
     assert f"--out a (real)</strong>: {runs[0].summary}" in page

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import matplotlib as mpl
@@ -17,11 +17,13 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.transforms import ScaledTranslation
 
+from .colors import series_style, text_color_on
 from .fitting import SpacedLabels, wrap
-from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, escape_label
+from .images import COLUMN_WIDTH, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, escape_label
 from .model import Chart, Gap, Mark, Panel, Series, axis_label, position_text
-from .palette import GREY, Style, style_of
+from .palette import GREY, Style
 from .raster import draw_raster
+from .style import paper_style, preferred, set_tick_sizes, text_scale, tick_scale
 
 MISSING_LEGEND = "a seed failed or missed the target"
 PARTIAL_LEGEND = "hollow: mean of the other seeds"
@@ -39,41 +41,50 @@ Handles = dict[str, Any]
 """Legend handles by label: of the series, or of `symbols` for failures, events and references."""
 
 
-def draw(chart: Chart, figure: Figure | None = None) -> Figure:
-    """Return a figure with one pair of axes per panel and a common legend."""
+def draw(
+    chart: Chart, figure: Figure | None = None, title: str = "", colors: Mapping[str, str] = {}
+) -> Figure:
+    """Return a figure with one pair of axes per panel and a common legend.
+
+    Args:
+        figure: an empty figure of `offbeat.plot`, which follows the user's `rcParams`.
+        colors: by the name of a series, or of a category of the only series.
+    """
     panels, columns = _arrange_panels(chart)
     rows = math.ceil(len(panels) / columns)
-    is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_wide_categories(chart))
-    gap_rows = max(sum(series.has_gaps for series in panel.series) for panel in panels)
-    is_crowded = is_crowded or gap_rows > 4
-    default_width = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
-    default_height = 3 if is_crowded and len(panels) == 1 else 2.3 * rows
-    default_height += _SYMBOL_ROW_INCHES * gap_rows * rows
-    width, height = chart.size or (default_width, default_height)
-    # The number of characters that fit across a panel, and along its vertical axis.
-    x_chars = max(12, int(_CHARACTERS_PER_INCH * (width / columns - 0.6)))
-    y_chars = max(12, int(_CHARACTERS_PER_INCH * (height / rows - 0.4)))
-    figure = figure or Figure()
-    figure.set_layout_engine("constrained")
     legend: Handles = {}
     symbols: Handles = {}
     first_axes: dict[tuple[str, str], Axes] = {}
-    with mpl.rc_context(STYLE):
+    with paper_style(follows_user=figure is not None) as scale:
+        size = chart.size or preferred("figure.figsize", None)
+        width, height = size or (scale * side for side in _default_size(chart, rows, columns))
+        # The number of 8-point characters that fit across a panel, and along its vertical axis.
+        x_chars = max(12, int(_CHARACTERS_PER_INCH * (width / columns - 0.6 * scale)))
+        y_chars = max(12, int(_CHARACTERS_PER_INCH * (height / rows - 0.4 * scale)))
+        label_chars = [_fitting(chars, "axes.labelsize") for chars in (x_chars, y_chars)]
+        title_chars = _fitting(x_chars, "axes.titlesize")
+        tick_chars = math.ceil(x_chars / tick_scale("x"))
+        figure = figure or Figure()
+        figure.set_layout_engine("constrained")
+        if title and len(panels) > 1:
+            add_title(figure, title, width)
         for index, panel in enumerate(panels, 1):
             axes = figure.add_subplot(rows, columns, index)
-            axes.tick_params(which="both", labelsize=FONT_SIZE - 1)
-            _set_labels(axes, chart, panel, x_chars, y_chars)
+            set_tick_sizes(axes)
+            _set_title(axes, [title if len(panels) == 1 else "", panel.title], title_chars)
+            _set_labels(axes, chart, panel, *label_chars)
             if chart.is_map:
-                image = _draw_map(axes, chart, panel, x_chars, symbols)
+                image = _draw_map(axes, chart, panel, tick_chars, symbols)
                 if index == len(panels):  # All panels share one color bar.
-                    label = wrap(axis_label(chart.value, log=panel.has_log_y), y_chars * rows)
+                    text = axis_label(chart.value, log=panel.has_log_y)
+                    label = wrap(text, label_chars[1] * rows)
                     bar = figure.colorbar(image, ax=figure.axes, label=label, aspect=25 * rows)
-                    bar.ax.tick_params(which="both", labelsize=FONT_SIZE - 1)
+                    set_tick_sizes(bar.ax)
                     if panel.has_log_y:
                         _set_log_ticks(bar.ax.yaxis, *bar.ax.get_ylim())
                 continue
-            legend |= _draw_panel(axes, chart, panel, symbols)
-            _set_scales(axes, chart, panel, x_chars)
+            legend |= _draw_panel(axes, chart, panel, symbols, colors)
+            _set_scales(axes, chart, panel, tick_chars)
             # Share the vertical scale with the first panel of the same quantity and group.
             shared = first_axes.setdefault((panel.y, panel.group), axes)
             if shared is not axes:
@@ -86,24 +97,26 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
             if limits := panel.limits or chart.limits:
                 axes.set_ylim(*limits)
         legend_lines = _add_legend(figure, legend | symbols, width)
-    slanted = any(text.get_rotation() for text in figure.axes[0].get_xticklabels()[:1])
-    # Add height for the legend and for slanted tick labels, unless the user chose the size.
-    extra = 0 if chart.size else 0.16 * legend_lines + 0.4 * rows * slanted
-    figure.set_size_inches(width, height + extra)
+        slanted = any(text.get_rotation() for text in figure.axes[0].get_xticklabels()[:1])
+        # Add height for the legend and for slanted tick labels, unless the user chose the size.
+        extra = 0.16 * legend_lines * text_scale("legend.fontsize")
+        extra += 0.4 * rows * slanted * tick_scale("x")
+    figure.set_size_inches(width, height if size else height + extra)
     return figure
 
 
-def draw_on(axes: Axes, chart: Chart) -> None:
+def draw_on(axes: Axes, chart: Chart, title: str = "", colors: Mapping[str, str] = {}) -> None:
     """Add a one-panel chart to existing axes, keeping their fonts and using unused styles."""
     (panel,) = chart.panels
     symbols: Handles = {}
+    _set_title(axes, [title, panel.title], 80)
     if chart.is_map:
         image = _draw_map(axes, chart, panel, _EXISTING_AXES_CHARS, symbols)
         label = axis_label(chart.value, log=panel.has_log_y)
         axes.figure.colorbar(image, ax=axes, label=escape_label(label))
     else:
         styles_in_use = sum(artist.get_gid() == "series" for artist in axes.get_children())
-        _draw_panel(axes, chart, panel, symbols, styles_in_use)
+        _draw_panel(axes, chart, panel, symbols, colors, styles_in_use)
         _set_scales(axes, chart, panel, _EXISTING_AXES_CHARS)
         if limits := panel.limits or chart.limits:
             axes.set_ylim(*limits)
@@ -111,6 +124,27 @@ def draw_on(axes: Axes, chart: Chart) -> None:
     if names or symbols:
         axes.legend([*handles, *symbols.values()], [*names, *symbols])
     _set_labels(axes, chart, panel, x_chars=80, y_chars=60)
+
+
+def add_title(figure: Figure, title: str, width: float) -> None:
+    """Add a title above all panels of a figure that will be `width` inches wide."""
+    chars = _fitting(int(_CHARACTERS_PER_INCH * width) - 8, "figure.titlesize")
+    figure.suptitle("\n".join(wrap(line, chars) for line in title.splitlines()))
+
+
+def _fitting(chars: int, key: str) -> int:
+    """Convert a number of 8-point characters to the size in an entry of `rcParams`."""
+    return math.ceil(chars / text_scale(key))
+
+
+def _default_size(chart: Chart, rows: int, columns: int) -> tuple[float, float]:
+    """Return the width and height in inches for 8-point text, without the legend."""
+    is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_wide_categories(chart))
+    gap_rows = max(sum(series.has_gaps for series in panel.series) for panel in chart.panels)
+    is_crowded = is_crowded or gap_rows > 4
+    width = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
+    height = 3 if is_crowded and len(chart.panels) == 1 else 2.3 * rows
+    return width, height + _SYMBOL_ROW_INCHES * gap_rows * rows
 
 
 def _arrange_panels(chart: Chart) -> tuple[list[Panel], int]:
@@ -137,9 +171,12 @@ def _has_wide_categories(chart: Chart) -> bool:
     return is_long or any(len(each) > most for each in categories)
 
 
+def _set_title(axes: Axes, titles: Iterable[str], chars: int) -> None:
+    if lines := [wrap(line, chars) for title in titles for line in title.splitlines()]:
+        axes.set_title("\n".join(lines))
+
+
 def _set_labels(axes: Axes, chart: Chart, panel: Panel, x_chars: int, y_chars: int) -> None:
-    if panel.title:
-        axes.title.set_text(wrap(panel.title, x_chars))
     axes.set_xlabel(wrap(axis_label(chart.x, log=chart.has_log_x(panel)), x_chars))
     axes.set_ylabel(wrap(axis_label(panel.y, log=panel.has_log_y and not chart.is_map), y_chars))
 
@@ -148,8 +185,9 @@ def _add_legend(figure: Figure, handles: Handles, width: float) -> int:
     """Add a legend below the panels, and return its height in lines."""
     if not handles:
         return 0
-    chars = int(_CHARACTERS_PER_INCH * width) - 8
-    columns = min(len(handles), int(width / _MIN_LEGEND_ENTRY_INCHES))
+    scaled_width = width / text_scale("legend.fontsize")
+    chars = max(8, int(_CHARACTERS_PER_INCH * scaled_width) - 8)
+    columns = min(len(handles), max(1, int(scaled_width / _MIN_LEGEND_ENTRY_INCHES)))
     # Use the most columns that fit at every resolution, because font hinting changes text widths.
     renderers = [RendererAgg(1, 1, dpi) for dpi in (figure.dpi, SCREEN_DPI, PRINT_DPI)]
     while True:
@@ -186,7 +224,12 @@ def _set_category_ticks(axes: Axes, values: list[Any], x_chars: int) -> None:
 
 
 def _draw_panel(
-    axes: Axes, chart: Chart, panel: Panel, symbols: Handles, offset: int = 0
+    axes: Axes,
+    chart: Chart,
+    panel: Panel,
+    symbols: Handles,
+    colors: Mapping[str, str],
+    offset: int = 0,
 ) -> Handles:
     """Draw a panel's series and return their legend handles. Other handles go into `symbols`.
 
@@ -201,14 +244,19 @@ def _draw_panel(
         if not (marks := chart.marks_of(panel, series)):
             continue
         index = offset + chart.names.index(series.name)
-        style = style_of(index)
+        style = series_style(index, colors.get(position_text(series.name)))
         # Prepend a space, because Matplotlib omits labels that start with an underscore.
         name = f" {series.label}" if series.label.startswith("_") else series.label
         x = np.array([positions.index(m.x) if categorical else m.x for m in marks], dtype=float)
         if chart.has_categories:  # Put the series side by side within each category.
             x += (slot - (len(panel.series) - 1) / 2) * slot_width
             axes.set_xlim(-0.5, len(positions) - 0.5)
-        handle = _draw_marks(axes, chart, panel, marks, x, index, slot_width if uses_bars else None)
+        bar_width = slot_width if uses_bars else None
+        handle = _draw_marks(axes, chart, panel, marks, x, index, style, bar_width)
+        for k, mark in enumerate(marks if chart.names == [""] else ()):
+            if color := colors.get(position_text(mark.x)):  # Cover the mark in its own color.
+                own = series_style(index, color)
+                _draw_marks(axes, chart, panel, [mark], x[k : k + 1], index, own, bar_width)
         if any(mark.is_partial for mark in marks) and chart.kind != "curve":
             symbols[PARTIAL_LEGEND] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
         if chart.kind == "paired":
@@ -227,13 +275,15 @@ def _draw_panel(
             symbols |= _mark_missing(axes, chart, missing, style, cross_rows)
             # Bars are offset sideways, so their crosses can share a row.
             cross_rows += not chart.has_categories
-            axes.set_title(axes.get_title(), pad=12 + 6 * cross_rows)  # Above the crosses.
+            title = axes.get_title(mpl.rcParams["axes.titlelocation"])
+            axes.set_title(title, pad=12 + 6 * cross_rows)  # Above the crosses.
     for k, (name, height) in enumerate(panel.references.items()):
         dashes = (6, 3, *(1, 3) * k)  # Each further line has one more dot.
         if math.isnan(height):
             symbols[name] = Line2D([], [], ls="")
         else:
-            symbols[name] = axes.axhline(height, color="#333333", ls=(0, dashes), linewidth=0.7)
+            color = preferred("text.color", "#333333")
+            symbols[name] = axes.axhline(height, color=color, ls=(0, dashes), linewidth=0.7)
     return handles
 
 
@@ -251,13 +301,13 @@ def _draw_marks(
     marks: list[Mark],
     x: Any,
     index: int,
+    style: Style,
     bar_width: float | None,
 ) -> Any:
-    """Draw one series at `x` in the `index`-th style, and return its legend handle.
+    """Draw the `index`-th series at `x`, and return its legend handle.
 
     A mark for which only some seeds have a value is left out of a curve, and is otherwise hollow.
     """
-    style = style_of(index)
     y, band = np.array([m.mean for m in marks]), np.array([*map(panel.band, marks)]).T
     error = np.nan_to_num(abs(band - y))
     partial = np.array([mark.is_partial for mark in marks])
@@ -337,8 +387,10 @@ def _set_scales(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> None:
     alike = (each for each in chart.panels if each.y == panel.y)
     if all(math.isnan(m.mean) for each in alike for series in each.series for m in series.marks):
         axes.set_yticks([])  # No panel has a value of this quantity.
-    axes.set_axisbelow(True)
-    axes.grid(axis="y", alpha=0.3, linewidth=0.6)
+    axes.set_axisbelow(preferred("axes.axisbelow", True))
+    if not mpl.rcParams["axes.grid"]:
+        alpha, linewidth = preferred("grid.alpha", 0.3), preferred("grid.linewidth", 0.6)
+        axes.grid(axis="y", alpha=alpha, linewidth=linewidth)
 
 
 def _set_numeric_x(axes: Axes, chart: Chart, panel: Panel, x_chars: int) -> None:
@@ -380,6 +432,7 @@ def _set_log_ticks(axis: Any, low: float, high: float) -> None:
 def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Handles) -> Any:
     """Draw a heat map or contour plot, and return the artist to pass to `colorbar`."""
     low, high = chart.limits or _range_of_means(chart.panels)
+    axes.grid(False)  # Its lines would cross the numbers in the cells.
     if chart.kind == "raster":
         return draw_raster(axes, chart, panel, high)
     rows, columns, cells = panel.grid()
@@ -397,7 +450,7 @@ def _draw_map(axes: Axes, chart: Chart, panel: Panel, x_chars: int, symbols: Han
         text = escape_label(mark.note) if math.isnan(mean) else text.rstrip(".")
         if text.endswith("div."):
             symbols["div.: diverged"] = Patch(color=_NO_VALUE_COLOR)
-        color = "white" if math.isfinite(mean) and norm(mean) < 0.5 else "black"
+        color = text_color_on(norm(mean)) if math.isfinite(mean) else "black"
         axes.text(column, row, text, ha="center", va="center", color=color, fontsize="small")
     dot: Any = {"marker": "o", "color": "black", "mfc": "white", "mew": 0.6, "ls": ""}
     for series in panel.series:

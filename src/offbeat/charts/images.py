@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 from typing import Any
 
-import matplotlib as mpl
+from matplotlib import style
 from matplotlib.figure import Figure
 
 from ..util.files import atomic_write
@@ -40,8 +41,16 @@ def escape_label(text: object) -> str:
 
 
 def save_figure(figure: Figure, path: Path, dpi: int = SCREEN_DPI) -> Path:
-    """Write a figure atomically, in the format of the path's suffix."""
+    """Write a figure atomically, in the format of the path's suffix, ignoring `rcParams`."""
     no_date = {".pdf": {"CreationDate": None}, ".svg": {"Date": None}}.get(path.suffix)
-    with mpl.rc_context(_SAVE_SETTINGS), atomic_write(path) as temporary_path:
+    with style.context(["default", _SAVE_SETTINGS]), atomic_write(path) as temporary_path:
         figure.savefig(temporary_path, format=path.suffix[1:], dpi=dpi, metadata=no_date)
     return path
+
+
+def png_bytes(figure: Figure) -> bytes:
+    """Return a figure as a PNG image for a page, ignoring `rcParams`."""
+    image = io.BytesIO()
+    with style.context("default"):
+        figure.savefig(image, format="png", dpi=SCREEN_DPI)
+    return image.getvalue()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import Any, Literal
 
 from ..util.notices import join_names
 from .model import Chart, Exhibits, Mark, Series, Table, position_text
@@ -73,23 +73,30 @@ def resolve_labels(names: Sequence[str], labels: Labels | None) -> dict[str, str
         if len(labels) == len(prefixes) and len(prefixes) < len(names):
             new_prefixes = dict(zip(prefixes, labels, strict=True))
             labels = [_rename_text(name, new_prefixes) for name in names]
-        if len(labels) != len(names):
-            listed = join_names(names) or "the only series"
-            raise ValueError(f"expected {len(names)} labels, for {listed}; got {len(labels)}")
-        labels = dict(zip(names, labels, strict=True))
-    # Replace each key of the form SETTING=VALUE with the name of its series.
-    for setting in labels.keys() - set(names):
-        if "=" in setting:
-            value = setting.partition("=")[2]
-            series = next((name for name in names if f" {name}".endswith(f" {value}")), setting)
-            labels = {series if old == setting else old: label for old, label in labels.items()}
-    if unknown := labels.keys() - set(names):
-        name = next(iter(unknown))
-        raise ValueError(f"no series is named {name!r}; choose from {join_names(names)}")
+    labels = by_series(names, labels, "labels")
     renamed = {name: str(labels.get(name, name)) for name in names}
     if len(set(renamed.values())) < len(names):
         raise ValueError(f"the labels must differ, got {join_names(renamed.values())}")
     return renamed
+
+
+def by_series(names: Sequence[str], given: Any, noun: str) -> Mapping[str, Any]:
+    """Return a list or dict of labels or colors by the names of their series."""
+    if not isinstance(given, Mapping):
+        if len(given) != len(names):
+            listed = join_names(names) or "the only series"
+            raise ValueError(f"expected {len(names)} {noun}, for {listed}; got {len(given)}")
+        return dict(zip(names, given, strict=True))
+    # Replace each key of the form SETTING=VALUE with the name of its series.
+    for setting in given.keys() - set(names):
+        if "=" in str(setting):
+            value = setting.partition("=")[2]
+            series = next((name for name in names if f" {name}".endswith(f" {value}")), setting)
+            given = {series if old == setting else old: each for old, each in given.items()}
+    if unknown := given.keys() - set(names):
+        name = next(iter(unknown))
+        raise ValueError(f"no series is named {name!r}; choose from {join_names(names)}")
+    return given
 
 
 def relabel_exhibits(

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from ..charts.drawing import draw
+from ..charts.drawing import add_title, draw
 from ..charts.fitting import wrap
-from ..charts.images import PAGE_WIDTH, STYLE, save_figure
+from ..charts.images import PAGE_WIDTH, save_figure
 from ..charts.palette import VERMILION
+from ..charts.style import paper_style, preferred, set_tick_sizes, text_scale
 from ..compare import Comparison
 from ..experiments.curves import recorded_columns
 from ..experiments.runs import Run
@@ -68,19 +68,30 @@ def plot_timelines(runs: Mapping[str, Run], directory: Path | str) -> Path:
     return save_figure(timeline_figure(runs), Path(directory, "timeline.png"))
 
 
-def timeline_figure(runs: Mapping[str, Run], new: Callable[..., Figure] = Figure) -> Figure:
-    """Return a figure with the timeline of each run. `new` creates the empty figure."""
+def timeline_figure(
+    runs: Mapping[str, Run],
+    figure: Figure | None = None,
+    title: str = "",
+    size: tuple[float, float] | None = None,
+) -> Figure:
+    """Return a figure with the timeline of each run. A given `figure` follows `rcParams`."""
     columns = min(2 if len(runs) <= 6 else 3, len(runs))
     rows = math.ceil(len(runs) / columns)
     node_rows = max(min(_node_count(run), MAX_TIMELINE_NODES) for run in runs.values())
     height = rows * (0.55 + 0.09 * max(node_rows, 8)) + 0.45
-    with mpl.rc_context(STYLE):
-        figure = new(figsize=(PAGE_WIDTH, height), layout="constrained")
+    with paper_style(follows_user=figure is not None) as scale:
+        size = size or preferred("figure.figsize", (scale * PAGE_WIDTH, scale * height))
+        figure = figure or Figure()
+        figure.set(size_inches=size, layout_engine="constrained")
+        if title:
+            add_title(figure, title, figure.get_figwidth())
+        title_chars = math.ceil(90 // columns * scale / text_scale("axes.titlesize"))
         panels = figure.subplots(rows, columns, squeeze=False)
         span = max(_window_length(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):
             draw_timeline(axes, run, span)
-            axes.set_title(wrap(label, 90 // columns))
+            axes.set_facecolor(figure.get_facecolor())  # A gray one would hide the waits.
+            axes.set_title(wrap(label, title_chars))
             axes.set_xlabel(f"{'simulated' if run.mode == 'simulated' else 'wall-clock'} time (ms)")
         for axes in panels.flat[len(runs) :]:
             axes.set_axis_off()
@@ -128,7 +139,7 @@ def draw_timeline(axes: Axes, run: Run, span: float) -> None:
     }
     axes.set_yticks(list(names), list(names.values()))
     axes.set_ylabel("worker")
-    axes.tick_params(labelsize=7)
+    set_tick_sizes(axes)
     axes.tick_params(length=0, axis="y")
     axes.spines["left"].set_visible(False)
 

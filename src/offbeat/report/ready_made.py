@@ -58,7 +58,10 @@ def exhibits_of(
         metrics = metrics and [text.removeprefix(FINAL_PREFIX) for text in metrics]
         return load_sweep(results).exhibits(metrics, kind, x=x, y=y)
     if kind or y:
-        raise ValueError(f"only a sweep can be drawn as a heat map; remove {'y' if y else 'kind'}")
+        raise ValueError(
+            "only a sweep can be drawn as a heat map, and it must be finished; "
+            f"remove {'y' if y else 'kind'}"
+        )
     if isinstance(results, Exhibitor):
         reject_run_options(run_options)
         return results._exhibits(metrics)

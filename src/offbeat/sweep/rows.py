@@ -5,8 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
@@ -18,12 +17,13 @@ from ..compare.rows.failures import cell_failure_notes
 from ..compare.rows.provenance import Record
 from ..experiments.config_diff import is_within
 from ..experiments.description import Description
-from ..experiments.naming import LR_SETTING
+from ..experiments.naming import LR_SETTING, without_replaced
 from ..experiments.notes import merged_notes
 from ..experiments.runs import Run
-from ..experiments.setting_text import rates_text, setup_text, training_text
+from ..experiments.setting_text import problem_name, rates_text, setup_text, training_text
 from ..experiments.work import Work, untimed_differences, work_of
 from ..util.errors import Failure, failure_of
+from ..util.frames import with_numbers
 from .display import Display
 from .pivot import require_metrics
 from .results import SEED, Group, Row, as_shown, csv_table, grouped, swept_values
@@ -61,6 +61,10 @@ class Rows(list[Row]):
     _staleness_notes: Sequence[str] = ()
     _printed: Sequence[str] = ()
     """The notes that the sweep printed while it ran, and that its summary omits."""
+    _method = ""
+    """The label of the method without its swept settings, unless the method itself is swept."""
+    _fixed: Collection[str] = ()
+    """The settings that charts omit, since `_part` left one value of each."""
 
     def describe(self, read: Callable[[Row], Description]) -> None:
         """Set the attributes. `read` returns the settings of a row's cell."""
@@ -77,16 +81,19 @@ class Rows(list[Row]):
 
         descriptions = [each for each, _ in choices("optimizer")]
         self.split = descriptions[0].evaluate_on
+        self._method = without_replaced("method", descriptions[0].label, swept)
         self.stops_at_loss = any(each.stops_at_loss for each in descriptions)
         rates = "" if LR_SETTING in swept else rates_text(descriptions)
         self.rates = rates and f"Learning rate: {rates}."
+        problems, self._works = choices("problem", "full_batch"), {}
+        has_several_names = len({problem_name(each) for each, _ in problems}) > 1
         setup = setup_text(
-            [(descriptions[0], "processes" if self._is_real else "simulated")], swept
+            [(descriptions[0], "processes" if self._is_real else "simulated")],
+            [*swept, "problem"] if has_several_names else swept,
         )
         if self._is_real and "cluster" in swept:
             setup += " The workers are real processes."
         self.setup = f"{setup} {self.rates}".strip()
-        problems, self._works = choices("problem", "full_batch"), {}
         self._training = training_text([each for each, _ in problems] + descriptions, swept)
         for each, rows in () if self._is_real else problems:
             self._works |= dict.fromkeys((row.cell for row in rows), work_of(each))
@@ -114,21 +121,17 @@ class Rows(list[Row]):
         """The `failures`, and the notes of the runs."""
         return [*self.failures, *merged_notes({row.cell: row.notes for row in self})]
 
-    def to_dataframe(self, *, numeric: bool = False) -> DataFrame:
+    def to_dataframe(self, *, numeric: bool | None = None) -> DataFrame:
         """Return one row per cell, with the columns of sweep.csv.
 
         Args:
             numeric: whether a swept setting whose values are all numbers becomes a numeric column,
-                so that it sorts correctly. By default, swept values are text.
+                so that it sorts correctly. By default, swept values are text, and a notice says so.
         """
-        from pandas import DataFrame, to_numeric
+        from pandas import DataFrame
 
         names, cells = csv_table(self)
-        frame = DataFrame(cells, columns=names)
-        for name in self[0].values if numeric else ():
-            with suppress(ValueError):
-                frame[name] = to_numeric(frame[name])
-        return frame
+        return with_numbers(DataFrame(cells, columns=names), self[0].values, numeric)
 
     def table(self, columns: Sequence[str] | None = None) -> Table:
         """Return one row per combination of the settings, with a caption. A notebook displays it.
@@ -177,6 +180,24 @@ class Rows(list[Row]):
         best.runs = self._runs_of(best)
         return best
 
+    def _part(self, chosen: Mapping[str, Collection[str]], fixed: Collection[str]) -> Rows:
+        """Keep the rows with the `chosen` values. The `fixed` settings are no longer axes."""
+
+        def is_chosen(values: Mapping[str, str]) -> bool:
+            return all(values[name] in chosen[name] for name in values if name in chosen)
+
+        part, varied = copy.copy(self), self._varied
+        part[:] = [row for row in self if is_chosen(row.values)]
+        if not part:
+            raise ValueError("none of these rows matches all of where; choose other values")
+        keys = self._selection.combinations
+        keys = [key for key in keys if is_chosen(dict(zip(varied, key, strict=True)))]
+        part._selection = replace(self._selection, combinations=keys)
+        # A chart needs an axis, even for a single point.
+        part._fixed = {*fixed} - {*varied[:1], SEED} if {*varied} <= {*fixed} else fixed
+        part.runs = self._runs_of(part)
+        return part
+
     def _runs_of(self, rows: Sequence[Row]) -> Sequence[Run]:
         cells = (row.cell for row in rows)
         return self.runs.of_cells(cells) if isinstance(self.runs, SweepRuns) else ()
@@ -198,7 +219,7 @@ class Rows(list[Row]):
         if not self._is_one_sweep:
             return self
         if not (self._selection.tuned and self._varied):
-            return as_shown(self)
+            return as_shown(self, self._fixed)
         groups, rows = self._groups, list[Row]()
         seeds = next(group.rows for group in groups.values() if group.rows)
         for key, group in groups.items():  # A combination without a best value shows as failed.
@@ -207,7 +228,7 @@ class Rows(list[Row]):
                 Row(cell="", values={**r.values, **values}, error=NONE_REMAINS) for r in seeds
             ]
             rows += group.rows or failed
-        return as_shown(rows, self._selection.tuned)
+        return as_shown(rows, [*self._selection.tuned, *self._fixed])
 
     def _recorded_groups(self) -> list[tuple[Record, Group]]:
         """Return `_groups`, each with what was varied and tuned in it."""

@@ -9,7 +9,6 @@ only in their seed, and `NamedRun` is a run with its display name.
 from __future__ import annotations
 
 import base64
-import io
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Any
 from markupsafe import Markup, escape
 
 from ...charts.drawing import draw
-from ...charts.images import SCREEN_DPI
+from ...charts.images import png_bytes
 from ...charts.model import Chart
 from ...charts.palette import style_of
 from ...experiments.config import has_unsaved_data
@@ -99,9 +98,7 @@ def _sweep_figure(sweep: Sources) -> dict[str, str] | None:
 
 
 def _image(chart: Chart) -> dict[str, str]:
-    image = io.BytesIO()
-    draw(chart).savefig(image, format="png", dpi=SCREEN_DPI)
-    png = base64.b64encode(image.getvalue()).decode()
+    png = base64.b64encode(png_bytes(draw(chart))).decode()
     return {"title": chart.title, "caption": chart.caption, "png": png}
 
 

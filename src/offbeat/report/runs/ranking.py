@@ -65,22 +65,25 @@ def rankings(
     target: float | str | None = None,
     baseline: str | None = None,
     labels: Labels | None = None,
+    *,
+    joined: bool = False,
 ) -> list[Ranking]:
-    """Load runs and return the ranking of each problem.
+    """Load runs and return the ranking of each problem, or if `joined` one ranking of all.
 
     Raises:
         ValueError: if there are no runs, one cannot be read, or an argument does not fit them.
     """
     goal = None if target is None else Target.parse(target)
     comparison = sources if isinstance(sources, Comparison) else None
-    named = named_runs(sources)
+    named = named_runs(sources, joined=joined)
     if isinstance(labels, list | tuple) and (parts := _finer_groups(sources, named, labels)):
-        named, labels = named_runs(dict(zip(labels, parts, strict=True))), None
+        named, labels = named_runs(dict(zip(labels, parts, strict=True)), joined=joined), None
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
     problems: dict[str, dict[str, list[NamedRun]]] = {}  # By problem, then by group name.
     for entry in named:
-        problems.setdefault(entry.group.problem, {}).setdefault(entry.group.name, []).append(entry)
+        problem = "" if joined else entry.group.problem
+        problems.setdefault(problem, {}).setdefault(entry.group.name, []).append(entry)
     groups = {entry.group.name: entry.group.values for entry in named}
     # Let `labels` and `baseline` use a method's label, such as "DPSGD" for a group named "Ring".
     aliases = {e.run.description.label: e.group.name for e in named}

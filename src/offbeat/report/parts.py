@@ -1,0 +1,146 @@
+"""Select the part of a sweep or comparison that the `where` of `offbeat.plot` names."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Collection, Mapping, Sequence, Set
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ..compare import Comparison, Entry, compare_runs
+from ..compare.ranking.results import Unfinished
+from ..compare.storage.csv_tables import listed_runs
+from ..compare.storage.unfinished import unfinished_notes
+from ..experiments.naming import without_replaced
+from ..experiments.saved import held_experiment
+from ..grid.cell_names import COMPARISON_MANIFEST, MANIFEST
+from ..grid.value_names import possible_names
+from ..sweep import Rows
+from ..sweep.results import SEED, swept_values
+from ..util.arguments import quoted
+from ..util.notices import join_names
+from .sweep import load_sweep
+
+Where = Mapping[str, object]
+"""One value, or a list of values, for "method" or for a swept or varied setting."""
+_MARKERS = (MANIFEST, COMPARISON_MANIFEST, "comparison.csv", "summary.csv")
+"""A directory with one of these files holds a sweep or comparison."""
+
+
+def part_of(results: Any, where: Any, axes: Collection[str | None]) -> Rows | Comparison:
+    """Return the rows that match, or raise ValueError.
+
+    A setting with one value left no longer counts as varied, unless it is one of the `axes`.
+    """
+    if not isinstance(where, Mapping):
+        raise ValueError(f'where is {quoted(where)}; pass a dict, such as {{"delay": [0, 4]}}')
+    whole = _load(results)
+    if isinstance(whole, Comparison):
+        return _part_of_comparison(whole, where, axes)
+    swept = swept_values(whole)
+    present = {"method": [whole._method]} if whole._method else {}
+    present |= {name: swept[name] for name in swept if name not in whole._selection.tuned}
+    chosen = _choose(where, present, swept)
+    fixed = [name for name in chosen if len(chosen[name]) == 1 and name not in axes]
+    return whole._part(chosen, fixed)
+
+
+def _load(results: Any) -> Rows | Comparison:
+    if isinstance(results, Comparison) or getattr(results, "_is_one_sweep", False):
+        return results
+    is_path = isinstance(results, Path | str)
+    if not (is_path and any(Path(results, name).is_file() for name in _MARKERS)):
+        what = results if is_path else f"an object of type {type(results).__name__}"
+        raise ValueError(
+            f"where needs one sweep or comparison, or its directory, but got {what}; to join other "
+            "results into a comparison, call compare_runs(results, varying=[...])"
+        )
+    with suppress(ValueError):  # It is a comparison, or a sweep that has only some runs so far.
+        return load_sweep(results)
+    whole = compare_runs(results, varying=[SEED])
+    notes = list(map(Unfinished, unfinished_notes(listed_runs(Path(results)))))
+    return replace(whole, notes=notes, experiment=held_experiment(whole))
+
+
+def _part_of_comparison(
+    whole: Comparison, where: Where, axes: Collection[str | None]
+) -> Comparison:
+    rows = list(map(_values_of, whole.entries))
+    present = {name: [row[name] for row in rows if name in row] for row in rows for name in row}
+    classes = {e.label: run.description.method for e in whole.entries for run in e.runs}
+    tuned = (name for entry in whole.entries for name in entry._record.tuned)
+    chosen = _choose(where, present, [*present, *tuned], classes)
+    fixed = {name for name in chosen if len(chosen[name]) == 1 and name not in axes}
+    entries = [
+        _without_settings(entry, fixed)
+        for entry, row in zip(whole.entries, rows, strict=True)
+        # A row that lacks a setting, such as the baseline on one machine, goes with every value.
+        if all(row[name] in chosen[name] for name in chosen if name in row)
+    ]
+    if not any(entry.runs for entry in entries):
+        raise ValueError(f"no row with a final run matches where={quoted(where)}; choose others")
+    # Without `experiment`, `replace` would read that attribute, which imports the user's code.
+    return replace(whole, entries=entries, experiment=held_experiment(whole))
+
+
+def _values_of(entry: Entry) -> dict[str, str]:
+    varied = {name: text for name, text in entry.varying.items() if name not in entry._record.tuned}
+    return varied | entry._record.varied | {"method": entry.label}
+
+
+def _without_settings(entry: Entry, names: Set[str]) -> Entry:
+    varied = {name: text for name, text in entry._record.varied.items() if name not in names}
+    return replace(
+        entry,
+        varying={name: text for name, text in entry.varying.items() if name not in names},
+        varied=[name for name in entry.varied if name not in names],
+        _record=replace(entry._record, varied=varied),
+    )
+
+
+def _choose(
+    where: Where,
+    present: Mapping[str, Sequence[str]],
+    replaced: Collection[str],
+    classes: Mapping[str, str] = {},
+) -> dict[str, set[str]]:
+    """Return the texts among those `present` that each key of `where` selects.
+
+    Args:
+        replaced: the settings that labels omit, since they were varied or tuned.
+        classes: the name of each method's class, if its label may not show that.
+    """
+    chosen: dict[str, set[str]] = {}
+    for name, given in where.items():
+        if name not in present:
+            raise ValueError(f"where has the key {quoted(name)}; choose from {', '.join(present)}")
+        shown = {text: without_replaced(name, text, replaced) for text in present[name]}
+        # The value of a setting such as optimizer.betas is itself a list.
+        is_list = isinstance(given, list | tuple | range | Set) or getattr(given, "ndim", 0)
+        values: Any = given if is_list and not _matches(given, shown, classes) else [given]
+        for value in list(values) or [given]:
+            if not (texts := _matches(value, shown, classes)):
+                choices = join_names(dict.fromkeys(shown.values()))
+                raise ValueError(f"where has {quoted(value)} for {name}; choose from {choices}")
+            chosen.setdefault(name, set()).update(texts)
+    return chosen
+
+
+def _matches(value: Any, shown: Mapping[str, str], classes: Mapping[str, str]) -> list[str]:
+    """Return the keys of `shown` that have a value's label, class or number."""
+    names = set(possible_names(value))
+    is_name = isinstance(value, str) or inspect.isclass(value)
+    found = [
+        text
+        for text, short in shown.items()
+        if names & {text, short} or (is_name and names & {text.split("(")[0], classes.get(text)})
+    ]
+    return found or [text for text in shown if _is_same_number(text, value)]
+
+
+def _is_same_number(text: str, value: Any) -> bool:
+    with suppress(TypeError, ValueError):
+        return f"{float(text):.6g}" == f"{float(value):.6g}"
+    return False
