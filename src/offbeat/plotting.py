@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from .charts.colors import Colors, resolve_colors
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
-from .charts.model import Chart
+from .charts.model import Chart, Exhibits
 from .charts.style import preferred
 from .experiments.metrics import available_metrics
 from .report.parts import Where, part_of
@@ -23,6 +23,7 @@ from .report.ready_made import exhibits_of
 from .report.runs.curves import FINAL_PREFIX, chart_of
 from .report.runs.ranking import Ranking, rankings
 from .report.runs.sources import NamedRun, Sources
+from .report.runs.staleness import staleness_chart
 from .report.runs.tuning import reject_other_axes, tuning_chart
 from .report.sweep import shortened_names
 from .util.notices import join_names
@@ -35,7 +36,7 @@ def plot(
     results: Sources | Measured,
     metrics: str | Sequence[str] | None = None,
     *,
-    kind: Literal["heatmap", "timeline", "tuning"] | None = None,
+    kind: Literal["heatmap", "staleness", "timeline", "tuning"] | None = None,
     where: Where | None = None,
     x: str | None = None,
     y: str | None = None,
@@ -65,7 +66,9 @@ def plot(
             value of any others. "timeline" draws when each node computes, waits and sends, for the
             first seed of each series. It takes only `where`, `title`, `labels` and `size`.
             "tuning" draws the score of a comparison's trials against the learning rate, and marks
-            the selected one.
+            the selected one. "staleness" draws the distribution of `Run.staleness`, by worker for
+            one run of up to 32, and otherwise by series. So does `metrics="staleness"`, unless the
+            runs have recorded a metric of that name.
         where: the part of a sweep or comparison to draw, such as `{"delay": [0, 4]}`. A key is
             "method", or a swept or varied setting. A setting with one value left is no longer an
             axis or a panel.
@@ -94,9 +97,9 @@ def plot(
     """
     if ax is not None and not hasattr(ax, "plot"):
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
-    if kind not in (None, "heatmap", "timeline", "tuning"):
+    if kind not in (None, "heatmap", "staleness", "timeline", "tuning"):
         raise ValueError(
-            f"kind is {kind!r:.200}; choose heatmap, timeline or tuning, or leave it out"
+            f"kind is {kind!r:.200}; choose heatmap, staleness, timeline or tuning, or leave it out"
         )
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
@@ -140,7 +143,7 @@ def _shown_once(figure: Figure) -> Figure:
 def _chart(
     results: Any,
     metrics: Sequence[str] | None,
-    kind: Literal["heatmap", "tuning"] | None,
+    kind: Literal["heatmap", "staleness", "tuning"] | None,
     x: str | None,
     y: str | None,
     target: float | str | None,
@@ -152,9 +155,19 @@ def _chart(
     if kind == "tuning":
         reject_other_axes(metrics=metrics, x=x, y=y, target=target)
         return tuning_chart(_only_ranking(results, None, labels), overlay=overlay)
+    if kind == "staleness":
+        if any(argument is not None for argument in (metrics, x, y, target)):
+            raise ValueError(
+                "a figure of staleness has fixed axes; remove metrics, x, y and target"
+            )
+        groups = _only_ranking(results, None, None).groups
+        exhibits = Exhibits({kind: staleness_chart(groups)}, {})
+        return relabel_exhibits(exhibits, labels).charts[kind]
     figure_names = ["+".join(metrics)] if metrics else None
     exhibits = exhibits_of(results, figure_names, kind, {"x": x, "target": target}, y)
     if exhibits is None:
+        if figure_names == ["staleness"] and not _has_metric(results, "staleness"):
+            return _chart(results, None, "staleness", x, y, target, labels, overlay=overlay)
         ranking = _only_ranking(results, target, labels)
         names = _shared_metrics(ranking, metrics)
         # "lr" is also a column of the table, which has the learning rate before the schedule.
@@ -166,6 +179,11 @@ def _chart(
     if not exhibits.charts:
         raise ValueError("these results have no figures")
     return next(iter(relabel_exhibits(exhibits, labels, shortened_names(results)).charts.values()))
+
+
+def _has_metric(results: Any, name: str) -> bool:
+    runs = _only_ranking(results, None, None).table.runs
+    return name in available_metrics(row for run in runs for row in run.metrics)
 
 
 def _only_ranking(results: Any, target: float | str | None, labels: Labels | None) -> Ranking:
