@@ -1,4 +1,4 @@
-"""The simulator's CPU time and memory for an MLP on a ring and on complete graphs.
+"""The simulator's CPU time and memory for an MLP on complete graphs.
 
     python -m benchmarks.speed.dense_graphs
 
@@ -27,12 +27,11 @@ from benchmarks.speed.cheap_gradients import summary, timed
 from offbeat import Budget, Cluster, Method
 from offbeat.methods import DPSGD, AllReduceSGD, StochasticGradientPush
 from offbeat.problems import Split, Supervised
-from offbeat.topology import Complete, Ring
+from offbeat.topology import Complete
 
 BATCH_SIZE = 32
 OPTIMIZER = functools.partial(torch.optim.SGD, lr=0.01)
 CASES: dict[str, tuple[Method, int, int]] = {
-    "ring-16": (StochasticGradientPush(topology=Ring()), 16, 20),
     "complete-16": (StochasticGradientPush(topology=Complete()), 16, 20),
     "complete-64": (DPSGD(topology=Complete()), 64, 3),
     "direct-64": (AllReduceSGD(), 64, 3),

@@ -106,7 +106,6 @@ class Case:
 
 
 CASES = {
-    "mlp": Case(MLP, 3200, 2000),
     "lenet": Case(LeNet, 960, 500),
     "transformer": Case(Transformer, 240, 128),
 }
