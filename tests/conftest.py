@@ -4,6 +4,9 @@ import os
 
 # Tests run in parallel, and torch's and NumPy's threads busy-wait, which wastes cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# The tests may themselves run in a SLURM job.
+for name in [name for name in os.environ if name.startswith("SLURM_")]:
+    del os.environ[name]
 
 import contextlib
 import gc

@@ -76,6 +76,7 @@ def wide_sweep(jobs, over=None, **settings):
 def test_minus_one_starts_only_the_jobs_that_fit_in_memory(pools, monkeypatch, capsys):
     # A job has 7 vectors with SGD and 11 with Adam, and its process takes as much as 3.
     monkeypatch.setattr(job_memory, "worker_bytes", lambda: 3e6)
+    monkeypatch.setattr(job_memory, "MIN_JOB_BYTES", 0)
     monkeypatch.setattr(job_memory, "memory_available", lambda: 32e6 / job_memory.MEMORY_SHARE)
     wide_sweep(-1)
     wide_sweep(-1, optimizer=partial(torch.optim.Adam, lr=0.1))
@@ -84,6 +85,33 @@ def test_minus_one_starts_only_the_jobs_that_fit_in_memory(pools, monkeypatch, c
     wide_sweep(-1, {"seed": [0, 1, 2]})
     assert pools == [3, 2, 6, 8]
     assert "possible jobs" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("variables", "jobs"),
+    [
+        ("", 8),
+        ("CPUS_ON_NODE=3", 3),
+        ("CPUS_ON_NODE=64", 8),
+        ("CPUS_ON_NODE=6 CPUS_PER_TASK=2", 2),
+        ("CPUS_ON_NODE=6 STEP_TASKS_PER_NODE=1(x2),2 NODEID=2", 3),
+        ("CPUS_ON_NODE=1 STEP_TASKS_PER_NODE=4 NODEID=0", 1),
+        ("MEM_PER_NODE=4096", 5),
+        ("MEM_PER_NODE=4096 STEP_TASKS_PER_NODE=2 NODEID=0", 2),
+        ("CPUS_ON_NODE=8 MEM_PER_CPU=512", 5),
+        ("MEM_PER_CPU=512", 8),
+        ("MEM_PER_NODE=1", 1),
+        ("CPUS_ON_NODE=0 CPUS_PER_TASK=two MEM_PER_NODE=0 MEM_PER_CPU=-1", 8),
+    ],
+)
+def test_minus_one_stays_within_a_slurm_allocation(variables, jobs, pools, monkeypatch):
+    monkeypatch.setattr(job_memory, "memory_available", lambda: 1e12)
+    monkeypatch.setattr(job_memory, "memory_used", lambda: 500e6)
+    for variable in variables.split():
+        monkeypatch.setenv(*f"SLURM_{variable}".split("="))
+    rows = offbeat.run_sweep(SGD(), LeastSquares(), {"seed": range(8)}, jobs=-1, **SMALL)
+    sweep(7)
+    assert (pools, rows.failures) == ([jobs, 7], [])
 
 
 class Nothing(Task):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.system import cores
+from offbeat.system import capacity, cores
 
 
 @pytest.mark.parametrize(
@@ -28,3 +28,21 @@ def test_available_cores_respects_the_container_cpu_quota(
     for name, text in quota.items():
         (tmp_path / name).write_text(text)
     assert cores.available_cores() == found
+
+
+@pytest.mark.parametrize("level", ["users", "users/student"])
+@pytest.mark.parametrize("version", [1, 2])
+def test_the_least_quota_of_any_ancestor_counts(level, version, tmp_path, monkeypatch):
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: range(64), raising=False)
+    monkeypatch.setattr(cores, "_CGROUP", tmp_path)
+    monkeypatch.setattr(capacity, "_PROCESS", tmp_path)
+    entry = "3:cpu,cpuacct:/users/student\n2:cpuset:/" if version == 1 else "0::/users/student"
+    (tmp_path / "cgroup").write_text(f"{entry}\n")
+    for name in ("", "users", "users/student"):
+        folder = tmp_path / ("cpu" if version == 1 else "") / name
+        folder.mkdir(exist_ok=True)
+        quota = 200 if name == level else 800
+        files = {"cpu.cfs_quota_us": f"{quota}", "cpu.cfs_period_us": "100"}
+        for file, text in (files if version == 1 else {"cpu.max": f"{quota} 100"}).items():
+            (folder / file).write_text(text)
+    assert cores.available_cores() == 2

@@ -23,15 +23,18 @@ from ..experiments.training.optimizers import make_optimizer
 from ..problems import Problem
 from ..problems.seeding import GlobalRandomState
 from ..replicas.grouping import hashable
-from ..system.capacity import memory_available
+from ..system.capacity import memory_available, memory_used
 from ..system.forks import worker_bytes
 from ..system.pickling import clone
+from ..system.slurm import allocated_memory
 from ..tensors.parameters import Layout, trained_parameters
 from ..util.devices import using_threads
 from ..util.notices import say
 from .tasks import Batch
 
 MEMORY_SHARE = 0.5
+MIN_JOB_BYTES = 350e6
+"""The least that a job counts for. One on MNIST takes 324 MB, which the estimate misses."""
 
 _log = logging.getLogger(__name__)
 
@@ -103,8 +106,8 @@ def _count(
 ) -> int:
     """Return how many of the largest batches fit together, or `jobs` if they all do."""
     sizes = sorted((_batch_bytes(batch, estimate) for batch in batches), reverse=True)
-    room = MEMORY_SHARE * memory_available()
-    totals = accumulate(worker_bytes() + size for size in sizes[:jobs])
+    room = MEMORY_SHARE * min(memory_available(), allocated_memory() - memory_used())
+    totals = accumulate(max(MIN_JOB_BYTES, worker_bytes() + size) for size in sizes[:jobs])
     return max(1, next((count for count, total in enumerate(totals) if total > room), jobs))
 
 

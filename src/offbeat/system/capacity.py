@@ -18,16 +18,26 @@ def memory_capacity() -> float:
 
 def memory_available() -> float:
     """Like `memory_capacity`, minus this process's usage. Other processes are not counted."""
+    return max(0, min(limit - usage for limit, usage in zip(_limits(), _usage(), strict=True)))
+
+
+def memory_used() -> int:
+    """Return this process's resident bytes, without mapped files, which the system can drop."""
+    return _usage()[0]
+
+
+def _usage() -> list[int]:
+    """Return the bytes that count toward each of the `_limits`."""
     if sys.platform == "win32":
         import psutil
 
-        return max(0, memory_capacity() - psutil.Process().memory_info().rss)
-    used = [0, 0, 0]
+        info = psutil.Process().memory_info()
+        return [min(info.rss, info.private), 0, 0]
     with suppress(OSError):
-        pages = (_PROCESS / "statm").read_bytes().split()
-        # These columns are the resident, total and data pages, in the order of `_limits`.
-        used = [int(pages[column]) * mmap.PAGESIZE for column in (1, 0, 5)]
-    return max(0, min(limit - usage for limit, usage in zip(_limits(), used, strict=True)))
+        total, resident, of_files, _, _, data, *_ = (_PROCESS / "statm").read_bytes().split()
+        pages = int(resident) - int(of_files), int(total), int(data)
+        return [count * mmap.PAGESIZE for count in pages]
+    return [0, 0, 0]
 
 
 def _limits() -> list[float]:
@@ -48,12 +58,19 @@ def _limits() -> list[float]:
 
 def _cgroup_files() -> Iterator[Path]:
     """Yield the limit files of this process's cgroup and its ancestors, in versions 2 and 1."""
-    # Each line of /proc/self/cgroup is `id:controller:path`. The controller is "" in version 2.
-    groups = {"": "/", "memory": "/"}
-    with suppress(OSError):
-        lines = os.fsdecode((_PROCESS / "cgroup").read_bytes()).splitlines()
-        entries = (line.split(":", 2) for line in lines)
-        groups |= {controller: path for _, controller, path in entries}
     for controller, name in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
-        group = Path(groups[controller].lstrip("/"))
-        yield from (_CGROUPS / controller / level / name for level in (group, *group.parents))
+        yield from (_CGROUPS / level / name for level in cgroup_levels(controller))
+
+
+def cgroup_levels(controller: str) -> list[Path]:
+    """Return this process's cgroup and its ancestors, relative to /sys/fs/cgroup.
+
+    `controller` is a controller of version 1, or "" for version 2.
+    """
+    group = Path()
+    with suppress(OSError):
+        for line in os.fsdecode((_PROCESS / "cgroup").read_bytes()).splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controller in controllers.split(","):
+                group = Path(path.lstrip("/"))
+    return [controller / level for level in (group, *group.parents)]

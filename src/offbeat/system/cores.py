@@ -5,11 +5,13 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from .capacity import cgroup_levels
+
 _CGROUP = Path("/sys/fs/cgroup")
 
 
 def available_cores() -> int:
-    """Return the number of usable cores, limited by CPU affinity and the container's quota."""
+    """Return the number of usable cores, limited by CPU affinity and cgroup quotas."""
     if hasattr(os, "sched_getaffinity"):
         allowed = len(os.sched_getaffinity(0))
     else:
@@ -18,15 +20,21 @@ def available_cores() -> int:
 
 
 def _quota() -> float:
-    """Return the container's CPU quota in cores, or infinity if it has none."""
+    """Return the least CPU quota of this process's cgroup and its ancestors, in cores."""
     # Try cgroup v2, then v1. Both give the CPU time allowed per period, and the period, in
     # microseconds. Without a limit, the first is `max` or -1, or the files are absent.
-    for names in (["cpu.max"], ["cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"]):
-        with suppress(OSError, ValueError):
-            text = " ".join((_CGROUP / name).read_text(encoding="ascii") for name in names)
-            allowed, period = map(float, text.split())
-            return allowed / period if allowed > 0 else math.inf
-    return math.inf
+    quota = math.inf
+    for controller, names in (
+        ("", ["cpu.max"]),
+        ("cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]),
+    ):
+        for level in cgroup_levels(controller):
+            with suppress(OSError, ValueError):
+                text = b" ".join((_CGROUP / level / name).read_bytes() for name in names)
+                allowed, period = map(float, text.split())
+                if allowed > 0:
+                    quota = min(quota, allowed / period)
+    return quota
 
 
 def count_threads() -> int:

@@ -90,7 +90,7 @@ def test_available_memory_respects_nested_cgroups_and_the_address_space_limit(
 
     page = resource.getpagesize()
     (tmp_path / "cgroup").write_text(f"{entry}\n")
-    (tmp_path / "statm").write_text("300 10 0 0 0 20 0")
+    (tmp_path / "statm").write_text("300 70 60 0 0 20 0")  # Mapped files take 60 pages.
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(f"{100 * page}\n")
     monkeypatch.setattr(capacity, "_PROCESS", tmp_path)

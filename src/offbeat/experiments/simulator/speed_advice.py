@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from ...system.cores import available_cores
+from ...system.slurm import within_allocation
 from ...util.notices import say_once
 from ..experiment import Experiment
 
@@ -19,6 +20,6 @@ def advise_on_speed(first: Experiment, began: float, jobs: int) -> None:
     """
     if time.monotonic() - began <= LONG_SECONDS:
         return
-    cores = available_cores()
+    cores = within_allocation(available_cores())
     if jobs < cores // first.threads and first.device == "cpu":
         say_once(f"some of the {cores} cores were idle; to use them, pass jobs=-1 (--jobs -1)")

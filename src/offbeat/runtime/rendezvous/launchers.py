@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Generator, Mapping
 from typing import NamedTuple
+
+from ...system import slurm
 
 
 class Launcher(NamedTuple):
@@ -67,11 +68,8 @@ def torchrun_variables() -> dict[str, str]:
     }
     if launcher is OPEN_MPI:
         values["LOCAL_WORLD_SIZE"] = variables.get("OMPI_COMM_WORLD_LOCAL_SIZE")
-    else:  # "4(x2),1" means 4 tasks on each of two nodes and 1 on the third.
-        pairs = re.findall(r"(\d+)(?:\(x(\d+)\))?", variables.get("SLURM_STEP_TASKS_PER_NODE", ""))
-        counts = [count for count, nodes in pairs for _ in range(int(nodes or 1))]
-        by_node = {str(node): count for node, count in enumerate(counts)}
-        values["LOCAL_WORLD_SIZE"] = by_node.get(variables.get("SLURM_NODEID", ""))
+    elif tasks := slurm.tasks_on_node():
+        values["LOCAL_WORLD_SIZE"] = str(tasks)
     return {name: value for name, value in values.items() if value is not None}
 
 
