@@ -350,7 +350,7 @@ def test_a_second_process_is_locked_out_if_the_file_system_supports_locks(
         if system == "without locks":
             assert main(["sweep", *options]) == 0
         else:
-            assert refusal(capsys, *options) == "another process is running the sweep in out"
+            assert refusal(capsys, *options).startswith("another process is running the sweep in")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The lock that lets only one run use a run directory at a time."""
+"""The locks that let only one run, or one grid of runs, use a directory at a time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..util.files import hold
+from ..util.files import GRID_LOCK_NAME, hold
 
 LOCK_FILE_NAME = ".lock"
 """A file that exists in a run directory during a run, or after the run was killed.
@@ -28,9 +28,51 @@ def lock_run_directory(directory: Path, error: type[ValueError] = ValueError) ->
         raise error(
             f"cannot open {path}: {failure.strerror}; delete it if no run is using the directory"
         ) from failure
+    with _holding(path, descriptor, error(_in_progress_message(directory))):
+        yield
+
+
+@contextmanager
+def lock_grid_directory(
+    manifest: Path, kind: str, error: type[ValueError] = ValueError
+) -> Generator[None]:
+    """Create and lock the directory of a `kind` of grid, such as "sweep", or raise `error`.
+
+    Releases up to 0.17 lock the `manifest` instead. It is only probed, because a locked file cannot
+    be read on an SMB share.
+    """
+    directory, path = manifest.parent, manifest.with_name(GRID_LOCK_NAME)
+    refusal = error(
+        f"another process is running the {kind} in {directory}; wait for it to end, or use a "
+        "directory for each task"
+    )
+    directory.mkdir(parents=True, exist_ok=True)
+    with _holding(path, _open_for_team(path), refusal):
+        with suppress(OSError), manifest.open("r+b") as file:
+            if not hold(file.fileno()):
+                raise refusal
+        yield
+
+
+def _open_for_team(path: Path) -> int:
+    """Open or create a lock file that will not block other users if this process is killed."""
+    try:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    except PermissionError:
+        if not path.exists():
+            raise
+        return os.open(path, os.O_RDONLY)  # Only NFS needs more than this for a lock.
+    with suppress(OSError):  # Only its owner can do this.
+        path.chmod(0o644 | (path.parent.stat().st_mode & 0o022))
+    return descriptor
+
+
+@contextmanager
+def _holding(path: Path, descriptor: int, refusal: ValueError) -> Generator[None]:
+    """Lock an open file for the block, and then delete and close it."""
     try:
         if not hold(descriptor) or not _is_still_at(path, descriptor):
-            raise error(_in_progress_message(directory))
+            raise refusal
         try:
             yield
         finally:

@@ -20,6 +20,8 @@ PARTIAL_PREFIX = ".part-"
 """Name prefix of files and directories that are still being written."""
 _OLD_PREFIX = f"{PARTIAL_PREFIX}old-"
 """Name prefix of a directory that is being replaced."""
+GRID_LOCK_NAME = ".grid-lock"
+"""The file that a sweep, comparison or study locks. It remains if that is killed."""
 _FILE_MANAGERS_NAMES = {".DS_Store", "desktop.ini", "Thumbs.db", ".ipynb_checkpoints"}
 _BLOCK_BYTES = 16 << 20
 _RETRY_SECONDS = 3.0
@@ -97,8 +99,8 @@ def write_text(path: Path, text: str) -> None:
 
 
 def content_names(directory: Path) -> set[str]:
-    """Return the names in a directory, if it exists, without drafts and file managers' files."""
-    names = {path.name for path in directory.glob("*")} - _FILE_MANAGERS_NAMES
+    """Return a directory's names, without drafts, a grid's lock and file managers' files."""
+    names = {path.name for path in directory.glob("*")} - {*_FILE_MANAGERS_NAMES, GRID_LOCK_NAME}
     return {name for name in names if not name.startswith(PARTIAL_PREFIX)}
 
 
