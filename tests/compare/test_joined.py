@@ -126,3 +126,22 @@ def test_names_are_listed_with_commas_unless_one_has_a_comma():
         (["A", "B, delay 1", "C"], "A; B, delay 1; and C"),
     ]:
         assert listed([replace(entry, label=name) for name in names]) == text
+
+
+@pytest.mark.parametrize(
+    ("second", "message"),
+    [
+        ({"rates": [0.2]}, r"different learning rates for LocalSGD.*: 0.1 in .* and 0.2 in .*"),
+        ({"over": {"optimizer.momentum": [0.2]}}, "different values of optimizer.momentum .*"),
+    ],
+)
+def test_seeds_that_were_tuned_apart_are_told_to_tune_once(second, message, tmp_path):
+    first = {"methods": [LocalSGD()], "rates": [0.1], "tuning_seeds": [7]}
+    first |= {"over": {"optimizer.momentum": [0.1]}} if "over" in second else {}
+    compare(**first, seeds=[0], directory=tmp_path / "0")
+    compare(**first | second, seeds=[1], directory=tmp_path / "apart")
+    with pytest.raises(ValueError, match=f"{message}; tune once, and pass .* as tuned"):
+        offbeat.compare_runs([tmp_path / "0", tmp_path / "apart"])
+    compare(methods=[LocalSGD()], tuned=tmp_path / "0", seeds=[1], directory=tmp_path / "1")
+    (entry,) = offbeat.compare_runs([tmp_path / "0", tmp_path / "1"]).entries
+    assert len(entry.runs) == 2
