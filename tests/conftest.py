@@ -153,11 +153,12 @@ def no_figure_layout(monkeypatch):
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """A temporary home directory, with OFFBEAT_DATA unset."""
+    """A temporary home directory, with OFFBEAT_DATA and XDG_CACHE_HOME unset."""
     for name in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(name, str(tmp_path / "home"))
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.delenv("OFFBEAT_DATA", raising=False)
+    for name in ("OFFBEAT_DATA", "XDG_CACHE_HOME"):
+        monkeypatch.delenv(name, raising=False)
     return tmp_path / "home"
 
 

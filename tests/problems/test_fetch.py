@@ -87,6 +87,20 @@ def test_offbeat_data_is_searched_before_the_cache_and_both_before_downloading(
     assert obtain_files("tiny", [file], subfolders=("sub",)) == [cache / file.name]
 
 
+def test_downloads_follow_xdg_cache_home_and_earlier_ones_are_found(site, home, monkeypatch):
+    folder, base = site
+    (old, packed), (new, _) = (published(name, idx([1]), base) for name in ("old.gz", "new.gz"))
+    for file in (old, new):
+        (folder / file.name).write_bytes(packed)
+    monkeypatch.setenv("XDG_CACHE_HOME", "")
+    obtain_files("tiny", [old])
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home / "scratch"))
+    assert obtain_files("tiny", [old, new]) == [
+        home / ".cache/offbeat/tiny/old.gz",
+        home / "scratch/offbeat/tiny/new.gz",
+    ]
+
+
 def test_download_tries_the_next_url_and_leaves_no_partial_file(tmp_path, site):
     folder, base = site
     file, packed = published("labels.gz", idx([1, 2]), base)

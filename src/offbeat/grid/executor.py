@@ -19,6 +19,7 @@ from typing import Any, Self
 from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import paths_of
 from ..experiments.simulator.speed_advice import advise_on_speed
+from ..problems.fetch import FAILED_DOWNLOADS
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
 from ..util.arguments import quoted
@@ -89,12 +90,14 @@ class Executor:
         self._began, self._most_batches = time.monotonic(), 0
 
     def __enter__(self) -> Self:
+        self._downloads_token = FAILED_DOWNLOADS.set(FAILED_DOWNLOADS.get({}))
         return self
 
     def __exit__(self, *error: Any) -> None:
         try:
             self._stack.__exit__(*error)
         finally:
+            FAILED_DOWNLOADS.reset(self._downloads_token)
             for parent in self._cell_parents:
                 drop_partial(parent)
 

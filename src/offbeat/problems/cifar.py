@@ -10,6 +10,7 @@ has only the MD5), and are read without being extracted to disk. A folder of ext
 works. These have no published checksums, so their sizes and labels are checked instead.
 """
 
+import os
 import tarfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -290,9 +291,9 @@ class CIFARFiles(ImageFiles):
         """Return the first folder with an extracted file, or None if the archive is found first."""
         names = [name for name, _ in (*self.published.train, self.published.test)]
         for folder in self._folders():
-            if (folder / self.published.archive.name).is_file():
+            if os.path.isfile(folder / self.published.archive.name):
                 return None
-            if any((folder / name).is_file() for name in names):
+            if any(os.path.isfile(folder / name) for name in names):
                 return folder
         return None
 

@@ -1,9 +1,10 @@
 """Locate, download and verify dataset files.
 
 If a directory is given, only that directory is searched and nothing is downloaded. Otherwise
-OFFBEAT_DATA is searched, then ~/.cache/offbeat/<dataset>, where missing files are downloaded. Files
-must match their published SHA-256. If none is published, the first download records its checksum
-next to the file, with a warning, and later reads verify it.
+OFFBEAT_DATA is searched, then ~/.cache/offbeat/<dataset>, and then the same folder in
+XDG_CACHE_HOME, if that is set. Missing files are downloaded to the last of these. Files must match
+their published SHA-256. If none is published, the first download records its checksum next to the
+file, with a warning, and later reads verify it.
 """
 
 import hashlib
@@ -15,17 +16,22 @@ import urllib.error
 import urllib.request
 import warnings
 from collections.abc import Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.problems.problem import DataError
-from offbeat.util.files import move
+from offbeat.util.files import cache_folders, move
 from offbeat.util.notices import Routine, say
 from offbeat.util.progress import progress_bar
 
 DATA_VARIABLE = "OFFBEAT_DATA"
 CHECKSUM_SUFFIX = ".sha256"
 """The suffix of the file that records a download's SHA-256 if none is published."""
+FailedDownloads = dict[tuple[str, ...], str]
+"""The error message of each failed download, by its URLs."""
+FAILED_DOWNLOADS = ContextVar[FailedDownloads]("failed_downloads")
+"""Set while a grid runs, so that its cells do not each wait for the same timeout."""
 _TIMEOUT_SECONDS = 30.0
 _CHUNK_BYTES = 1 << 20
 
@@ -93,8 +99,8 @@ def search_folders(data_set: str, data_dir: str | None, subfolders: Sequence[str
     if data_dir is not None:
         return _subfolder_paths(data_dir, subfolders)
     variable_dir = os.environ.get(DATA_VARIABLE)
-    cache = Path.home() / ".cache" / "offbeat" / data_set
-    return [*(_subfolder_paths(variable_dir, subfolders) if variable_dir else ()), cache]
+    caches = [folder / data_set for folder in cache_folders()]
+    return [*(_subfolder_paths(variable_dir, subfolders) if variable_dir else ()), *caches]
 
 
 def files_exist(files: Sequence[PublishedFile], folders: Sequence[Path]) -> bool:
@@ -141,11 +147,17 @@ def download(file: PublishedFile, folder: Path) -> Path:
 
 
 def _download_missing(file: PublishedFile, folders: Sequence[Path]) -> Path:
+    failed = FAILED_DOWNLOADS.get({})
+    if file.urls in failed:
+        raise DataError(failed[file.urls])
     try:
         return download(file, folders[-1])
     except DataError as error:
-        searched = ", ".join(map(str, folders))
-        raise DataError(f"{file.name} is missing in {searched}; {error}") from error
+        failed[file.urls] = (
+            f"{file.name} is missing in {', '.join(map(str, folders))}; {error}. If this is a "
+            "cluster's node without internet access, run once on the login node"
+        )
+        raise DataError(failed[file.urls]) from error
 
 
 def _download(url: str, file: PublishedFile, folder: Path) -> None:
@@ -194,7 +206,7 @@ def _locate(file: PublishedFile, folders: Sequence[Path]) -> tuple[Path, str | N
     """Return the path of the first copy of `file` and its published SHA-256, or None."""
     for folder in folders:
         for name, expected in file.copies():
-            if (folder / name).is_file():
+            if os.path.isfile(folder / name):  # `Path.is_file` raises in an unreadable folder.
                 return folder / name, expected
     return None
 

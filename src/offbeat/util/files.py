@@ -104,6 +104,13 @@ def content_names(directory: Path) -> set[str]:
     return {name for name in names if not name.startswith(PARTIAL_PREFIX)}
 
 
+def cache_folders() -> list[Path]:
+    """Return the folders that may hold cached files. New files go to the last one."""
+    default, chosen = Path.home() / ".cache", Path(os.environ.get("XDG_CACHE_HOME", ""))
+    roots = [default, chosen] if chosen.is_absolute() and chosen != default else [default]
+    return [root / "offbeat" for root in roots]
+
+
 def check_writable(directory: Path) -> None:
     """Raise OSError if no file can be created in a directory."""
     # On Windows, `tempfile` would try two billion names before it reports a denied access.
