@@ -42,6 +42,7 @@ PRIVATE_NAMES = {
     "accelerate": "offbeat.integrations.accelerate",
     "jsonargparse": "offbeat.experiments.parsing.argparse_private",
     "lightning": "offbeat.integrations.lightning",
+    "numba": "offbeat.hogwild.kernels.compiling",
     "ray": "offbeat.grid.ray_cluster",
     "transformers": "offbeat.integrations.transformers",
 }

@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numba
 from numba.core import config as _config
+from numba.core.caching import FunctionCache
 from numba.extending import register_jitable
+
+from ...util.files import cache_folders
+from ...util.private_names import Library
 
 # Numba's config has no type annotations.
 config: Any = _config
 
-CACHE_DIRECTORY = Path.home() / ".cache" / "offbeat" / "compiled"
+LIBRARY = Library("numba", "0.62 to 0.68")
+LIBRARY.declare("numba.core.dispatcher:Dispatcher", "_cache")
+CACHE_DIRECTORY = cache_folders()[-1] / "compiled"
 """The directory for cached machine code. NUMBA_CACHE_DIR overrides it."""
 FASTMATH = {"reassoc", "contract", "arcp", "nsz"}
 """Fast-math flags that let sums be vectorized, but keep inf and NaN, which signal divergence."""
+
+
+class _OptionalCache(FunctionCache):
+    def save_overload(self, sig: Any, data: Any) -> None:
+        with suppress(OSError):  # The disk may be full, or the user over their quota.
+            super().save_overload(sig, data)
 
 
 def compiled(function: Callable[..., Any]) -> Any:
@@ -26,15 +39,16 @@ def compiled(function: Callable[..., Any]) -> Any:
     The code is cached on disk. Numba checks only the function's own file for changes, although it
     includes code from other files, so the cache directory is named after a hash of this package.
     """
+    kernel: Any = numba.njit(nogil=True, error_model="numpy", fastmath=FASTMATH)(function)
     user_directory = config.CACHE_DIR
     config.CACHE_DIR = user_directory or str(CACHE_DIRECTORY / _source_hash())
     try:
-        return numba.njit(nogil=True, cache=True, error_model="numpy", fastmath=FASTMATH)(function)
+        kernel._cache = _OptionalCache(function)
     except RuntimeError:
-        # No cache directory is writable, so every process compiles its own code.
-        return numba.njit(nogil=True, error_model="numpy", fastmath=FASTMATH)(function)
+        pass  # No cache directory is writable, so every process compiles its own code.
     finally:
         config.CACHE_DIR = user_directory
+    return kernel
 
 
 def part(function: Callable[..., Any]) -> Any:
