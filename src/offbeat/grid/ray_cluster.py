@@ -9,6 +9,7 @@ import secrets
 import signal
 import site
 import socket
+import sys
 import tempfile
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
@@ -27,6 +28,8 @@ LIBRARY = Library("ray", "2.60")
 LIBRARY.declare("ray._private.services", "get_ray_address_from_environment")
 LIBRARY.declare("ray._raylet", "AuthenticationTokenLoader")
 CONNECT_SECONDS = 10.0
+_MAX_PARENT_BYTES = 27
+"""The longest folder for a local instance. Ray adds 76 bytes, and macOS allows sockets 103."""
 ORIGINAL_HOME_VARIABLE = "OFFBEAT_ORIGINAL_HOME"
 """The environment variable from which a local instance's workers restore their home directory."""
 
@@ -90,12 +93,22 @@ def _join_cluster(ray: Any, address: str, options: dict[str, Any]) -> None:
     ray.init(address, **options)
 
 
+def _short_folder() -> str | None:
+    """Return a temporary folder that can hold Ray's sockets, or None for the default one."""
+    if sys.platform == "win32":  # There, Ray's sockets have no paths.
+        return None
+    folders = os.environ.get("RAY_TMPDIR", ""), tempfile.gettempdir(), "/tmp"
+    short = (folder for folder in folders if len(os.fsencode(folder)) <= _MAX_PARENT_BYTES)
+    return next((folder for folder in short if os.access(folder, os.W_OK)), None)
+
+
 @contextmanager
 def _local_instance(ray: Any, cpus: int, options: dict[str, Any]) -> Generator[None]:
     """Run Ray on loopback, with a temporary home directory and a new authentication token."""
     require(_CLUSTER_SWITCH)
     with ExitStack() as stack:
-        home = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        folder = tempfile.TemporaryDirectory(dir=_short_folder(), ignore_cleanup_errors=True)
+        home = stack.enter_context(folder)
         # Without ~/ray_bootstrap_config.yaml, Ray queries cloud metadata services even when usage
         # reporting is disabled. Its TPU detection does too, which `{"TPU": 0}` below prevents.
         Path(home, "ray_bootstrap_config.yaml").write_bytes(b"provider: {type: local}\n")
