@@ -1,14 +1,14 @@
 """`--checkpoint` and `--resume` of `offbeat run`.
 
-`choose_checkpoint` selects the checkpoint, either for `--resume` or because torchrun restarted the
-job with the same `--out`. `Resumption.over` then checks whether any training is left, and
+`choose_checkpoint` selects the checkpoint, either for `--resume` or because torchrun or SLURM
+restarted the job with the same `--out`. `Resumption.over` then checks whether any training is left.
 `CheckpointSettings` passes the checkpoint and the interval on to the coordinator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -28,47 +28,24 @@ from ...experiments.training.divergence import divergence_error
 from ...experiments.training.experiment_setup import Progress
 from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.rendezvous import torchrun
-from ..directories import is_empty
 from ..errors import UsageError, one_line, usage_errors
+from ..job_marker import is_requeued_in, read_marker
 from ..training import Execute, directory_to_resume, with_saved_settings
-
-_MARKER_FILE = "torchrun-job"
-"""A marker file that stays in the run directory while a job is running and after it fails."""
 
 
 def restart_directory(out: str | None) -> str | None:
-    """Return `out` if this is rank 0 of a restarted job that has already used that directory.
+    """Return `out` if this process coordinates a restarted job that has already used it.
 
-    torchrun counts restarts only on the failed rank's machine, and a cluster scheduler that reruns
-    the command does not count them. So a restart is detected from the checkpoints or the marker.
+    torchrun counts restarts only on the failed rank's machine, and a job that is submitted again
+    has none. So under a launcher, checkpoints alone are also taken for a restart.
     """
-    if out is None or not torchrun.is_rank_zero():
+    if out is None:
         return None
-    return out if checkpoints(Path(out)) or _has_marker_of_this_job(Path(out)) else None
-
-
-def _has_marker_of_this_job(directory: Path) -> bool:
-    with suppress(OSError):
-        return torchrun.is_of_this_job((directory / _MARKER_FILE).read_text(encoding="utf-8"))
-    return False
-
-
-@contextmanager
-def job_marker(directory: Path) -> Generator[Callable[[], None]]:
-    """Write a marker that identifies the job using a run directory.
-
-    Call the yielded function on success. The marker is removed on exit if it was called, or if the
-    directory is otherwise empty. A remaining marker allows the same job to restart there.
-    """
-    marker = directory / _MARKER_FILE
-    successes: list[bool] = []  # Empty until the yielded function is called.
-    if torchrun.is_rank_zero() and (job := torchrun.job_identity()) is not None:
-        marker.write_text(job, encoding="utf-8")
-    try:
-        yield lambda: successes.append(True)
-    finally:
-        if successes or is_empty(directory, marker):
-            marker.unlink(missing_ok=True)
+    if not torchrun.has_launcher():
+        return out if is_requeued_in(Path(out)) else None
+    first_line, _, _ = read_marker(Path(out)).partition("\n")
+    is_marked = torchrun.is_of_this_job(first_line) or is_requeued_in(Path(out))
+    return out if torchrun.is_rank_zero() and (is_marked or checkpoints(Path(out))) else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -216,7 +193,7 @@ def _samples_exhausted(checkpoint: Checkpoint, experiment: Experiment) -> bool:
 def choose_checkpoint(arguments: Arguments) -> tuple[Resumption, Arguments]:
     """Return the checkpoint to resume from, and the arguments with its experiment as defaults.
 
-    Restarted ranks resume from the latest checkpoint in `--out`, if there is one.
+    A restarted job resumes from the latest checkpoint in `--out`, if there is one.
 
     Raises:
         UsageError: if the `--resume` directory has no checkpoint.

@@ -27,8 +27,9 @@ import pytest
 import torch
 
 from offbeat.cli import main
+from offbeat.cli.job_marker import job_marker
 from offbeat.cli.machines import nodes_file
-from offbeat.cli.machines.resuming import job_marker, restart_directory
+from offbeat.cli.machines.resuming import restart_directory
 from offbeat.cluster import Constant, Fault
 from offbeat.core.trace import Trace
 from offbeat.experiments.config import Arguments, build, experiment_parser, parse
@@ -41,6 +42,7 @@ from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.methods import ADPSGD, METHODS, AllReduceSGD
 from offbeat.runtime.engine.causes import Cause, Kind
 from offbeat.runtime.recording.journal import Journal, read_journal
+from offbeat.runtime.rendezvous.torchrun import job_identity
 from offbeat.schedule import Cosine
 from offbeat.transport.wire.addresses import listen
 from offbeat.util.errors import RunError
@@ -319,16 +321,16 @@ def test_early_startup_failure_keeps_the_restart_directory_of_a_failed_job(
 ):
     for name, value in torchrun_s(1).items():
         monkeypatch.setenv(name, value)
-    with job_marker(tmp_path):
+    with job_marker(tmp_path, job_identity()):
         pass
     assert restart_directory(str(tmp_path)) is None, "nothing is there, nor is the mark"
     (tmp_path / "run.json").touch()
     for _ in range(2):
-        with job_marker(tmp_path):
+        with job_marker(tmp_path, job_identity()):
             pass
         assert restart_directory(str(tmp_path)) == str(tmp_path)
-    with job_marker(tmp_path) as is_finished:
-        is_finished()
+    with job_marker(tmp_path, job_identity()) as on_success:
+        on_success(SimpleNamespace(stop="interrupted"))  # pyright: ignore[reportArgumentType]
     assert restart_directory(str(tmp_path)) is None
 
 
