@@ -28,7 +28,8 @@ from ...experiments.runs import Run
 from ...experiments.training.experiment_setup import Progress, process_count
 from ...runtime.host.router import COORDINATOR
 from ...runtime.rendezvous.endpoints import tcp_address
-from ...system.interrupts import exit_on_sigterm
+from ...runtime.rendezvous.launchers import is_rank_of_srun
+from ...system.interrupts import exit_on_sigterm, interrupted_by_sigterm
 from ...transport.wire.addresses import socket_address
 from ...util.errors import RunError
 from ...util.notices import remind_while_waiting, say
@@ -131,7 +132,8 @@ def run_agent(experiment: Experiment, settings: AgentSettings) -> NoReturn:
     """Run the assigned processes until the run ends, then raise NotCoordinator."""
     agent = Agent(experiment, settings)
     try:
-        with exit_on_sigterm():  # torchrun stops the remaining ranks with SIGTERM.
+        # With SIGTERM, SLURM asks all ranks to save, and torchrun stops those that have not failed.
+        with interrupted_by_sigterm() if is_rank_of_srun() else exit_on_sigterm():
             outcome = agent.run()
     except RunError as error:
         say(one_line(error))

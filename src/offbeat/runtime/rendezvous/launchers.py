@@ -46,6 +46,13 @@ def current_launcher() -> Launcher:
     return launcher
 
 
+def is_rank_of_srun() -> bool:
+    """Return whether srun started this rank, also if a wrapper script then set `RANK`."""
+    size = os.environ.get(current_launcher().size)
+    is_task = size is not None and size == os.environ.get(SLURM.size)
+    return is_task and "TORCHELASTIC_RUN_ID" not in os.environ
+
+
 def local_rank() -> int:
     """Return this process's rank on its machine, falling back to its global rank, then to 0."""
     launcher = current_launcher()

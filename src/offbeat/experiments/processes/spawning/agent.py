@@ -12,6 +12,7 @@ import secrets
 import select
 import shutil
 import tempfile
+import threading
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from typing import Any
 from ....runtime.host.router import COORDINATOR
 from ....runtime.recording.journal import used_bytes
 from ....runtime.rendezvous.endpoints import any_port, ip_of
-from ....system.interrupts import ignore_interrupts, on_first_interrupt
+from ....system.interrupts import ignore_interrupts, on_first_interrupt, set_sigterm_callback
 from ....transport.wire.addresses import address_towards, new_socket_prefix
 from ....transport.wire.handshake import HandshakeError
 from ....transport.wire.liveness import LIVENESS_TIMEOUT
@@ -129,7 +130,13 @@ class Agent:
             return self._serve()
 
     def _serve(self) -> control.RunEnded:
+        # If the caller handles SIGTERM, stay for the final checkpoint, and ask for it.
+        terminated = threading.Event()
+        set_sigterm_callback(terminated.set)
         while self.result is None:
+            if terminated.is_set():
+                terminated.clear()
+                self._send(control.Stop())
             for host, reason in self.spawner.ended().items():
                 incarnation = self._incarnations[host]
                 self._send(control.Exited(host=host, reason=reason, incarnation=incarnation))
