@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Collection, Generator, Iterable
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 NOTICE_SECONDS = 10.0
@@ -76,16 +76,23 @@ def join_names(names: Iterable[str]) -> str:
     return ("; " if any("," in name for name in names) else ", ").join(names)
 
 
-@contextmanager
-def remind_while_waiting(waits: str | Callable[[], str]) -> Generator[None]:
+def remind_while_waiting(waits: str | Callable[[], str]) -> AbstractContextManager[None]:
     """Print the message `waits` and the elapsed time periodically during the `with` block."""
+    return say_periodically(
+        lambda elapsed: f"{waits() if callable(waits) else waits}, {elapsed:.0f} s", NOTICE_SECONDS
+    )
+
+
+@contextmanager
+def say_periodically(text: Callable[[float], str], seconds: float) -> Generator[None]:
+    """Print `text(elapsed seconds)` every `seconds` during the block, from another thread."""
     finished = threading.Event()
 
     def repeat() -> None:
         for count in itertools.count(1):
-            if finished.wait(NOTICE_SECONDS):
+            if finished.wait(min(seconds, threading.TIMEOUT_MAX)):
                 return
-            say(f"{waits() if callable(waits) else waits}, {count * NOTICE_SECONDS:.0f} s")
+            say(text(count * seconds))
 
     thread = threading.Thread(target=repeat, daemon=True)
     thread.start()

@@ -9,14 +9,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
-from .notices import OPEN_BARS, Routine, say
+from .notices import OPEN_BARS, Routine, say, say_periodically
 
 LOG_SECONDS = 5.0
 REPORT_SECONDS = 60.0
-"""The time between the lines that replace an automatic bar without a terminal or notebook."""
+"""The time between the lines that replace a bar without a terminal or notebook."""
 DELAY_SECONDS = 2.0
 """How long work takes before it gets a bar that was not asked for."""
 _FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {elapsed} elapsed, {remaining} remaining{postfix}"
@@ -87,6 +87,15 @@ def progress_bar(
             del OPEN_BARS[id(bar)]
 
 
+def progress_lines(text: Callable[[], str]) -> AbstractContextManager[None]:
+    """Without a terminal, print `text()` every `REPORT_SECONDS` during the block."""
+    if _is_terminal():
+        return nullcontext()
+    return say_periodically(
+        lambda elapsed: Routine(f"[{elapsed / 60:.0f} min] {text()}"), REPORT_SECONDS
+    )
+
+
 class Counter:
     """The callback of `counting_progress`, which can also show the progress within a unit.
 
@@ -135,9 +144,12 @@ class Counter:
             self._show(self._position / max(1, self.total), status)
         elif self._report is not None and now - self._logged_at >= REPORT_SECONDS:
             self._logged_at = now
-            count = f"{self._done} of {max(self._done, self.total)} {self._unit}s done"
-            left = f", about {remaining} remaining" if (remaining := self._remaining()) else ""
-            say(Routine(f"{self._report}: {count}{left}"))
+            say(Routine(f"{self._report}: {self.summary()}"))
+
+    def summary(self) -> str:
+        """Return how many units are done, and the remaining time if it is known."""
+        count = f"{self._done} of {max(self._done, self.total)} {self._unit}s done"
+        return f"{count}, about {left} remaining" if (left := self._remaining()) else count
 
     def _remaining(self) -> str | None:
         """Return the time that the other units will take, or None if none has been worked on."""
@@ -150,7 +162,7 @@ class Counter:
 @contextmanager
 def counting_progress(
     label: str, total: int = 0, unit: str = "run", *, log: bool = False
-) -> Generator[Callable[[str], None]]:
+) -> Generator[Counter]:
     """Yield a callback that takes the name of each finished unit and advances a progress bar.
 
     If no bar is shown and `log` is set, a line is printed at most every `LOG_SECONDS`.
