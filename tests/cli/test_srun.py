@@ -2,15 +2,18 @@
 
 import os
 import signal
+from contextlib import suppress
 
 import pytest
 
 from offbeat import load_run
 from offbeat.experiments.training.checkpoint import checkpoints
+from offbeat.runtime.recording.journal import JournalError, read_journal
 from offbeat.runtime.rendezvous.launchers import is_rank_of_srun
 from tests.support.commands import Command
+from tests.support.hosts import wait_until
 
-RUN = "run --method LocalSGD --problem LeastSquares --workers 2 --budget.seconds 200 --out out"
+RUN = "run --method LocalSGD --problem LeastSquares --workers 2 --budget.seconds 60 --out out"
 
 
 @pytest.mark.parametrize(
@@ -30,6 +33,12 @@ def test_ranks_of_srun_are_told_from_those_of_torchrun(variables, expected, monk
     assert is_rank_of_srun() == expected
 
 
+def has_begun(journal):
+    with suppress(JournalError):  # It has no header yet.
+        return bool(read_journal(journal))
+    return False
+
+
 @pytest.mark.linux
 @pytest.mark.parametrize("signaled", [(1, 0), pytest.param((1,), marks=pytest.mark.slow)])
 def test_sigterm_saves_a_final_checkpoint_and_ends_all_ranks(signaled, port, tmp_path):
@@ -37,7 +46,8 @@ def test_sigterm_saves_a_final_checkpoint_and_ends_all_ranks(signaled, port, tmp
     job |= {"SLURM_STEP_NUM_TASKS": "2"}
     options = [*RUN.split(), "--checkpoint", "600"]
     ranks = [Command(*options, cwd=tmp_path, env=job | {"SLURM_PROCID": rank}) for rank in "01"]
-    ranks[0].come_to("out/metrics.csv")
+    ranks[0].come_to("out/journals/node-0.journal")
+    wait_until(lambda: has_begun(tmp_path / "out/journals/node-0.journal"), 120)
     for rank in signaled:
         ranks[rank].send(signal.SIGTERM)
     ended = [rank.finish() for rank in ranks]
