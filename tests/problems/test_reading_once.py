@@ -275,7 +275,7 @@ def test_a_long_grid_names_jobs_once_and_reads_no_data(seconds, jobs, lines, cap
     experiment = small_experiment(AsyncSGD(), problem=problem_of())
     for _ in range(2):
         speed_advice.advise_on_speed(experiment, time.monotonic() - seconds, jobs)
-    assert capsys.readouterr().err.count("--jobs") == lines
+    assert capsys.readouterr().err.count("jobs=-1") == lines
     assert experiment.problem.train.dataset.cache_of_reads == []
 
 

@@ -10,12 +10,15 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
 
 NOTICE_SECONDS = 10.0
 """Seconds before the first reminder during a wait, and between reminders."""
 WARNINGS_VARIABLE = "OFFBEAT_WARNINGS_FILE"
 """Names the file in which `compare --script` collects a job's warnings, as JSON lines."""
+IN_COMMAND = ContextVar("in_command", default=False)
+"""Whether a command is running, whose user needs other advice than a caller in Python."""
 OPEN_BARS: dict[int, Any] = {}
 """The progress bars that may be on the current line, by their `id`."""
 

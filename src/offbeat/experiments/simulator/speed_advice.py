@@ -6,7 +6,7 @@ import time
 
 from ...system.cores import available_cores
 from ...system.slurm import within_allocation
-from ...util.notices import say_once
+from ...util.notices import IN_COMMAND, say_once
 from ..experiment import Experiment
 
 LONG_SECONDS = 10.0
@@ -18,8 +18,9 @@ def advise_on_speed(first: Experiment, began: float, jobs: int) -> None:
 
     `first` is its first experiment, and `began` is the `time.monotonic()` of its start.
     """
-    if time.monotonic() - began <= LONG_SECONDS:
+    # Commands use all cores by default, so with fewer jobs, their user has chosen the number.
+    if IN_COMMAND.get() or time.monotonic() - began <= LONG_SECONDS:
         return
     cores = within_allocation(available_cores())
     if jobs < cores // first.threads and first.device == "cpu":
-        say_once(f"some of the {cores} cores were idle; to use them, pass jobs=-1 (--jobs -1)")
+        say_once(f"some of the {cores} cores were idle; to use them, pass jobs=-1")
