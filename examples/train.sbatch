@@ -17,5 +17,6 @@ export MASTER_PORT=${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
 # Each task gets the variables that torchrun would set, so scripts written for it run unchanged.
-srun --kill-on-bad-exit=1 bash -c \
+# In SLURM 22.05 and 23.02, srun does not inherit the job's --cpus-per-task.
+srun --kill-on-bad-exit=1 --cpus-per-task="$OMP_NUM_THREADS" bash -c \
     'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID WORLD_SIZE=$SLURM_NTASKS exec python "$@"' task "$@"

@@ -34,7 +34,8 @@ def test_ray_train_trains_saves_and_contacts_no_other_host(tmp_path):
 
 
 SRUN = """
-shift
+[ "$2" = --cpus-per-task=1 ] || exit 1
+shift 2
 SLURM_PROCID=1 SLURM_LOCALID=1 "$@" &
 SLURM_PROCID=0 SLURM_LOCALID=0 "$@" && wait $!
 """
@@ -50,6 +51,7 @@ def test_the_sbatch_file_runs_the_gan_on_two_tasks(tmp_path, port):
         PATH=f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         SLURM_JOB_NODELIST="node[1-2]",
         SLURM_NTASKS="2",
+        SLURM_CPUS_PER_TASK="1",
         MASTER_PORT=str(port),
     )
     ((error, std),) = re.findall(r"2 ranks, mean error ([\d.]+), std ([\d.]+)", output)
