@@ -13,7 +13,7 @@ from offbeat.problems import LeastSquares
 from offbeat.util import progress
 
 SMALL = "--method AsyncSGD --problem LeastSquares --workers 2 --budget.samples 640 --out out"
-END_OF_A_RUN = "100.0% of the budget, 640 samples; at [0-9]+: loss=.+"
+END_OF_A_RUN = "100.0% of the budget, 640 samples; evaluated at [0-9]+ samples: loss=.+"
 
 
 @pytest.fixture

@@ -52,7 +52,7 @@ def logging_progress(
         gradients, seconds = position()
         samples = gradients * experiment.batch_size
         done = f"{_fraction(experiment, samples, seconds):.1%} of the budget, {samples:,} samples"
-        latest = [f"at {row.samples:,}: {_text(row)}" for row in metrics[-1:]]
+        latest = [f"evaluated at {row.samples:,} samples: {_text(row)}" for row in metrics[-1:]]
         return "; ".join([done, *latest])
 
     return progress_lines(text) if LOGS_PROGRESS.get() else nullcontext()
