@@ -7,8 +7,6 @@ import os
 from collections.abc import Generator, Mapping
 from typing import NamedTuple
 
-from ...system import slurm
-
 
 class Launcher(NamedTuple):
     """The names of a launcher's variables."""
@@ -66,6 +64,8 @@ def local_rank() -> int:
 
 def torchrun_variables() -> dict[str, str]:
     """Return the variables that torchrun would set for this rank of srun or mpirun."""
+    from ...system import slurm  # Imported here: a `distribute` script does not need it.
+
     launcher, variables = current_launcher(), os.environ
     if launcher is TORCHRUN:
         return {}
