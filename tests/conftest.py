@@ -4,9 +4,6 @@ import os
 
 # Tests run in parallel, and torch's and NumPy's threads busy-wait, which wastes cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-# The tests may themselves run in a SLURM job.
-for name in [name for name in os.environ if name.startswith("SLURM_")]:
-    del os.environ[name]
 
 import contextlib
 import gc
@@ -39,6 +36,10 @@ from offbeat.util import progress
 from tests.support.releases import unpack
 
 pytest_plugins = ["pytester", "tests.support.selection", "tests.support.utf8"]
+
+# The tests may themselves run in a SLURM job.
+for variable in [name for name in os.environ if name.startswith("SLURM_")]:
+    del os.environ[variable]
 
 # A shell makes background jobs and their children ignore SIGINT, so restore the handler.
 signal.signal(signal.SIGINT, signal.default_int_handler)
