@@ -10,7 +10,7 @@ import shutil
 import sys
 import time
 import zlib
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -165,8 +165,8 @@ else:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
-    """Write a directory of files in the given order, replacing any existing directory.
+def write_directory(path: Path, contents: Iterable[tuple[str, Content]]) -> None:
+    """Write a directory of named files in the given order, replacing any existing directory.
 
     If the process is killed at any point, `restore_interrupted` leaves either the old or the new
     directory complete.
@@ -180,7 +180,7 @@ def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         _remove_partial(folder)
         draft.mkdir()
-        for name, content in contents.items():
+        for name, content in contents:
             _write_file(draft / name, content)
         _sync_directory(draft)
         if path.exists():

@@ -154,3 +154,13 @@ def test_workers_at_different_steps_resume_apart_and_then_share(tmp_path):
         assert {state.rank for state in states} == {0, 1, 2, 3}
         assert all(state.optimizer and state.versions == states[0].versions for state in states)
     assert False in are_in_step
+
+
+def test_a_resumed_run_builds_one_optimizer(tmp_path):
+    saved_states(Simulation(EXPERIMENT), tmp_path, 0.1)
+    simulation, built = Simulation(EXPERIMENT), []
+    make = simulation.setup.make_optimizer
+    simulation.setup.make_optimizer = lambda named: built.append(1) or make(named)
+    run = simulation.run(Checkpointing.resuming(tmp_path, 1e9, is_optional=True).drive)
+    assert is_same_run(run, Separate(EXPERIMENT).run())
+    assert len(built) == 1

@@ -13,6 +13,7 @@ from ...methods.capabilities import is_one_of
 from ...methods.elastic import min_workers_of
 from ...schedule import Schedule
 from ...tensors.fast_paths import is_user_factory
+from ...tensors.flat_optimizer import ParameterOptimizer
 from ..experiment import Experiment
 
 
@@ -59,10 +60,9 @@ class EqualWorkers:
         if min(versions) < self._steps:
             self.vector = None
 
-    def restored(self, worker: Node, first: Node) -> None:
-        """Free the optimizer that a checkpoint has given `worker`, if `first` has its equal."""
-        if self.vector is not None and first._optimizer is not None:
-            worker.take_optimizer(first.optimizer)
+    def restored_optimizer(self, workers: Iterable[Node]) -> ParameterOptimizer | None:
+        """Return the first worker's optimizer, if those that are restored later can share it."""
+        return None if self.vector is None else next(iter(workers))._optimizer
 
     def are_in_step(self, workers: Iterable[Node]) -> bool:
         """Return whether every worker has counted the latest step."""

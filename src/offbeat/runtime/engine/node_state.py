@@ -8,8 +8,9 @@ checkpoints use `capture_round`, and verify a resumed node with `checksum`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -130,9 +131,10 @@ def capture_apart(node: Node, inline: float, extra: bytes | None) -> tuple[bytes
     return encode_apart(state if extra is None else (state, extra), inline, _task_result)
 
 
-def capture_round(node: Node, *, with_optimizer: bool = True) -> Content:
-    """Serialize a node that is starting a round, without its mailbox and its view of its peers.
+def capture_round(node: Node, *, with_optimizer: bool = True) -> Callable[[], Content]:
+    """Capture a node that is starting a round, without its mailbox and its view of its peers.
 
+    The result serializes it. Call that before the node's tensors or method state change.
     Unfinished tasks are saved as if their result were None.
     """
 
@@ -141,7 +143,7 @@ def capture_round(node: Node, *, with_optimizer: bool = True) -> Content:
         return Finished(None) if is_running else _task_result(value)
 
     state = _state_with_rng(node, with_optimizer=with_optimizer)
-    return encode_spooled(_with_senders(state, node), replace=substitute)
+    return partial(encode_spooled, _with_senders(state, node), replace=substitute)
 
 
 def checksum(node: Node, *, with_optimizer: bool = True) -> int:

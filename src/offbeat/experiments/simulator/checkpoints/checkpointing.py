@@ -32,6 +32,7 @@ from ...training.checkpoint import (
     HISTORY_FILE,
     Checkpoint,
     CheckpointError,
+    LazyContent,
     checkpoints,
     latest_checkpoint,
     save_checkpoint,
@@ -180,7 +181,8 @@ class Checkpointing:
             if is_trial:
                 # Check the first and the last node, which is the server if there is one.
                 for rank in {min(nodes), max(nodes)}:
-                    check_types(nodes[rank], simulation.method.messages)
+                    saved = nodes[rank]
+                    check_types(saved() if callable(saved) else saved, simulation.method.messages)
                 if self.is_optional:
                     return None
             files = state.save(simulation, recorder.logs)
@@ -193,7 +195,7 @@ class Checkpointing:
         self,
         simulation: Simulation,
         history: History,
-        nodes: dict[int, Content],
+        nodes: dict[int, LazyContent],
         files: dict[str, Content],
     ) -> None:
         try:

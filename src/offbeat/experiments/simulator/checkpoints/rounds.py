@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 import torch
@@ -23,7 +23,7 @@ from ....core.node import Node
 from ....core.suspensions import PeerLost, Receive, Sleep
 from ....runtime.engine.node_state import capture_round, method_checksum, read_state, restore
 from ....runtime.engine.tasks import Finished, Task
-from ....util.files import Content
+from ...training.checkpoint import LazyContent
 from ..simulation import Simulation
 from .schema import declare, fields_of, set_fields
 from .values import copy_input
@@ -84,7 +84,7 @@ class Effects:
 class Log:
     """A node's state at the start of a round, and its steps since then."""
 
-    state: Content
+    state: LazyContent
     surroundings: Surroundings
     round: int
     changes: int
@@ -293,8 +293,10 @@ class Recorder:
     def _new_log(self, node: Node, idle: list[Task]) -> Log:
         simulation, elastic = self._simulation, node.elastic
         optimizer = simulation.optimizer_state(node)
+        serialize = capture_round(node, with_optimizer=optimizer is None)
         return Log(
-            state=capture_round(node, with_optimizer=optimizer is None),
+            # Equal workers are saved before their next step, so their logs need no copies.
+            state=serialize() if simulation.equal_workers is None else serialize,
             surroundings=Surroundings.of(simulation, node),
             round=node.round,
             changes=node.changes,
@@ -355,14 +357,17 @@ class Replay:
     def read(self, source: Callable[..., Any], *arguments: Any) -> Any:
         return self._reads.pop()
 
-    def rebuild(self, rank: int, log: Log, version: int) -> Node:
-        """Create a node and replay its roles to the end of `log`. `version` is the log's format."""
+    def rebuild(self, rank: int, state: bytes, log: Log, version: int) -> Node:
+        """Create a node from its `state`, and replay `log`, which has the format `version`."""
         simulation = self._simulation
         scheduler, coordinator = simulation.scheduler, simulation.fault_schedule.coordinator
         node = simulation._place(rank, simulation.setup.initial)
-        restore(
-            scheduler, read_state(log.state, simulation.method.messages, node.parameters.device)
-        )
+        saved = read_state(state, simulation.method.messages, node.parameters.device)
+        equal = simulation.equal_workers
+        if equal and (optimizer := equal.restored_optimizer(scheduler.nodes.values())):
+            node.take_optimizer(optimizer)
+            saved = replace(saved, optimizer=None)
+        restore(scheduler, saved)
         log.surroundings.restore(simulation, node)
         node.changes = log.changes
         if log.optimizer is not None:

@@ -101,9 +101,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
     if equal is not None:
         equal.resume([log.surroundings.versions[0] for log in logs.values()])
     for rank, log in logs.items():
-        node = replay.rebuild(rank, replace(log, state=checkpoint.node(rank)), version)
-        if equal is not None:
-            equal.restored(node, first=scheduler.nodes[next(iter(logs))])
+        replay.rebuild(rank, checkpoint.node(rank), log, version)
     scheduler._ready.clear()
     tasks = {(task.node.rank, task.id): task for task in scheduler.waiting()}
     resolvers: dict[str, Callable[..., Any]] = {
