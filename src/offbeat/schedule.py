@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from .util.fields import OMIT_DEFAULT
+from .util.numeric import convert_numbers
 from .util.plain_classes import rebuild
 
 SCHEDULER_ADVICE = (
@@ -55,6 +56,7 @@ class _WithWarmup(Schedule):
     warmup_epochs: float = field(default=0.0, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "schedule: ")
         _require_length("warmup", self.warmup)
         _require_length("warmup_epochs", self.warmup_epochs)
         if self.warmup and self.warmup_epochs:
@@ -97,6 +99,7 @@ class _Decay(_WithWarmup):
     epochs: float | None = field(default=None, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "schedule: ")
         if self.total is not None and not 0 <= self.warmup < self.total:
             raise ValueError(
                 f"schedule: warmup {self.warmup} must be at least 0 and below total {self.total}"

@@ -17,6 +17,7 @@ import numpy as np
 
 from ..util.arguments import quoted
 from ..util.fields import OMIT_DEFAULT
+from ..util.numeric import convert_numbers
 from .checks import (
     require_bandwidth,
     require_fields,
@@ -136,6 +137,7 @@ class Cluster:
     timed_batch_size: int | None = field(default=None, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "cluster.")
         convert_fields(self, "cluster.", parse_seconds, "latency", "server_work", *WORK_FIELDS)
         convert_fields(self, "cluster.", parse_bandwidth, "bandwidth")
         convert_fields(self, "cluster.", parse_count, "parameters")

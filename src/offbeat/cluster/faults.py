@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Literal
 
+from ..util.numeric import convert_numbers
 from .checks import require_positive
 from .units import Quantity, convert_fields, parse_seconds
 
@@ -38,6 +39,7 @@ class Fault:
     until: Quantity = float("inf")
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "fault.")
         if self.kind not in KINDS:
             raise ValueError(
                 f"fault of node {self.rank}: unknown kind {self.kind!r:.200}; choose from crash, "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from ..util.numeric import convert_numbers
 from .checks import require_bandwidth, require_distinct, require_seconds
 from .units import Quantity, convert_fields, parse_bandwidth, parse_seconds
 
@@ -42,6 +43,7 @@ class Site:
     nodes: tuple[int, ...]
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "site.")
         require_distinct(f"site {self.name}", self.nodes)
 
 
@@ -82,6 +84,7 @@ class Outage:
     until: Quantity
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "outage.")
         convert_fields(self, "outage.", parse_seconds, "at", "until")
         require_distinct("outage.isolated", self.isolated)
         require_seconds("outage.at", self.at)

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from ..tensors.parameters import Layout
+from ..util.numeric import convert_numbers
 from ..util.plain_classes import part_cache
 from .blocks import Blocks, blocks_of
 from .compressor import Compressed, Compressor
@@ -71,6 +72,7 @@ class BlockTopK(Compressor):
     bits: int | None = None
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.k < 1:
             raise ValueError(f"k is {self.k}; it must be at least 1")
         if not 1 <= self.block <= MAX_BLOCK_SIDE:

@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from ..tensors.parameters import Layout
+from ..util.numeric import convert_numbers
 from .compressor import Compressed, Compressor, seeded_generator
 from .packing import BIT_WIDTHS, pack, unpack
 
@@ -56,6 +57,7 @@ class QSGD(Compressor):
     quantizes: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.bits not in BIT_WIDTHS[1:]:
             raise ValueError(f"bits is {self.bits!s:.200}; it must be 2, 4 or 8")
         if self.bucket < 1:

@@ -6,6 +6,8 @@ import dataclasses
 from numbers import Real
 from typing import Any
 
+from ..util.numeric import convert_numbers
+
 _OBJECTS = {
     "Topology": ("out_neighbors", "Ring()"),
     "Compressor": ("compress", "TopK()"),
@@ -13,8 +15,6 @@ _OBJECTS = {
     "StalenessRule": ("weight", "InverseStaleness()"),
 }
 """For each type of object, an attribute that its instances have, and an example."""
-_SIZES = ("servers", "k", "block", "rank", "fragments", "bits", "group_size", "local_accumulation")
-"""Integer settings that cannot be fractions. The others are bounds and periods, which can."""
 
 
 def check_settings(method: Any) -> None:
@@ -33,6 +33,7 @@ def check_settings(method: Any) -> None:
         if is_built_in and not (value is None and annotation.endswith(" | None")):
             checked = _checked(name, value, annotation.removesuffix(" | None"))
             object.__setattr__(method, name, checked)
+    convert_numbers(method)
 
 
 def _topology_example(value: Any) -> str | None:
@@ -47,11 +48,9 @@ def _topology_example(value: Any) -> str | None:
 def _checked(name: str, value: Any, kind: str) -> Any:
     if kind in ("int", "float") and not _is_number(value):
         raise _error(name, value, "an integer" if kind == "int" else "a number")
-    if kind == "int" and name in _SIZES and float(value) % 1 > 0:
-        raise _error(name, value, "an integer")
     if kind == "Mapping[str, int]" and not hasattr(value, "items"):
         raise _error(name, value, "a dict of integers by name")
-    return int(value) if kind == "int" and float(value).is_integer() else value
+    return value.item() if kind == "int" and hasattr(value, "item") else value
 
 
 def _is_number(value: Any) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget
 from ..schedule import Schedule
 from ..util.notices import say
+from ..util.numeric import as_list
 from .manifest import Settings, read_flat
 
 _LIMITS = ("budget.samples", "budget.epochs", "budget.seconds")
@@ -45,7 +46,7 @@ def swept_budget(given: Settings, swept: Settings, manifest: Path | None) -> Bud
 
 def _values(swept: Settings, name: str) -> list[Any]:
     """Return a setting's values. Invalid ones are reported when the runs are built."""
-    return list(swept[name]) if isinstance(swept.get(name), Collection) else []
+    return list(as_list(swept[name])) if isinstance(swept.get(name), Collection) else []
 
 
 def _needs_samples(schedule: object) -> bool:

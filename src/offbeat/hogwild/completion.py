@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ..util.arguments import require_at_least
+from ..util.numeric import convert_numbers
 from .hypergraph import Hypergraph
 from .kernels.kinds import FactorCosts
 from .problem import Instance, SparseProblem
@@ -69,6 +70,7 @@ class MatrixCompletion(SparseProblem):
     step: ClassVar[float] = 0.05
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_at_least(
             1, rows=self.rows, columns=self.columns, entries=self.entries, rank=self.rank
         )

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ..util.arguments import require_at_least
+from ..util.numeric import convert_numbers
 from .graphs import Graph, grid, read_dimacs, read_image
 from .hypergraph import Hypergraph
 from .kernels.kinds import CutCosts
@@ -66,6 +67,7 @@ class GraphCut(SparseProblem):
     step: ClassVar[float] = 0.01
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_at_least(1, rows=self.rows, columns=self.columns, depth=self.depth)
         require_at_least(2, ways=self.ways)
         require_at_least(0, noise=self.noise)

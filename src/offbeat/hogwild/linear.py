@@ -16,6 +16,7 @@ from ..problems.libsvm import DATASETS, Name, files_of
 from ..problems.svmlight import SparseRows, read_svmlight_files
 from ..textio.text import DataError
 from ..util.arguments import require_at_least
+from ..util.numeric import convert_numbers
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges, sum_by_edge
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
 from .problem import Instance, SparseProblem
@@ -85,6 +86,7 @@ class LinearProblem(SparseProblem):
     """Whether synthetic labels are the classes -1 and 1, instead of real-valued scores."""
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_at_least(1, rows=self.rows, features=self.features, nonzeros=self.nonzeros)
         require_at_least(0, skew=self.skew, noise=self.noise, l2=self.l2)
         if self.nonzeros > self.features:

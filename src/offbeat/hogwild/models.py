@@ -23,6 +23,7 @@ from ..experiments.simulator.simulation import Simulation
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import Hogwild
 from ..problems import Problem
+from ..util.numeric import as_integers
 from .write_counter import WriteCounter
 
 if TYPE_CHECKING:
@@ -114,6 +115,7 @@ def count_collisions(
     Raises:
         ValueError: if an argument is invalid, or a run fails before its first update.
     """
+    workers = as_integers("workers", workers)
     counts = sorted(set(workers)) if isinstance(workers, Iterable) else [workers]
     if not counts:
         raise ValueError("workers is empty; pass at least one number, such as workers=[2, 8]")

@@ -10,6 +10,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from ..problems.digits import read_digits
 from ..util.arguments import require_at_least
+from ..util.numeric import convert_numbers
 from .kernels.kinds import PerceptronCosts
 from .problem import Instance, SparseProblem
 
@@ -37,6 +38,7 @@ class Perceptron(SparseProblem):
     step: ClassVar[float] = 0.05
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_at_least(1, hidden=self.hidden)
 
     def build(self, precision: DTypeLike) -> Instance:

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..util.arguments import require_at_least
+from ..util.numeric import convert_numbers
 from .kernels.loops import LOCK_EDGE, LOCK_NOTHING, LOCK_ROUND_ROBIN, LOCK_VECTOR
 
 Scheme = Literal[
@@ -101,6 +102,7 @@ class Settings:
     watch: bool = False
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.scheme not in SCHEMES:
             raise ValueError(f"unknown scheme {self.scheme}; choose from {', '.join(SCHEMES)}")
         require_at_least(1, workers=self.workers, epochs=self.epochs, block=self.block)

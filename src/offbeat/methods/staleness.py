@@ -5,6 +5,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
+from ..util.numeric import convert_numbers
+
 
 # A dataclass even without fields, so that the command line resolves every subclass's field types.
 @dataclass(frozen=True)
@@ -13,6 +15,9 @@ class StalenessRule(ABC):
 
     tau is the number of optimizer steps since the parameter version used to compute the gradient.
     """
+
+    def __post_init__(self) -> None:
+        convert_numbers(self)
 
     @abstractmethod
     def weight(self, staleness: int, workers: int) -> float:

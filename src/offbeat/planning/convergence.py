@@ -15,6 +15,7 @@ from ..experiments.experiment import Experiment
 from ..experiments.notes import CALLER_SUMMARIZES
 from ..problems import Problem
 from ..util.callers import set_context_var
+from ..util.numeric import as_list
 from .results import Row
 
 
@@ -36,6 +37,7 @@ def train_proxy(
         done: Reports progress. It is called with a description of each trained method.
     """
     entries: list[Entry] = []
+    rates = as_list(rates)
     with torch.random.fork_rng(devices=[]):
         tensors = sum(p.requires_grad for p in problem.model().parameters())
     # The tuned method's fragments were chosen for the full model. Each needs at least one tensor,

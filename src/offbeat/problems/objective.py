@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from offbeat.problems.optimum import as_finite_tensor
 from offbeat.problems.problem import Data, Problem, have_equal_fields
 from offbeat.problems.samples import Split
+from offbeat.util.numeric import convert_numbers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +42,7 @@ class Objective(Problem):
     __eq__ = have_equal_fields
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.batch_size != 1:
             raise ValueError(
                 f"batch_size is {self.batch_size!s:.200}, but a gradient of an Objective is one "

@@ -20,6 +20,7 @@ from torch import Tensor
 from offbeat.problems.holdout import are_class_indices
 from offbeat.util.arguments import require_at_least
 from offbeat.util.lazy_list import LazyList
+from offbeat.util.numeric import convert_numbers
 
 
 class Partition(ABC):
@@ -114,6 +115,7 @@ class ByLabel(Partition):
     classes_per_worker: int = 2
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_at_least(1, classes_per_worker=self.classes_per_worker)
 
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:

@@ -13,6 +13,7 @@ from offbeat.problems.samples import Samples
 from offbeat.problems.samples import Split as Split
 from offbeat.textio.text import DataError as DataError
 from offbeat.util.fields import DERIVED
+from offbeat.util.numeric import convert_numbers
 
 S = TypeVar("S", bound=Samples, covariant=True)
 
@@ -98,6 +99,7 @@ class Problem(ABC):
     """The config entry of the function or named object that supplied this problem, if any."""
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.batch_size < 1:
             raise ValueError(f"batch_size must be at least 1, not {self.batch_size}")
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import networkx as nx
 
+from ..util.numeric import convert_numbers
 from ..util.plain_classes import part_cache
 from .base import Topology, require_minimum
 
@@ -44,6 +45,7 @@ class RandomRegular(Generated):
     seed: int = 0
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_minimum("degree", self.degree, 2)
         require_minimum("seed", self.seed, 0)
 
@@ -87,6 +89,7 @@ class SmallWorld(Generated):
     seed: int = 0
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.neighbors < 2 or self.neighbors % 2:
             raise ValueError(f"neighbors is {self.neighbors}: expected an even integer >= 2")
         if not 0 <= self.rewiring <= 1:

@@ -14,6 +14,7 @@ import networkx as nx
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from ..util.numeric import convert_numbers
 from .base import Topology
 from .edge_file import read_edges
 
@@ -66,6 +67,7 @@ class Graph(Listed):
     directed: bool = False
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         object.__setattr__(self, "edges", tuple((int(i), int(j)) for i, j in self.edges))
 
     @classmethod

@@ -9,6 +9,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
+from ..util.numeric import convert_numbers
 from .base import Topology, require_minimum
 
 
@@ -22,6 +23,7 @@ class Matching(Topology):
     seed: int = 0
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_minimum("seed", self.seed, 0)
 
     @abstractmethod

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from functools import lru_cache
 
+from ..util.numeric import convert_numbers
 from .base import Topology, require_minimum
 
 
@@ -90,6 +91,7 @@ class Tree(Topology):
     branching: int = 2
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_minimum("branching", self.branching, 1)
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
@@ -114,6 +116,7 @@ class Torus(Topology):
     rows: int | None = None
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if self.rows is not None:
             require_minimum("rows", self.rows, 1)
 

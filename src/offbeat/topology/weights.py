@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from ..util.numeric import convert_numbers
 from ..util.plain_classes import part_cache
 from .base import Topology
 from .listed import EdgeList
@@ -89,6 +90,7 @@ class SelfWeight(_Reweighted):
     weight: float | Sequence[float] = 0.5
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         super().__post_init__()
         if isinstance(self.weight, Sequence):
             object.__setattr__(self, "weight", tuple(float(weight) for weight in self.weight))

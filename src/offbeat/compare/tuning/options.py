@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
+from ...util.numeric import as_number, convert_numbers
 from ..ranking.results import Tune, TuneFor
 from ..rows.target import Target
 
@@ -30,6 +31,9 @@ class SearchOptions:
                 "rates is a dict, but all rows search the same list; to give each row the rate "
                 "that an earlier comparison selected, pass tuned=comparison"
             )
+        if self.rates is not None:
+            object.__setattr__(self, "rates", list(map(as_number, self.rates)))
+        convert_numbers(self)
         if self.trials < 1:
             raise ValueError(f"trials is {self.trials}; it must be at least 1")
 

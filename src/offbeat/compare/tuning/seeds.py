@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Sized
 from numbers import Integral
 from typing import NamedTuple
 
+from ...grid.cell_names import MAX_CELLS
 from ...grid.manifest import Settings
 from ...grid.search import MIN_TUNING_SEEDS
 from ...util.arguments import quoted
+from ...util.numeric import as_integers, as_number
 from .search import tuning_seeds
 
 
@@ -17,6 +19,15 @@ class TuningSeeds(NamedTuple):
 
     trials: list[int]
     sampler: int
+
+
+def listed_seeds(name: str, seeds: Iterable[int]) -> list[int]:
+    """Return seeds as Python integers, or raise ValueError if they are too many or fractions."""
+    if isinstance(seeds, Sized) and len(seeds) > MAX_CELLS:
+        raise ValueError(
+            f"there are {len(seeds):,} {name}; the limit is {MAX_CELLS:,}, so use fewer"
+        )
+    return [as_integers(f"one of the {name}", as_number(seed)) for seed in seeds]
 
 
 def default_seeds(seeds: Sequence[int], *, is_refined: bool) -> TuningSeeds:
@@ -37,7 +48,7 @@ def choose_seeds(
     if tune == "none":
         return chosen
     if given is not None:
-        listed = list(given) if isinstance(given, Iterable) else []
+        listed = listed_seeds("tuning_seeds", given) if isinstance(given, Iterable) else []
         are_valid = all(isinstance(seed, Integral) and seed >= 0 for seed in listed)
         if not (listed and are_valid) or len(set(listed)) < len(listed):
             raise ValueError(

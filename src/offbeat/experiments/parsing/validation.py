@@ -19,8 +19,10 @@ from typing import Any, Literal, Union, get_args, get_origin
 import yaml
 from torch import Tensor
 
+from ...core.method import Method
 from ...textio import yaml12
 from ...util.call_syntax import did_you_mean
+from ...util.numeric import Unrounded, integer_fields, nearest_whole
 from .classes import (
     FACTORY_BASES,
     REQUIRED,
@@ -118,6 +120,8 @@ def _as_scalar(value: Any, hint: Any, name: str) -> Any:
     """Return the value, or its text parsed as YAML, if that has the type or is in the `Literal`."""
     if hint is str and type(value) in (int, float):
         return str(value)
+    if hint is int and isinstance(value, Unrounded):
+        return value
     for form in (value, _read_scalar(value)) if isinstance(value, str) else (value,):
         if form in get_args(hint) or type(form) is hint or (hint is float and type(form) is int):
             return form
@@ -261,6 +265,8 @@ def _as_arguments(
         if key not in parameters and not (is_untyped and inspect.getfullargspec(factory).varkw):
             raise _unknown_setting(factory, list(parameters), path)
         hint, parameter_default = parameters.get(key, Parameter(Any))
+        if key in integer_fields(factory):
+            value = _with_integers(value, factory, key)
         if is_untyped:
             result[key] = _parse_text(value, path, scalars=isinstance(given, _Dotted))
         elif value in _NULL and name not in ("", "cluster", "budget") and not selectable_base(hint):
@@ -271,6 +277,21 @@ def _as_arguments(
         if parameter.default is REQUIRED and not hasattr(default, key):
             result.setdefault(key, Missing(name, key))
     return result
+
+
+def _with_integers(value: Any, owner: Any, key: str) -> Any:
+    """Convert the floats that a built-in integer field takes in Python, and so may have saved."""
+    if isinstance(value, dict):
+        return type(value)({name: _with_integers(v, owner, key) for name, v in value.items()})
+    if isinstance(value, list):
+        return [_with_integers(item, owner, key) for item in value]
+    number = nearest_whole(_read_scalar(value) if isinstance(value, str) else value)
+    is_never = number == math.inf and issubclass(owner, Method) and key != "servers"
+    if type(number) is float and (integer_fields(owner)[key] or is_never):
+        carrier = Unrounded()
+        carrier.value = number
+        return carrier
+    return number if type(number) is int else value
 
 
 def _entries(mapping: Config) -> Iterator[tuple[str, Any]]:

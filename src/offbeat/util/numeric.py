@@ -1,0 +1,129 @@
+"""Take the numbers that people compute: floats for integers, and arrays or tensors for lists."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+import re
+from collections.abc import Mapping
+from numbers import Integral, Real
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+_FRACTIONAL = {
+    "Budget": ("samples",),
+    "Experiment": ("evaluate_every", "delay"),
+    "_WithWarmup": ("warmup",),
+    "_Decay": ("total",),
+    "Steps": ("milestones",),
+    "ElasticMethod": ("min_workers",),
+    "AveragedAsyncSGD": ("start",),
+    "BackupSyncSGD": ("backups",),
+    "DecoupledDiLoCo": ("quorum", "overlap"),
+    "DelayAdaptive": ("threshold",),
+    "DelayAdaptiveSGD": ("threshold",),
+    "DiLoCo": ("outer_warmup",),
+    "Downpour": ("warm_start",),
+    "DropBeyond": ("limit",),
+    "RingmasterSGD": ("delay_threshold",),
+    "SoftsyncSGD": ("splitting",),
+    "SparseLoCo": ("outer_warmup",),
+    "StaleSynchronousSGD": ("bound",),
+    "StochasticGradientPush": ("overlap",),
+    "StreamingDiLoCo": ("outer_warmup",),
+}
+"""The integer fields that are bounds or lengths, and so are also right with a fraction."""
+_CONTAINERS = re.compile(r"(tuple|Sequence)\[|Mapping\[str|None|\W")
+
+
+class Unrounded(int):
+    """Carries a config file's fraction or infinity past jsonargparse, to `convert_numbers`."""
+
+    value: float
+
+
+def as_list(values: Any) -> Any:
+    """Return the Python numbers in a 1-D array or tensor, and any other value as it is."""
+    is_vector = isinstance(values, np.ndarray | Tensor) and values.ndim == 1
+    return values.tolist() if is_vector else values
+
+
+def as_number(value: Any) -> Any:
+    """Return the Python number in a NumPy scalar or 0-D tensor, and any other value as it is."""
+    is_scalar = isinstance(value, np.generic | np.ndarray | Tensor) and value.ndim == 0
+    return value.item() if is_scalar else value
+
+
+def nearest_whole(value: Any) -> Any:
+    """Return a float that is whole up to rounding as an int, and any other value as it is."""
+    if isinstance(value, Integral) or not (isinstance(value, Real) and math.isfinite(value)):
+        return value
+    return round(value) if math.isclose(value, round(value), rel_tol=1e-9) else value
+
+
+def as_integers(name: str, value: Any, *, keeps_fractions: bool = False) -> Any:
+    """Apply `nearest_whole` to a number, or to those in a container. Infinity stays.
+
+    NumPy's integers stay too, since the checksums of saved work cover their type.
+
+    Raises:
+        ValueError: for any other fraction.
+    """
+    if value is None or type(value) is int:
+        return value
+    convert = functools.partial(as_integers, name, keeps_fractions=keeps_fractions)
+    if isinstance(value, np.ndarray | Tensor):
+        return convert(tuple(value.tolist()) if value.ndim else value.item())
+    if type(value) in (list, tuple):
+        return type(value)(map(convert, value))
+    if isinstance(value, Mapping):
+        return {key: convert(item) for key, item in value.items()}
+    value = nearest_whole(value.value if isinstance(value, Unrounded) else value)
+    is_fraction = isinstance(value, Real) and not isinstance(value, Integral)
+    if is_fraction and not (math.isinf(value) or (keeps_fractions and math.isfinite(value))):
+        raise ValueError(f"{name} is {value}; pass an integer")
+    return value
+
+
+def convert_numbers(settings: Any, prefix: str = "") -> None:
+    """Convert the built-in integer and list fields of a frozen dataclass. Errors get the prefix."""
+    for name, keeps_fractions in integer_fields(type(settings)).items():
+        given = getattr(settings, name, None)
+        value = as_integers(prefix + name, given, keeps_fractions=keeps_fractions)
+        if value is not given:
+            object.__setattr__(settings, name, value)
+    for name, kind in _built_in_fields(type(settings)).items():
+        is_list = ("tuple[" in kind or "Sequence[" in kind) and "Any" not in kind
+        if is_list and isinstance(given := getattr(settings, name, None), np.ndarray | Tensor):
+            value = tuple(given.tolist()) if given.ndim else given.item()
+            object.__setattr__(settings, name, value)
+
+
+@functools.lru_cache(maxsize=256)
+def integer_fields(cls: Any) -> dict[str, bool]:
+    """Return the built-in fields that hold integers, and whether each also takes a fraction."""
+    bases = getattr(cls, "__mro__", ())
+    fractional = {name for base in bases for name in _FRACTIONAL.get(base.__name__, ())}
+    kinds = _built_in_fields(cls).items()
+    return {
+        name: name in fractional
+        for name, kind in kinds
+        if set(_CONTAINERS.sub(" ", kind).split()) == {"int"}
+    }
+
+
+@functools.lru_cache(maxsize=256)
+def _built_in_fields(cls: Any) -> dict[str, str]:
+    """Return the annotation of each field that offbeat declared, and no subclass declared again."""
+    if not dataclasses.is_dataclass(cls):
+        return {}
+    ours = [base for base in getattr(cls, "__mro__", ()) if base.__module__.startswith("offbeat.")]
+    declared = {f for base in ours for f in getattr(base, "__dataclass_fields__", {}).values()}
+    return {
+        field.name: field.type.__name__ if isinstance(field.type, type) else str(field.type)
+        for field in dataclasses.fields(cls)
+        if field in declared
+    }
