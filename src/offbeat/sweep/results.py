@@ -155,6 +155,20 @@ def grouped(rows: Sequence[Row], names: Sequence[str]) -> dict[tuple[str, ...], 
     return {values: Group(rows=members) for values, members in by_values.items()}
 
 
+def no_effect_notes(rows: Sequence[Row]) -> list[str]:
+    """Name the swept settings of the optimizer whose values all gave the same loss."""
+    swept, notes = list(rows[0].values), list[str]()
+    for name in (name for name in swept if name.startswith("optimizer.")):
+        groups = grouped(rows, [other for other in swept if other != name]).values()
+        judged = [g.rows for g in groups if len(g.rows) > 1 and not all(r.error for r in g.rows)]
+        if judged and all(row.loss == same[0].loss for same in judged for row in same):
+            notes.append(
+                f"{name} had no effect on the loss, as happens if every parameter group has its "
+                "own value"
+            )
+    return notes
+
+
 def as_shown(rows: Sequence[Row], hidden: Collection[str] = ()) -> list[Row]:
     """Return the rows without `hidden` settings, and without arguments that the sweep replaced."""
 

@@ -10,7 +10,9 @@ from offbeat import Budget, Cluster, methods
 from offbeat.cluster import Access, Constant, preset
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.setting_notes import setting_notes
-from offbeat.problems import IID, AllData, Digits, Dirichlet
+from offbeat.problems import IID, AllData, Digits, Dirichlet, Split, Supervised
+from offbeat.schedule import Constant as ConstantRate
+from offbeat.schedule import Cosine, Steps
 
 EQUAL = Cluster(workers=2)
 SLOW_LINK = Cluster(workers=2, access={0: Access(up="1Mbit/s")})
@@ -97,3 +99,47 @@ def test_a_sweep_prints_a_note_once(capsys):
     rows = offbeat.run_sweep(methods.ADPSGD(), Digits(), over, cluster=SLOW_LINK, **SHORT)
     assert all("blocking=False" in " ".join(row.notes) for row in rows)
     assert capsys.readouterr().err.count("blocking=False") == 1
+
+
+def tiny_problem(samples, **settings):
+    data = Split(torch.ones(samples, 2), torch.ones(samples, 1))
+    return Supervised(
+        model_factory=lambda: torch.nn.Linear(2, 1),
+        train=data,
+        test=data,
+        loss_function=torch.nn.functional.mse_loss,
+        batch_size=1,
+        **settings,
+    )
+
+
+@pytest.mark.parametrize(
+    ("method", "schedule", "advice"),
+    [
+        (methods.AsyncSGD(), Steps(milestones=(1, 2)), " epochs="),
+        (methods.AsyncSGD(), Steps(milestones=(1, 3)), None),
+        (methods.AsyncSGD(), Steps(milestones=()), None),
+        (methods.AsyncSGD(), Steps(epochs=(0.05,)), None),
+        (methods.AllReduceSGD(), Cosine(warmup=3), "warmup_epochs="),
+        (methods.AllReduceSGD(), Cosine(warmup=4), None),
+        (methods.AllReduceSGD(), ConstantRate(warmup_epochs=0.05), None),
+        (methods.AsyncSGD(), Cosine(warmup=3), None),
+        (methods.RennalaSGD(gradients=8), Cosine(warmup=5), "warmup_epochs="),
+    ],
+)
+def test_a_schedule_that_seems_to_be_in_epochs_has_a_note(method, schedule, advice):
+    settings = {"cluster": Cluster(workers=4), "budget": Budget(samples=200), "evaluate_every": 200}
+    run = offbeat.simulate(method, tiny_problem(20), schedule=schedule, **settings)
+    found = [note for note in run.notes if note.startswith("schedule")]
+    assert [advice in note for note in found] == [True] if advice else not found
+
+
+@pytest.mark.parametrize(
+    ("samples", "validation", "has_note"),
+    [(4, 0.1, True), (19, 0.5, True), (20, 0.1, False), (4, 0, False), (4, "data", False)],
+)
+def test_a_holdout_from_few_samples_has_a_note(samples, validation, has_note):
+    validation = tiny_problem(2).test if validation == "data" else validation
+    problem = tiny_problem(samples, validation=validation)
+    run = offbeat.simulate(methods.SGD(), problem, cluster=Cluster(workers=1), **SHORT)
+    assert any("validation=0" in note for note in run.notes) == has_note
