@@ -1,4 +1,4 @@
-"""The limit on open files, and the number of processes that it allows in a real run."""
+"""The limit on open files, and how many processes and shared tensors it allows."""
 
 import contextlib
 import math
@@ -34,6 +34,11 @@ def raise_file_limit() -> float:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             return wanted
     return soft
+
+
+def has_room_for(files: int) -> bool:
+    """Return whether the raised limit allows so many files beside those of the program."""
+    return files + _OTHER_FILES <= raise_file_limit()
 
 
 def max_processes() -> float:

@@ -27,7 +27,7 @@ import numpy as np
 import torch
 
 from .main_script import children_import_main, script_file
-from .shared_arrays import SharedArrays, require_sendable, unmapped
+from .shared_arrays import SharedArrays, has_descriptor, require_sendable, unmapped
 from .shared_files import Reduced
 
 _LRU_CACHE_TYPE: Any = type(functools.cache(len))
@@ -189,6 +189,8 @@ class Call:
         values = [value for reference in found if (value := reference()) is not None]
         for tensor in filter(torch.is_tensor, values):
             require_sendable(tensor)
+        self.open_files = sum(map(has_descriptor, filter(torch.is_tensor, values)))
+        """The files that stay open from when the call is pickled until a worker has read it."""
         if arrays is not None:
             arrays.add(values)
 

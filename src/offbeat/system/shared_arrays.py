@@ -131,6 +131,14 @@ def unmapped(value: Any) -> object:
     return Reduced(_leaf, data, type(value), value.requires_grad)
 
 
+def has_descriptor(tensor: torch.Tensor) -> bool:
+    """Return whether sending a tensor opens a file, since it is shared by a descriptor."""
+    if tensor.is_cpu and not _is_private(tensor):
+        with suppress(RuntimeError):  # The storage is shared by name.
+            return SHARED_FD.of(tensor.untyped_storage())() >= 0
+    return False
+
+
 def _is_private(tensor: torch.Tensor) -> bool:
     """Return whether a tensor is in CPU memory that the user has not shared."""
     if not tensor.is_cpu or tensor.layout != torch.strided or tensor.is_nested:
