@@ -5,6 +5,7 @@ import linecache
 import pickle
 import platform
 import shutil
+import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from offbeat.experiments.identity.input_record import check_inputs, record_code,
 from offbeat.experiments.identity.inputs import inputs_of
 from offbeat.experiments.identity.other_machines import Uncheckable
 from offbeat.experiments.identity.syntax import function_syntax
+from offbeat.experiments.identity.tolerant import describe_tolerantly
 from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.system.pickling import Pickler
 from offbeat.tensors import conv_pool
@@ -348,3 +350,103 @@ def test_a_manifest_with_conflict_markers_says_how_to_combine_both_sides(name):
         train(0, 1, 2)
     [entry] = offbeat.compare_runs(["ours", "theirs"]).entries
     assert sorted(run.description.seed for run in entry.runs) == [0, 1, 2]
+
+
+SAMPLES = """
+import torch
+from dataclasses import dataclass
+from offbeat.problems import Supervised
+
+@dataclass(slots=True)
+class Config:
+    width: int = 2
+    scale: float = 0.5
+
+class Samples(torch.utils.data.Dataset):
+    def __init__(self, shift, swap):
+        self.samples = [(torch.full((3,), 1e6 + k), k % 2) for k in range(40)]
+        self.shift, self.swap = torch.tensor([0.5, shift]), swap
+
+    def __len__(self):
+        return 40
+
+    def __getitem__(self, k):
+        return self.samples[k]
+
+data = Samples(shift=0.25, swap=0.125)
+problem = Supervised(
+    model_factory=lambda: torch.nn.Linear(3, Config().width), train=data, test=data,
+    loss_function=torch.nn.functional.cross_entropy, batch_size=4,
+)
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "change"),
+    [
+        ("shift=0.25", "shift=0.25 + 3e-8", None),
+        ("int = 2", "int = 3", "a default of Config was"),
+        ("float = 0.5", "float = 0.4", "a default of Config was"),
+        ("swap=0.125", "swap=0.126", "the code or data"),
+        ("shift=0.25", "shift=0.26", "the code or data"),
+    ],
+)
+def test_another_machine_finds_a_default_or_a_number_beside_large_samples(move, old, new, change):
+    saved = record_inputs([notebook(SAMPLES)])
+    move()
+    found = check_inputs(saved, [notebook(SAMPLES.replace(old, new))])[1]
+    assert found.startswith(change) if change else found is None
+
+
+def test_unchanged_inputs_are_read_only_for_their_exact_checksums(monkeypatch):
+    saved = record_inputs([notebook()])
+    monkeypatch.delattr("offbeat.experiments.identity.input_record.describe_tolerantly")
+    assert check_inputs(saved, [notebook()]) == (saved, None)
+
+
+def test_half_precision_data_is_converted_in_chunks():
+    data = torch.ones(100_000, dtype=torch.bfloat16)
+    with torch.profiler.profile(profile_memory=True, acc_events=True) as profile:
+        numbers = describe_tolerantly("data", data)["numbers"]
+    assert numbers == describe_tolerantly("data", data.float())["numbers"]
+    assert 0 < max(event.cpu_memory_usage for event in profile.events()) < data.nbytes
+
+
+@pytest.fixture
+def threads():
+    """Return a function that sets the caller's thread count."""
+    before = torch.get_num_threads()
+    yield torch.set_num_threads
+    torch.set_num_threads(before)
+
+
+def test_another_thread_count_accepts_rounding_only_if_it_must(threads):
+    threads(1)
+    saved = record_inputs([notebook()])
+    assert check_inputs(saved, [notebook(ROUNDED)])[1]
+    threads(2)
+    assert check_inputs(saved, [notebook()]) == (saved, None)
+    assert check_inputs(saved, [notebook(CELL.replace("30000", "300"))])[1].startswith("DECAY")
+    grown, change = check_inputs(saved, [notebook(ROUNDED)])
+    assert change is None
+    assert [part["threads"] for part in grown["parts"]] == [1, 2]
+    assert check_inputs(grown, [notebook(ROUNDED.replace("1e-7", "3e-7"))])[1]
+
+
+def test_a_checkpoint_has_the_thread_count_of_the_caller(threads):
+    def interrupt(row):
+        if row.samples:
+            signal.raise_signal(signal.SIGINT)
+
+    def simulate(source, **options):
+        experiment = replace(notebook(source), budget=offbeat.Budget(samples=64), threads=1)
+        return simulate_experiment(experiment, directory="out", checkpoint=1e-9, **options)
+
+    threads(2)
+    with pytest.raises(KeyboardInterrupt):
+        simulate(CELL, progress=interrupt)
+    with pytest.raises(ValueError, match="were changed"):
+        simulate(ROUNDED, resume=True)
+    threads(1)
+    run = simulate(ROUNDED, resume=True)
+    assert run.stop == "samples"

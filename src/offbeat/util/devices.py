@@ -12,6 +12,8 @@ _OUT_OF_MEMORY_TEXTS = (
     "Invalid buffer size",  # MPS, for a single tensor
 )
 """The messages of allocators that raise a plain RuntimeError."""
+_outer_threads: list[int] = []
+"""The thread counts that the open `using_threads` blocks will restore."""
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
@@ -33,9 +35,15 @@ def require_cpu_as_default() -> None:
 @contextmanager
 def using_threads(count: int) -> Generator[None]:
     """Set PyTorch's thread count in a block. With 1, no OpenMP thread can break a later fork."""
-    previous = torch.get_num_threads()
-    torch.set_num_threads(count)
+    _outer_threads.append(previous := torch.get_num_threads())
     try:
+        torch.set_num_threads(count)
         yield
     finally:
+        _outer_threads.pop()
         torch.set_num_threads(previous)
+
+
+def callers_threads() -> int:
+    """Return the thread count of the user's own code, also inside a `using_threads` block."""
+    return _outer_threads[0] if _outer_threads else torch.get_num_threads()

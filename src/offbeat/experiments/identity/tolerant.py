@@ -12,12 +12,14 @@ import dataclasses
 import functools
 import inspect
 import math
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum
+from itertools import starmap
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import numpy as np
 import torch
@@ -32,6 +34,17 @@ Number = float | list[float]
 _MAX_NUMBERS = 32
 """The further scalars and arrays of one name are summarized together."""
 _CHUNK = 1 << 14
+DETAILS = " (details)"
+"""The suffix of a name under which those further numbers are summarized again, in groups.
+
+Release 0.17 has neither such names nor those of defaults. Only common names are compared.
+"""
+
+
+class _Array(NamedTuple):
+    shape: tuple[int, ...]
+    chunks: list[tuple[float, complex]]
+    """The sum of squares and the weighted sum of every `_CHUNK` values."""
 
 
 class Tolerant(TypedDict):
@@ -48,7 +61,13 @@ def describe_tolerantly(name: str, part: Any) -> Tolerant:
     digester = _TolerantDigester()
     with digester.collecting(name):
         state = combine_checksums(digest_part(name, part, digester, LF, with_model=False))
-    numbers = {key: _summarize(digester.floats[key]) for key in state if key in digester.floats}
+    digester.add_defaults()  # Last, so that they change no checksum that release 0.17 stored.
+    state = combine_checksums(digester.named) | state
+    numbers: dict[str, list[Number]] = {}
+    for key in [key for key in state if key in digester.floats]:
+        numbers[key] = _summarize(digester.floats[key])
+        if rest := digester.floats[key][_MAX_NUMBERS:]:
+            state[key + DETAILS], numbers[key + DETAILS] = 0, _summarize_in_groups(rest)
     return Tolerant(state=state, numbers=numbers, has_source=digester.has_source)
 
 
@@ -61,6 +80,14 @@ class _TolerantDigester(ModuleDigester):
         self.floats: dict[str, list[Any]] = {}
         """The scalars and arrays that were left out of the checksums, by name."""
         self._found: list[Any] = []
+        self._with_slots: list[Any] = []
+
+    def add_defaults(self) -> None:
+        """Name the defaults of the dataclasses with slots, which are not class attributes."""
+        for cls in self._with_slots:  # A default may add to the list.
+            fields = (f for f in dataclasses.fields(cls) if f.default is not dataclasses.MISSING)
+            with self.collecting(name := f"a default of {cls.__qualname__}"):
+                self.named[name].add(self.digest({f.name: f.default for f in fields}, files=False))
 
     @contextmanager
     def collecting(self, name: str) -> Generator[None]:
@@ -100,14 +127,15 @@ class _TolerantDigester(ModuleDigester):
             return [self.digest(_pandas_contents(value), files=files)]
         is_dense = isinstance(value, torch.Tensor) and value.layout == torch.strided
         if is_dense and value.is_floating_point():  # NumPy has no bfloat16.
-            array = (value.float() if value.element_size() < 4 else value).numpy(force=True)
+            array = value.detach() if value.element_size() < 4 else value.numpy(force=True)
         elif isinstance(value, np.ndarray) and value.dtype.kind == "f":
             array = np.asarray(value)
         else:
             return super()._state_components(value, files)
-        is_scalar = array.size == 1 and np.isfinite(array).all()
-        self._found.append(float(array.item()) if is_scalar else array)
-        return [str(value.dtype), array.shape]
+        shape = tuple(array.shape)
+        is_scalar = math.prod(shape) == 1 and math.isfinite(array.item())
+        self._found.append(float(array.item()) if is_scalar else _read(array))
+        return [str(value.dtype), shape]
 
     def _digest_attributes(self, values: Mapping[Any, Any]) -> list[object]:
         return super()._digest_attributes(
@@ -122,6 +150,7 @@ class _TolerantDigester(ModuleDigester):
         members = dict(super()._members(cls))
         if dataclasses.is_dataclass(cls):
             members["(fields)"] = [(f.name, f.default_factory) for f in dataclasses.fields(cls)]
+            self._with_slots += [cls] if "__slots__" in members else []
         if issubclass(cls, Enum):
             members = {name: each for name, each in members.items() if not name.endswith("_")}
             members |= {name: each.value for name, each in cls.__members__.items()}
@@ -168,25 +197,43 @@ def _summarize(found: Sequence[Any]) -> list[Number]:
     first, rest = found[:_MAX_NUMBERS], found[_MAX_NUMBERS:]
     numbers: list[Number] = [each if type(each) is float else _sums([each]) for each in first]
     if rest:
-        scalars = np.array([each for each in rest if type(each) is float])
+        scalars = _read(np.array([each for each in rest if type(each) is float]))
         numbers.append(_sums([scalars, *(each for each in rest if type(each) is not float)]))
     return numbers
 
 
-def _sums(arrays: Iterable[np.ndarray]) -> list[float]:
-    """Return the norm of all values, and two sums that any change of a value or the order moves."""
-    flat = (array.reshape(-1) for array in arrays)
-    chunks = (
-        each[start : start + _CHUNK] for each in flat for start in range(0, len(each), _CHUNK)
-    )
-    squares, total = 0.0, 0j
-    for k, chunk in enumerate(chunks):
+def _summarize_in_groups(found: Sequence[Any]) -> list[Number]:
+    """Keep the scalars and each shape apart, so that large data cannot hide a small setting."""
+    scalars = [each for each in found if type(each) is float]
+    by_shape = defaultdict[tuple[int, ...], list[tuple[float, complex]]](list)
+    for array in (each for each in found if type(each) is not float):
+        by_shape[array.shape] += array.chunks
+    groups = sorted(starmap(_Array, by_shape.items()), key=lambda group: math.prod(group.shape))
+    are_data = len(scalars) > _MAX_NUMBERS
+    return _summarize([_read(np.array(scalars))] if are_data else scalars) + _summarize(groups)
+
+
+def _read(array: np.ndarray | torch.Tensor) -> _Array:
+    """Sum an array in chunks, so that no converted copy of the whole is made."""
+    flat, chunks = array.reshape(-1), list[tuple[float, complex]]()
+    for start in range(0, len(flat), _CHUNK):
+        chunk = flat[start : start + _CHUNK]
+        if isinstance(chunk, torch.Tensor):
+            chunk = chunk.float().numpy(force=True)
         values = chunk.astype(np.float64)
         values[~(np.abs(values) < 1e100)] = -1.0  # JSON cannot store a sum that is not finite.
         # Unlike `@`, `einsum` uses no threads, which are far slower on a busy machine.
-        squares += float(np.einsum("i,i", values, values))
         sums = np.einsum("ki,i", _weights()[:, : len(values)], values)
-        total += cmath.exp(1j * k**2) * complex(*sums)
+        chunks.append((float(np.einsum("i,i", values, values)), complex(*sums)))
+    return _Array(tuple(array.shape), chunks)
+
+
+def _sums(arrays: Iterable[_Array]) -> list[float]:
+    """Return the norm of all values, and two sums that any change of a value or the order moves."""
+    squares, total = 0.0, 0j
+    for k, (square, weighted) in enumerate(chunk for array in arrays for chunk in array.chunks):
+        squares += square
+        total += cmath.exp(1j * k**2) * weighted
     return [float(f"{each:.8g}") for each in (math.sqrt(squares), total.real, total.imag)]
 
 
