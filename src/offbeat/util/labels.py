@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import re
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch.optim import Optimizer
@@ -15,18 +15,26 @@ _MAX_NAME_BYTES = 249
 """File systems allow 255 bytes, and a folder has the prefix ".part-" while it is written."""
 
 
-def label(value: Any, fallback: Callable[[Any], str] = str, opaque: type | None = None) -> str:
+def label(
+    value: Any,
+    fallback: Callable[[Any], str] = str,
+    opaque: type | None = None,
+    *,
+    positional: bool = False,
+) -> str:
     """Format a value as `Name(setting=value)` with its non-default settings, or by `fallback`.
 
-    The dataclass `opaque` is also formatted by `fallback`.
+    The dataclass `opaque` is also formatted by `fallback`. A partial's positional arguments are
+    shown only if `positional` is set.
     """
-    text = functools.partial(label, fallback=fallback, opaque=opaque)
+    text = functools.partial(label, fallback=fallback, opaque=opaque, positional=positional)
     if type(value) is opaque:
         return fallback(value)
     if isinstance(value, functools.partial):  # An optimizer class with its settings.
         settings: Mapping[str, Any] = value.keywords
         function = optimizer_class(value)  # It may be a callable object, which has no name.
-        return _format_call(getattr(function, "__name__", type(function).__name__), settings, text)
+        name = getattr(function, "__name__", type(function).__name__)
+        return _format_call(name, settings, text, value.args if positional else ())
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _format_call(type(value).__name__, changed_settings(value), text)
     if isinstance(value, type):
@@ -66,10 +74,11 @@ def fit_name(name: str) -> str:
     return f"{start}-{zlib.crc32(encoded):08x}-{end}"
 
 
-def _format_call(name: str, settings: Mapping[str, Any], text: Callable[[Any], str]) -> str:
-    if not settings:
-        return name
-    return f"{name}({', '.join(f'{key}={text(item)}' for key, item in settings.items())})"
+def _format_call(
+    name: str, settings: Mapping[str, Any], text: Callable[[Any], str], args: Sequence[Any] = ()
+) -> str:
+    arguments = [*map(text, args), *(f"{key}={text(item)}" for key, item in settings.items())]
+    return f"{name}({', '.join(arguments)})" if arguments else name
 
 
 def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
