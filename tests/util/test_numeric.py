@@ -139,6 +139,14 @@ def test_a_run_with_fractions_loads(tmp_path, settings):
     ).replace("counts=None", "counts='completed'")
 
 
+def test_a_config_prints_a_whole_float_and_refuses_to_print_a_fraction(capsys):
+    line = ["simulate", "--method", "SGD", "--print_config", "--budget.samples"]
+    assert main([*line, "1000.5"]) == 2
+    assert "cannot show a fraction" in capsys.readouterr().err
+    assert main([*line, "1000.0"]) == 0
+    assert "samples: 1000\n" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("array", [np.array, torch.tensor])
 def test_a_list_field_takes_an_array(array):
     assert repr(Steps(epochs=array([0.5, 1.0])).epochs) == "(0.5, 1.0)"

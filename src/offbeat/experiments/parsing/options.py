@@ -14,6 +14,7 @@ from typing import Any, Literal, cast
 
 from jsonargparse import ArgumentError, ArgumentParser, Namespace
 from torch.optim import SGD
+from yaml.representer import RepresenterError
 
 from ...methods import METHODS
 from ...util.call_syntax import did_you_mean
@@ -152,6 +153,11 @@ def parse_values(
             parser.parse_args([f"--print_config={flags}", *methods], parsed, defaults=not omitted)
     except ArgumentError as error:
         raise SettingError.from_argument_error(error) from error
+    except RepresenterError as error:  # The value is `Unrounded`.
+        raise SettingError(
+            "--print_config cannot show a fraction or infinity in an integer setting; use the "
+            "run's experiment.yaml"
+        ) from error
     return parsed
 
 

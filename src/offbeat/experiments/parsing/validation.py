@@ -265,7 +265,8 @@ def _as_arguments(
         if key not in parameters and not (is_untyped and inspect.getfullargspec(factory).varkw):
             raise _unknown_setting(factory, list(parameters), path)
         hint, parameter_default = parameters.get(key, Parameter(Any))
-        if key in integer_fields(factory):
+        value = value.value if isinstance(value, Unrounded) else value  # From `_carry_over`.
+        if key in integer_fields(factory) and _converts_numbers(factory):
             value = _with_integers(value, factory, key)
         if is_untyped:
             result[key] = _parse_text(value, path, scalars=isinstance(given, _Dotted))
@@ -277,6 +278,11 @@ def _as_arguments(
         if parameter.default is REQUIRED and not hasattr(default, key):
             result.setdefault(key, Missing(name, key))
     return result
+
+
+def _converts_numbers(cls: Any) -> bool:
+    """A subclass's own `__post_init__` may not call the one that reads an `Unrounded`."""
+    return getattr(cls, "__post_init__", cls).__module__.startswith("offbeat.")
 
 
 def _with_integers(value: Any, owner: Any, key: str) -> Any:
