@@ -450,3 +450,13 @@ def test_a_checkpoint_has_the_thread_count_of_the_caller(threads):
     threads(1)
     run = simulate(ROUNDED, resume=True)
     assert run.stop == "samples"
+    assert any("torch.get_num_threads() 2 (now 1)" in note for note in run.notes)
+
+
+def test_a_sweep_names_the_thread_count_only_if_its_data_rounds_differently(threads, capsys):
+    threads(2)
+    sweep(notebook(), 0)
+    threads(1)
+    for source in (CELL, ROUNDED):
+        sweep(notebook(source), 0)
+        assert ("get_num_threads() 2 (now 1)" in capsys.readouterr().err) == (source is ROUNDED)

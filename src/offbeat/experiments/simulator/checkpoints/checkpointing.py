@@ -25,7 +25,13 @@ from ....util.errors import CaptureError
 from ....util.files import Content
 from ....util.notices import Printed, say, say_once
 from ...identity.input_record import InputRecord, check_inputs, record_inputs
-from ...identity.other_machines import Uncheckable, output_warning, processor, version_changes
+from ...identity.other_machines import (
+    Uncheckable,
+    output_warning,
+    processor,
+    thread_changes,
+    version_changes,
+)
 from ...run_files import versions
 from ...serialization import to_config
 from ...training.checkpoint import (
@@ -251,13 +257,15 @@ class Checkpointing:
                 f"use offbeat {saved.versions.get('offbeat')} and the code that wrote it"
             ) from error
         changes = version_changes(saved.versions, _versions(simulation))
+        parts = saved.inputs.get("parts", []), self.inputs.get("parts", [])
+        changes = changes or thread_changes(*parts)
         inexact = "the result may differ from that of an uninterrupted run"
         for name, reason in setup.speedups.failed_in_use(simulation.gradients.evaluator).items():
             self._note(f"the checkpoint uses {name}, although {reason}; start a new run")
         if setup.speedups.state is not None:
             self._note(f"{setup.speedups.state}, and checkpoints omit that state; {inexact}")
         if changes:
-            warning = output_warning(saved.inputs.get("parts", []), self.inputs.get("parts", []))
+            warning = output_warning(*parts)
             self._note(f"the checkpoint was written with {', '.join(changes)}; {inexact}{warning}")
         elif differing:
             problem = (
