@@ -27,6 +27,7 @@ from ..experiments.simulator.checkpoints.schema import declare
 from ..experiments.simulator.evaluation_schedule import next_evaluation
 from ..experiments.simulator.evaluations import repeats_last
 from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation
+from ..experiments.stops import Stop
 from ..experiments.training.divergence import (
     Diverged,
     divergence_error,
@@ -213,7 +214,7 @@ class ReplicaSimulation(Simulation):
             self._finish(replica, "error" if error else self.stop or "finished", error)
         raise _AllEnded
 
-    def _finish(self, replica: int, stop: str, error: str | None) -> None:
+    def _finish(self, replica: int, stop: Stop, error: str | None) -> None:
         """End a replica, and record how far the shared trace had got at that moment."""
         self._running.remove(replica)
         self._endings[replica] = {

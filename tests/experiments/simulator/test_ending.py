@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from offbeat import Budget, Cluster
+from offbeat import Budget, Cluster, load_run
 from offbeat.cluster import preset
 from offbeat.experiments.experiment import finishes_gradients
 from offbeat.methods import METHODS, AsyncSGD, RoundRobinSGD
@@ -74,3 +74,9 @@ def test_the_rule_does_not_affect_a_run_that_stops_at_a_time():
 def test_an_unknown_rule_is_refused():
     with pytest.raises(ValueError, match="counts is 'done'; choose completed or begun"):
         Budget(samples=1, counts="done")
+
+
+def test_a_saved_run_keeps_a_stop_that_this_release_does_not_know(tmp_path):
+    run = simulated(small_experiment(AsyncSGD(), steps=2))
+    replace(run, stop="preempted").save(tmp_path)
+    assert load_run(tmp_path).stop == "preempted"

@@ -25,6 +25,7 @@ from ...core.node import Node
 from ...methods.elastic import min_workers_of
 from ..experiment import Experiment
 from ..outcome import TARGET_STOPS
+from ..stops import Stop
 from .network import has_unequal_links
 
 FINAL_STOPS = (*TARGET_STOPS, "early")
@@ -45,7 +46,7 @@ class GradientBudget:
         """The number of gradients that were completed and count."""
         self.refused: set[int] = set()
         """The workers that were refused a gradient because of the budget or a stop."""
-        self.stop: str | None = None
+        self.stop: Stop | None = None
         """Why the run is ending, such as "samples" or "error", or None while it continues."""
         self._batch_size = experiment.batch_size
         self._min_workers = min_workers_of(method)
@@ -118,7 +119,7 @@ class GradientBudget:
 
     # When the run has ended
 
-    def end(self, why: str) -> None:
+    def end(self, why: Stop) -> None:
         """Stop the run, unless it is already stopping for another reason."""
         if self.stop is None:
             self.stop = why

@@ -15,6 +15,7 @@ from ...methods.capabilities import is_built_in
 from ...runtime.engine.clock import SECOND, nanoseconds
 from ..identity.input_record import record_code
 from ..runs import Metrics, Run
+from ..stops import Stop
 from ..training.divergence import rising_loss_notes
 from ..training.schedulers import schedule_length_notes
 from ..training.setting_notes import setting_notes
@@ -40,7 +41,7 @@ class Result:
         """The frames of the user's code in the error that ended the run, if any."""
 
     def run(
-        self, stop: str | None, error: str | None, buffers: dict[str, Tensor] | None = None
+        self, stop: Stop | None, error: str | None, buffers: dict[str, Tensor] | None = None
     ) -> Run:
         """Return the run up to the last evaluation, with `stop` as the reason for its end."""
         simulation, setup = self._simulation, self._simulation.setup
@@ -59,7 +60,7 @@ class Result:
 
     def _build(
         self,
-        stop: str | None,
+        stop: Stop | None,
         error: str | None,
         rows: list[Metrics],
         trace: Trace,
@@ -85,7 +86,7 @@ class Result:
             inputs=record_code(simulation.experiment, setup.models.checksum),
         )
 
-    def notes(self, stop: str | None, rows: list[Metrics]) -> list[str]:
+    def notes(self, stop: Stop | None, rows: list[Metrics]) -> list[str]:
         """Return the notes of a run that ends now, with the reason `stop` and these metrics."""
         simulation, tracked = self._simulation, self._evaluations.tracker.samples
         experiment, setup = simulation.experiment, simulation.setup
