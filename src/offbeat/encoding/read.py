@@ -70,7 +70,10 @@ def _decode(
     try:
         tensors = load(data)
         text = _metadata(data)[METADATA_KEY]
-        return _Decoder(tensors, types, device, apart).value(json.loads(text))
+        decoder = _Decoder(tensors, types, device, apart)
+        value = decoder.value(json.loads(text))
+        decoder._readers.clear()  # This cycle would keep all tensors until a garbage collection.
+        return value
     except EncodingError:
         raise
     except KeyError as error:
