@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
+from ..tensors.vectors import new_vector
 from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, message_size
 
 
@@ -54,7 +55,7 @@ def ring_mean(values: Sequence[Tensor]) -> Tensor:
     """Compute a result bitwise identical to `ring_all_reduce` from the inputs in group order."""
     n = len(values)
     d = values[0].numel()
-    result = values[0].new_empty(d)
+    result = new_vector(values[0], d)
     # NumPy adds identically, at a fraction of the cost per call.
     uses_numpy = result.is_cpu and result.dtype in (torch.float32, torch.float64)
     terms: list[Any] = [

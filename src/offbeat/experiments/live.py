@@ -146,7 +146,6 @@ class LiveSimulation:
         """Process events until there is an update or a signal, or the run has ended."""
         simulation = self._simulation
         with self._inside(advance=True) as signals:
-            simulation.gradients.recheck()  # The loop may have changed what the loss reads.
             try:
                 while (run := next(self._events)) is None:
                     if once or simulation.updates or signals.is_pending:

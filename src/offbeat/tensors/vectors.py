@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..system.allocator import HUGE_FROM_BYTES, advise_huge_pages
 from ..util.torch_private import fused_sgd
 
 try:
@@ -36,6 +37,14 @@ LARGE = 16 << 20
 """The size in bytes from which a copy of a model is worth avoiding, or freeing between uses."""
 _STACKED_COLUMNS = 1 << 14
 """The number of elements of each vector that `stacked_mean` stacks at a time."""
+
+
+def new_vector(like: Tensor, size: int | None = None) -> Tensor:
+    """Return an uninitialized vector like `like`. A large one takes few page faults to fill."""
+    vector = like.new_empty(len(like) if size is None else size)
+    if vector.nbytes >= HUGE_FROM_BYTES and vector.is_cpu:
+        advise_huge_pages(vector.data_ptr(), vector.nbytes)
+    return vector
 
 
 def scaled(x: Tensor, factor: float, out: Tensor | None = None) -> Tensor:
@@ -166,7 +175,7 @@ def concatenate(tensors: Sequence[Tensor], size: int, out: Tensor | None = None)
     The result is always a copy, even of a single tensor.
     """
     if _vectors is not None:
-        whole = tensors[0].new_empty(size) if out is None else out
+        whole = new_vector(tensors[0], size) if out is None else out
         if _vectors.concatenate(tensors, whole):
             return whole
     dense = [tensor.to_dense() if tensor.is_sparse else tensor for tensor in tensors]

@@ -18,7 +18,7 @@ from ...core.suspensions import GradientRequest
 from ...problems.supervised import penalty_of
 from ...system.cores import available_cores
 from ...tensors.parameters import PiecewiseVector
-from ...tensors.vectors import LARGE
+from ...tensors.vectors import LARGE, new_vector
 from ...util.devices import using_threads
 from ...util.lazy_list import LazyList
 from ..training.experiment_setup import ExperimentSetup
@@ -94,15 +94,20 @@ class Gradients:
             return PoolEvaluator(
                 setup.models.make, loss, train, threads, marks=setup.marks, penalty=penalty
             )
-        return setup.serial_evaluator(torch.empty_like if self._is_large else None)
+        return setup.serial_evaluator(new_vector if self._is_large else None)
 
     def renew(self) -> None:
         """Replace the backend, which must have no jobs, by a new one with new models."""
         self._evaluator.close()
         self._evaluator = self._make_evaluator()
 
-    def stop_overlapping(self) -> None:
-        """Compute each gradient when it is due, with the same results. Call it before any `ask`."""
+    def allow_pauses(self) -> None:
+        """Prepare for the user's code to run between any two events. Call this before any `ask`.
+
+        Nothing is then computed during a pause, and no value that the loss reads is frozen.
+        """
+        if isinstance(self._evaluator, VmapEvaluator) and self._setup.policy.runs_trial:
+            self._evaluator.never_trace()
         if self.evaluator == "pool":
             self._may_overlap = False
             if self._setup.experiment.threads == 1:

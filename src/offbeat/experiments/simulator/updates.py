@@ -53,7 +53,7 @@ class ObservedSimulation(Simulation):
 
     def __init__(self, experiment: Experiment) -> None:
         super().__init__(experiment)
-        self.gradients.stop_overlapping()
+        self.gradients.allow_pauses()
         self.updates: deque[Update] = deque()
         self._losses: dict[int, float] = {}
         """The latest minibatch loss of each worker."""

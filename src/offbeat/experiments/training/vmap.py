@@ -145,6 +145,10 @@ class VmapEvaluator(Evaluator):
     def recheck(self) -> None:
         self._unchecked = set(self._programs)
 
+    def never_trace(self) -> None:
+        """Always run the model's present code, which costs less than a `recheck` of each batch."""
+        self._traced_from = math.inf
+
     def _make_room(self, like: Tensor) -> None:
         """Grow the matrix to the next size, or evaluate its rows if it has the largest size."""
         count = len(self._asked)
