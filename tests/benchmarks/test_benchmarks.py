@@ -508,6 +508,20 @@ def test_simulated_rounds_benchmark_prints_round_times_and_crossover_bandwidths(
     assert "| D-PSGD | SGP | 1.92 | 1.92 |" in printed
 
 
+@pytest.mark.parametrize("name", ["AllReduceSGD", "DelayCompensatedSGD", "ADPSGD", "DPSGD"])
+def test_a_methods_own_loop_learns_as_its_simulation_does(name: str):
+    loops = load("speed.against_loops")
+    case, (method, loop) = loops.Case("64-64-10", "adam", 4, 128), loops.METHODS[name]
+    inputs, targets = case.data()[1].tensors
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        start = torch.nn.functional.cross_entropy(case.network()(inputs), targets).item()
+        torch.manual_seed(0)
+        end = torch.nn.functional.cross_entropy(loop(case)(inputs), targets).item()
+    first, *_, last = loops.simulation(method, case).metrics
+    assert start - end == pytest.approx(first.loss - last.loss, rel=0.3)
+
+
 def test_fault_injection_prints_and_saves_each_outcome(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):

@@ -34,8 +34,16 @@ def test_speed_against_a_plain_loop():
         ]
         for model, times in json.loads((BENCHMARKS / "own_models.json").read_text()).items()
     }
-    for ratio in (min(ratios["lenet"]), max(ratios["mlp"])):
+    for ratio in (min(ratios["lenet"]), max(ratios["transformer"])):
         assert f"| {ratio:.2f} (" in page("docs/reference/performance")
+
+
+def test_speed_against_each_methods_own_loop():
+    cases = json.loads((BENCHMARKS / "against_loops.json").read_text()).values()
+    for loop, pages in (("own", ["README"]), ("plain", [])):
+        ratios = [np.median(method[loop]) for case in cases for method in case.values()]
+        for name in ("docs/reference/performance", *pages):
+            assert f"{min(ratios):.1f} to {max(ratios):.1f} times as long" in page(name)
 
 
 def test_wall_time_on_two_cores():

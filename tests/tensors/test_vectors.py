@@ -1,5 +1,7 @@
 import math
+import re
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 import torch
@@ -175,3 +177,17 @@ def test_vector_kernels_fall_back_to_pytorch_for_tensors_without_storage(offset)
     assert not vectors.descend([plain], [x], None, torch.optim.SGD([plain]).param_groups[0])
     vectors.mix(x, 2, x.clone())
     assert torch.equal(x.a, 3 * plain)
+
+
+@pytest.mark.linux
+def test_a_large_new_vector_asks_for_huge_pages():
+    def flags(vector):
+        address = vector.data_ptr() + vector.nbytes // 2
+        mappings = Path("/proc/self/smaps").read_text()
+        found = re.findall(r"(?ms)^(\w+)-(\w+) .*?^VmFlags:([^\n]*)", mappings)
+        return next(text for start, end, text in found if int(start, 16) <= address < int(end, 16))
+
+    like = torch.zeros(1)
+    large = vectors.new_vector(like, 1 << 24)  # Too large for the heap, where NumPy sets the flag.
+    assert ("hg" in flags(large).split()) == Path("/sys/kernel/mm/transparent_hugepage").exists()
+    assert (large.shape, vectors.new_vector(like).shape) == ((1 << 24,), (1,))

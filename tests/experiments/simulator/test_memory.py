@@ -59,7 +59,7 @@ def test_peak_memory_is_close_to_the_training_state(treat_as_large):
     size = sum(parameter.nbytes for parameter in WIDE.model().parameters())
     adam = functools.partial(torch.optim.Adam, fused=True)
     # An asynchronous worker has no optimizer state, but its messages are copies.
-    limits = {AllReduceSGD(): 1.3 * 8, DiLoCo(local_steps=2): 1.3 * 12, AsyncSGD(): 11.4}
+    limits = {AllReduceSGD(): 7.4, DiLoCo(local_steps=2): 1.3 * 12, AsyncSGD(): 11.4}
     kept = []  # Freeing an earlier simulation would lower the count.
     for method, limit in limits.items():
         experiment = small_experiment(
@@ -70,7 +70,7 @@ def test_peak_memory_is_close_to_the_training_state(treat_as_large):
             assert kept[-1].run().error is None
         events = [e for e in profile.kineto_results.events() if e.name() == "[memory]"]
         changes = (event.nbytes() for event in sorted(events, key=lambda e: e.start_ns()))
-        assert 7 < max(itertools.accumulate(changes)) / size <= limit, method
+        assert 5 < max(itertools.accumulate(changes)) / size <= limit, method
 
 
 @pytest.mark.slow
