@@ -169,7 +169,8 @@ class Recorded(ComputeTime):
 
     Args:
         seconds: the times, or the path of a table with one column or a column named "seconds".
-            The file is read once, at construction, and the experiment stores the values.
+            In it, `#` starts a comment. The file is read once, at construction, and the experiment
+            stores the values.
     """
 
     seconds: tuple[Quantity, ...] | str

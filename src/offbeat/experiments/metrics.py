@@ -21,13 +21,21 @@ class Metrics:
     `row["generalization_gap"]` is `loss` minus `train_loss` without the problem's penalty, unless
     `extra` has a metric of that name.
 
+    With a penalty, `train_loss` includes it, and "training_penalty" is its share. With an optimum,
+    "suboptimality" is the loss on the whole training set, including the penalty, minus its value
+    there. Rounding can make it slightly negative, and a clearly negative value gets a note.
+
+    A method's own metric is the mean of the nodes' latest values, or NaN before the first. A metric
+    whose name is that of a built-in column gets the prefix "problem_" or "method_".
+
     Args:
         seconds: virtual or wall-clock time since the start.
         samples: samples processed by all workers.
         steps: gradients applied by all nodes.
         loss: mean loss on the evaluated split.
         accuracy: accuracy on the evaluated split, from 0 to 1.
-        consensus: root mean square distance of the workers' parameters from their mean.
+        consensus: root mean square distance of the workers' parameters from their mean. Under
+            push-sum, those are x / w.
         bytes: bytes sent.
         epoch: `samples` divided by the size of the training set.
         train_loss: mean loss on a fixed sample of the training set, in eval mode.

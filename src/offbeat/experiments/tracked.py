@@ -27,6 +27,9 @@ def _without_model(vector: Tensor) -> NoReturn:
 class TrainingState:
     """What a function in `track` receives at each evaluation. Its tensors are copies.
 
+    If the function fails before training, that is an error. If it fails later, its columns are NaN,
+    and the run continues with a note. A name that is already taken gets the prefix "track_".
+
     Args:
         parameters: the evaluated parameters (d,).
         workers: the parameters (d,) of each live worker; x / w under push-sum.

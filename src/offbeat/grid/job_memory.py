@@ -2,6 +2,10 @@
 
 A job needs a process, and what `footprint.py` estimates for its simulation. That estimate is low,
 and other programs need memory too, so the jobs get only a share of what this process may use.
+
+Each job counts for at least 350 MB, within half of the available memory or of a SLURM task's. The
+jobs may still not fit, because activations, frozen parameters and data that a job loads itself are
+not counted.
 """
 
 from __future__ import annotations

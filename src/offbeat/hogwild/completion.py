@@ -34,6 +34,9 @@ class MatrixCompletion(SparseProblem):
     The factors of a synthetic matrix are standard normal divided by rank^(1/4), so its entries have
     variance 1. Without noise and penalty, the optimal objective is 0.
 
+    A ratings file has columns named user, item and rating, or userId and movieId. Otherwise its
+    first three columns are used. IDs can be integers or text, and `#` starts a comment.
+
     Args:
         rows: number of rows of the synthetic matrix.
         columns: number of columns of the synthetic matrix.

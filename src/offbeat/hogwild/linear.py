@@ -61,7 +61,7 @@ class LinearProblem(SparseProblem):
         seed: seed for synthetic data and for shuffling the samples of a file.
         name: name of a LIBSVM dataset to use instead of synthetic data.
         data_dir: directory of the named dataset; `offbeat problems` shows the default locations.
-        train: training file to use instead of synthetic data.
+        train: training file with two classes, to use instead of synthetic data.
         test: test file; requires `train`.
 
     Raises:

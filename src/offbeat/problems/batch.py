@@ -49,7 +49,8 @@ def call_model(model: nn.Module, inputs: Any) -> Any:
     `forward` has an argument named `batch`.
 
     Under `torch.no_grad()`, a model that raises RuntimeError is run again with gradients, because
-    it may differentiate in its forward pass. Its outputs are then detached.
+    it may differentiate in its forward pass. Its outputs are then detached. To avoid the second
+    call, decorate such a `forward` with `torch.enable_grad()`.
     """
     try:
         if not torch.is_grad_enabled() and model in SUITED_MODELS:

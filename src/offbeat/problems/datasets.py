@@ -298,11 +298,15 @@ class StreamSplit(_LazySplit):
     Sample `i` of epoch `e` has index `e * len(split) + i`. Each pass has its own random state, so
     a sample depends only on its index and the seed, and can be read again to resume or replay.
 
+    Each worker reads the stream and skips the other workers' batches. The first samples are held
+    out for validation. If the stream shuffles itself, pass separate validation data, or the two
+    will overlap.
+
     Args:
         dataset: an iterable whose `__iter__` starts a new pass. Its `set_epoch` is called, if any.
         collate_fn: merges a list of samples into a batch, as in `DataLoader`.
         length: samples per epoch. Default: `len(dataset)`, or else counted in one pass. Required
-            for endless streams.
+            for endless streams, and for those of over a million samples without `__len__`.
         num_workers: if positive, one process prefetches training batches.
     """
 

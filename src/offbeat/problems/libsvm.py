@@ -60,6 +60,11 @@ class LIBSVM(Problem):
     gradient is sparse. Inputs are those of `SparseLinear`. Targets number the labels from 0, in
     increasing order.
 
+    Each line of a file has a label and any `index:value` pairs, and `#` starts a comment. Indices
+    start at 1, unless the training or test file contains an index 0, as files from scikit-learn do.
+    In memory, rows are padded to the longest, at 8 bytes per entry. If that would make them over 32
+    times larger, they stay unpadded, and the simulator cannot use the `vmap` backend.
+
     Args:
         name: a dataset from the LIBSVM collection, used unless `train` is given.
         data_dir: directory containing the files of `name`, directly or in libsvm. By default,

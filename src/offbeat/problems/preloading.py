@@ -47,7 +47,17 @@ class Preloaded(TensorDataset):
 
 
 def preloaded(name: str, split: Samples) -> Samples:
-    """Return a split in memory with the same samples, or else print why not and return `split`."""
+    """Return a split in memory with the same samples, or else print why not and return `split`.
+
+    The held-out samples, shards and batches stay the same, and final results agree up to rounding.
+    Later changes to the dataset have no effect, and a rare random transform with its own generator
+    may be frozen. A split is not preloaded if it:
+
+    - Draws from a global generator, or gives other values when 256 of its samples are read twice.
+    - Is a stream, or has a `collate_fn`.
+    - Does not stack into one tensor of inputs and one of targets.
+    - Would take more than 2 GiB.
+    """
     if isinstance(split, Split) or split.is_one_tensor or not len(split):
         return split
     if split not in _copies:

@@ -46,6 +46,25 @@ class Supervised(Problem):
     Batches may be tuples that end with the target, or dicts; see `call_model`. Accuracy is reported
     if the targets are class indices (N,) and the output, or its `logits`, is (N, classes).
 
+    `model_factory` is called several times, and its models may share a frozen backbone. Evaluation
+    uses its own instance. The run's seed determines what the factory, the model, the optimizer and
+    the data draw from the global generators of torch, NumPy and `random`. A generator of your own
+    is not seeded, so runs that share one depend on their order and on `jobs`.
+
+    Means over a split follow the class weights and `ignore_index` of `cross_entropy` and
+    `nll_loss`. For other losses and metrics, the run has a note if the result depends on the batch
+    size. A dataset with a function in `metrics` is evaluated at the training batch size, which is
+    slower. The loss and `penalty` are also called for checks. Batch norm statistics come from a
+    fixed random subset of `train`, or from the start of a stream.
+
+    With `num_workers`, a dataset must not share open files between processes. Omit open files in
+    `__getstate__`, because `jobs`, real runs and the checksums for resuming all use its pickled
+    state.
+
+    There is a note if `validation` holds out samples of a training set of fewer than 20. An
+    attribute `penalty` that a subclass sets itself is not added to the loss; pass the argument
+    instead.
+
     Args:
         model_factory: returns a new module, initialized from torch's global generator.
         train: the training data.

@@ -42,7 +42,7 @@ class CharacterText(Classification):
 
     Inputs are sequences (N, length) of character indices, and targets (N, length) are the next
     characters. Loss and accuracy are per character. Characters are numbered by their Unicode
-    order in the whole text.
+    order in the whole text. Every character of a UTF-8 file is kept, including a byte order mark.
 
     The last 10% of the text is the test set, preceded by the validation set. If the end of the
     text differs from the rest, the test loss also measures that shift. Tiny Shakespeare ends with

@@ -3,6 +3,14 @@
 Data is written once to one file, which workers map copy-on-write. A pool's own pickler would copy
 a NumPy array for every call. It would also move a tensor to shared memory and free the old memory,
 to which the caller's NumPy views still point. So it gets no CPU tensor that is not shared already.
+
+A job's writes therefore reach only the tensors that the user has shared with `share_memory_()`.
+Each of those takes an open file. The pool raises the soft limit for them, and uses one job if that
+is too little.
+
+The mapped file is in `TMPDIR`, and may remain if the program is killed. So Docker's small
+`/dev/shm` suffices, unless the user's code shares tensors or has a `DataLoader` with workers.
+In that case, raise it, as with `docker run --shm-size=8g`.
 """
 
 from __future__ import annotations

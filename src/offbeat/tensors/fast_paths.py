@@ -2,6 +2,9 @@
 
 For a small model, the profiler and compiler wrappers of `step` cost more than its arithmetic. These
 shortcuts skip `step`, and with it all hooks, so callers must first check `has_unmodified_step`.
+
+With PyTorch's build for Windows, a step on a flat vector can differ from a plain loop's in the last
+bits.
 """
 
 from __future__ import annotations

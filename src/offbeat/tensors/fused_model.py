@@ -37,6 +37,15 @@ def fuse_conv(model: ModuleT) -> ModuleT:
     if it has hooks, or once the model has used one of the two intermediate results.
 
     A fused model can be traced or compiled, but a fused `nn.Sequential` cannot be scripted.
+
+    Fusion needs offbeat's optional C extension, float32 on the CPU and at most two threads. The
+    convolution must have stride 1, dilation 1, one group and `padding_mode="zeros"`, with any
+    amount of padding. PyTorch's operators run instead under autocast, `torch.func` and
+    `torch.compile`, and for second derivatives, channels-last tensors and non-finite values.
+
+    Your `forward` still runs on every call. In it, the convolution returns a placeholder, which
+    computes its values if anything else uses it, such as a skip connection. TorchScript and C++
+    extensions would read the placeholder as NaN, so do not pass it to them.
     """
     for name in deferrable(fuse_sequentials(model)):
         _defer(model.get_submodule(name), Usage(), adapts=True)

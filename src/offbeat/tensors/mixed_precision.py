@@ -7,6 +7,9 @@ copies in two cases:
   would otherwise accumulate. The optimizer must still step 16-bit tensors.
 - The user's code may assign `p.data`, which would detach a view from the vector, or keep `p.data`
   or `p.grad` for a later step, when their memory would have been reused.
+
+The methods with a float32 vector are the decentralized and local-update ones, and
+`AveragedAsyncSGD`. Their outer state, their messages and `run.vector` are float32 too.
 """
 
 from __future__ import annotations

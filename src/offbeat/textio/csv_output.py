@@ -20,7 +20,10 @@ _SIGNED_NUMBER = re.compile(r"[-+](\d+\.?\d*|\.\d+)([eE][-+]?\d+)?|-inf")
 def write_rows(
     path: Path, names: Iterable[str], rows: Iterable[Iterable[object]], *, retry: bool = True
 ) -> None:
-    """Write a CSV file with `atomic_write`. Text that starts like a formula gets an apostrophe."""
+    """Write a CSV file with `atomic_write`. Text that starts like a formula gets an apostrophe.
+
+    That is text that starts with `=`, `+`, `-` or `@`. Numbers are unchanged.
+    """
     with (
         atomic_write(path, retry=retry) as part,
         part.open("w", newline="", encoding="utf-8") as file,

@@ -102,6 +102,10 @@ class EdgeList(Listed):
     file is read once, at construction, and `path` is made absolute. Equality compares the path and
     the edges.
 
+    The nodes are in the first two columns, or in those named `source` and `target`. They count as
+    numbered from 1 if they run from 1 to the number of workers. Among names, `node2` sorts before
+    `node10`. Ignored weights get a notice; to set mixing weights, use `WeightedGraph`.
+
     Raises ValueError, with the line number, if the file is malformed.
     """
 

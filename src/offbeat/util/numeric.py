@@ -40,7 +40,10 @@ _CONTAINERS = re.compile(r"(tuple|Sequence)\[|Mapping\[str|None|\W")
 
 
 class Unrounded(int):
-    """Carries a config file's fraction or infinity past jsonargparse, to `convert_numbers`."""
+    """Carries a config file's fraction or infinity past jsonargparse, to `convert_numbers`.
+
+    `--print_config` cannot show such a value.
+    """
 
     value: float
 
@@ -89,7 +92,12 @@ def as_integers(name: str, value: Any, *, keeps_fractions: bool = False) -> Any:
 
 
 def convert_numbers(settings: Any, prefix: str = "") -> None:
-    """Convert the built-in integer and list fields of a frozen dataclass. Errors get the prefix."""
+    """Convert the built-in integer and list fields of a frozen dataclass. Errors get the prefix.
+
+    An integer field takes a float within a relative 1e-9 of a whole number. It refuses other
+    fractions, unless it is in `_FRACTIONAL`. That covers the fields that a user's subclass
+    inherits, but not those that it declares.
+    """
     for name, keeps_fractions in integer_fields(type(settings)).items():
         given = getattr(settings, name, None)
         value = as_integers(prefix + name, given, keeps_fractions=keeps_fractions)

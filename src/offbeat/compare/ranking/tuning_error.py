@@ -31,6 +31,17 @@ def tuning_error(ours: Entry, theirs: Entry, metric: str) -> float | None:
     """Return what the tuning adds to the half-width of an interval, or None if that is unknown.
 
     For the metrics `*_to_target`, it applies to the logarithm of the ratio.
+
+    Each row contributes the change of its trials from the selected rate to the next lower one. If
+    the seeds give 1.2 points and the changes are 0.3 and 0.4, the half-width is
+    sqrt(1.2^2 + 0.3^2 + 0.4^2) = 1.3. Nothing is added if both rows train identically.
+
+    The error is unknown in these cases:
+
+    - A row was not tuned for this metric in this comparison, as with `tuned`, in an analysis, or
+      for the final accuracy after tuning for time.
+    - Its learning rate is at the edge of the grid.
+    - No lower rate within a factor of `MAX_STEP` has a result on every seed.
     """
     our_step, their_step = _change_per_step(ours, metric), _change_per_step(theirs, metric)
     if our_step is None or their_step is None:

@@ -21,6 +21,10 @@ MARGIN = 0.2
 class Race(RateSearch):
     """A grid whose points get one seed in each round.
 
+    A point continues if it is within 20% of the leader. For an accuracy, that refers to the error
+    rate: a leader at 90% keeps the points at 88% or more. A race gains little with many jobs, with
+    replicas, or if most points score alike.
+
     Args:
         seed_count: the number of tuning seeds.
         metric: the name of the metric that ranks the points.

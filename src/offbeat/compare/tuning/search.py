@@ -118,7 +118,11 @@ def _diverged(trial: Trial) -> bool:
 
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:
-    """Return one tuning seed per final seed, but at least three. None of them is in `seeds`."""
+    """Return one tuning seed per final seed, but at least three. None of them is in `seeds`.
+
+    They start 1,000 above the largest of `seeds`, so that a lucky trial is never reported as a
+    result.
+    """
     first = max(seeds) + FIRST_TUNING_SEED
     return list(range(first, first + max(MIN_TUNING_SEEDS, len(seeds))))
 

@@ -33,7 +33,11 @@ MAX_ROWS, MAX_BYTES = 4096, 1 << 18
 
 
 def data_checksums(problem: Problem, *, sampled: bool = False) -> dict[str, int]:
-    """Return a checksum for the data in each of a problem's settings, such as "problem.train"."""
+    """Return a checksum for the data in each of a problem's settings, such as "problem.train".
+
+    Every run records the `sampled` ones, which cover the shapes and evenly spaced rows, up to 4,096
+    rows or 256 KiB of each tensor. They can therefore miss an edit of a few rows.
+    """
     found = {name: data_checksum(v, sampled=sampled) for name, v in data_in(problem, "problem")}
     return {name: checksum for name, checksum in found.items() if checksum is not None}
 

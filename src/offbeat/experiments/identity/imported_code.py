@@ -3,6 +3,9 @@
 They import the user's files again. So they would train other code if a file has been edited since
 this process imported it, or if the program has assigned to a global variable that the code reads.
 If they do not import the script, they also lack its patches, which a fingerprint reveals.
+
+The check does not see a patched optimizer, or a variable that is read through `getattr` or an
+import inside a function.
 """
 
 from __future__ import annotations

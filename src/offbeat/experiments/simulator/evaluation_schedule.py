@@ -3,6 +3,10 @@
 By default that is 30 times after the start. If the user's own model is costly to evaluate, it is
 less often. A run that stops at a training loss also evaluates early, since it may use little of its
 budget.
+
+The cost follows from the sizes of the model and the data, so the schedule is the same on every
+machine. Built-in problems, studies, runs that stop at an accuracy and the final runs of a
+comparison keep all their evaluations.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ messages and steps on other nodes. A check that finds the target loss adds one; 
 An evaluation sees the live nodes, except workers that are waiting to join or have yet to apply the
 latest all-reduced step. The final one also sees the messages in flight that the method absorbs.
 It takes no virtual time, and is dated at the last event that could have changed the model.
+
+The curve of an all-reduce method against samples therefore does not depend on compute times or
+links, up to rounding. `track` sees the latest model for the workers that are behind, too.
 """
 
 from __future__ import annotations

@@ -31,8 +31,9 @@ def chunk_size(
 ) -> tuple[int, str | None]:
     """Return the samples per forward pass, and a note if the gradient depends on that number.
 
-    If it does, as with batch norm, a whole shard is computed in one pass where memory allows, and
-    there is no note. Do not train `module` afterwards, because its dropout may be turned off.
+    If it does, as with batch norm, a whole shard is computed in one pass if its activations fit in
+    1 GiB, and there is no note. Do not train `module` afterwards, because its dropout may be
+    turned off.
     """
     with fork_generators(next(module.parameters()).device), GlobalRandomState(0).active():
         size = max(problem.batch_size, evaluation_batch_size(problem, module, train))

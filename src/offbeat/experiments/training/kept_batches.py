@@ -25,7 +25,13 @@ _CONSTANTS = str | int | float | None
 
 
 class KeptBatches:
-    """The batches that one run keeps."""
+    """The batches that one run keeps.
+
+    It keeps up to 256 MiB from a map-style dataset, unless reading them draws from a global
+    generator. Each evaluation reads the first 16 samples again, and reads all if those have
+    changed. A change to later samples alone goes unnoticed, as may a rare random transform that has
+    its own generator. With `plain`, a run keeps nothing.
+    """
 
     _all: ClassVar[WeakSet[KeptBatches]] = WeakSet()
 

@@ -53,7 +53,22 @@ _ANSWERS = WeakKeyDictionary[Problem, dict[Hashable, Any]]()
 
 
 class Speedups:
-    """Decides which speed-ups an experiment uses, and appends its reasons to `notes`."""
+    """Decides which speed-ups an experiment uses, and appends its reasons to `notes`.
+
+    Each is compared with plain PyTorch on two minibatches, on the run's device:
+
+    - Fused convolutions: the gradients, and the outputs in eval mode.
+    - `vmap`, `pool` and replicas: the gradients. `vmap` and replicas also compare those of a
+      penalty alone.
+    - The batch size of evaluations: the loss and the accuracy.
+
+    One that differs by more than rounding, or raises, is dropped with a note. If the user selected
+    that backend, it is an error instead. The run records the backend that ran, and replay and
+    resume use it. Built-in problems skip the check on the CPU.
+
+    The check cannot see behavior that begins later in training. It accepts a gradient error of up
+    to 2%, because rounding can flip a ReLU.
+    """
 
     def __init__(
         self,

@@ -30,6 +30,11 @@ class Tracker:
     """Computes the tracked columns, without affecting training.
 
     With `on_demand`, a worker without a node has not been built yet, and holds the initial model.
+
+    "workers" averages over the live workers' own models, or over a fixed sample of `MAX_WORKERS`.
+    Their batch norm statistics come from the whole training set, and not from the worker's shard.
+    "lr" is the first parameter group's rate times the schedule's factor. "gradient_norm" includes
+    the penalty, and is computed in eval mode.
     """
 
     def __init__(self, setup: ExperimentSetup, *, on_demand: bool = False) -> None:

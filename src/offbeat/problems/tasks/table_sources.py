@@ -78,7 +78,10 @@ def is_header_data(table: Table) -> bool:
 def open_table(
     source: str, header: bool | None, delimiter: str | None, decimal: Decimal | None, extended: bool
 ) -> Table:
-    """Read a path or a `FrameName`. See `read_table` for the other arguments."""
+    """Read a path or a `FrameName`. See `read_table` for the other arguments.
+
+    The check that a table fits in memory sees only the compressed size of a compressed file.
+    """
     if isinstance(source, FrameName):
         return FrameTable(source.frame, "the DataFrame", decimal)
     if source.startswith("<DataFrame "):  # A `FrameName` from a saved config has no frame.
