@@ -191,3 +191,9 @@ def test_a_comparison_of_arrays_is_read_and_grows(tmp_path, array):
     [entry] = offbeat.compare_runs(tmp_path).entries
     assert [run.description.seed for run in entry.runs] == [0, 1]
     assert (entry.rate, entry.tuned) == (0.125, {"problem.batch_size": "4"})
+
+
+def test_a_fractional_delay_may_get_its_deviation_from_a_sweep():
+    settings = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=64)}
+    rows = offbeat.run_sweep(LocalSGD(), delay=1.5, over={"delay_std": [1, 2]}, **settings)
+    assert [row.error for row in rows] == [None, None]
