@@ -27,6 +27,7 @@ from .report.runs.staleness import staleness_chart
 from .report.runs.tuning import reject_other_axes, tuning_chart
 from .report.sweep import shortened_names
 from .util.notices import join_names
+from .util.numeric import as_list
 
 if TYPE_CHECKING:
     from .report.ready_made import Measured
@@ -101,6 +102,7 @@ def plot(
         raise ValueError(
             f"kind is {kind!r:.200}; choose heatmap, staleness, timeline or tuning, or leave it out"
         )
+    metrics, labels, size = map(as_list, (metrics, labels, size))
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     names = metrics.split("+") if isinstance(metrics, str) else metrics
     title = "" if title is None else str(title)

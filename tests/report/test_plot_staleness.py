@@ -68,3 +68,13 @@ def test_a_sweeps_directory_can_be_drawn_but_not_loaded_as_a_run(tmp_path):
     assert legend_of(figure) == ["AsyncSGD, workers 2", "AsyncSGD, workers 4"]
     with pytest.raises(ValueError, match=r"holds a sweep, not one run.*compare_runs.*plot"):
         offbeat.load_run(tmp_path)
+
+
+def test_arrays_are_lists_and_a_live_simulation_is_not_advanced():
+    live = offbeat.LiveSimulation(AsyncSGD(), Quadratic(), cluster=UNEVEN)
+    with pytest.raises(ValueError, match=r"pass its result\(\)"):
+        offbeat.plot(live)
+    assert next(live).samples == Quadratic().batch_size
+    arrays = {"labels": np.array(["a"]), "size": np.array([4, 3])}
+    figure = offbeat.plot(live.result(), np.array(["loss", "train_loss"]), **arrays)
+    assert figure.get_size_inches().tolist() == [4, 3]

@@ -197,3 +197,15 @@ def test_a_fractional_delay_may_get_its_deviation_from_a_sweep():
     settings = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=64)}
     rows = offbeat.run_sweep(LocalSGD(), delay=1.5, over={"delay_std": [1, 2]}, **settings)
     assert [row.error for row in rows] == [None, None]
+
+
+def test_times_and_epochs_may_be_tensors():
+    def run(number):
+        compute = offbeat.cluster.Lognormal(seconds=number(0.25))
+        cluster = offbeat.Cluster(
+            workers=2, compute=compute, latency=number(0.5), slow={0: number(3.0)}
+        )
+        budget = offbeat.Budget(epochs=number(0.125), seconds=number(64.0))
+        return offbeat.simulate(LocalSGD(local_steps=2), cluster=cluster, budget=budget)
+
+    assert run(torch.tensor).metrics == run(float).metrics

@@ -17,7 +17,7 @@ import numpy as np
 
 from ..util.arguments import quoted
 from ..util.fields import OMIT_DEFAULT
-from ..util.numeric import convert_numbers
+from ..util.numeric import convert_numbers, without_tensor
 from .checks import (
     require_bandwidth,
     require_fields,
@@ -325,7 +325,7 @@ class Cluster:
     def compute_times(self, rank: int, seed: int, share: float = 1.0) -> Iterator[float]:
         """Yield a worker's seconds for `share` of a batch, excluding slowdowns caused by faults."""
         rng = np.random.default_rng([seed, rank, _COMPUTE_TIME_STREAM])
-        factor = self.slow.get(rank, 1.0) * share
+        factor = without_tensor(self.slow.get(rank, 1.0)) * share
         if not hasattr(self.computes, "get"):
             raise ValueError(
                 f"cluster.computes is a {type(self.computes).__name__}; {TIME_PER_WORKER}"

@@ -17,6 +17,8 @@ else:
     Quantity = float | str
     Count = int | float | str
 
+from ..util.numeric import without_tensor
+
 Units = Mapping[str, Decimal | int]
 """Maps each unit to its size in the base unit, such as seconds or bytes."""
 
@@ -83,7 +85,7 @@ def convert_fields(
 def _parse(value: float | str, what: str, units: Units, expected: str) -> float:
     """Multiply the number in `value` by its unit's factor. Numbers are returned unchanged."""
     if not isinstance(value, str):
-        return value
+        return without_tensor(value)
     if value.strip().lower() in ("inf", ".inf"):
         return math.inf
     match = _QUANTITY.fullmatch(value.strip())

@@ -166,6 +166,7 @@ class LiveSimulation:
         if not self._simulation.steps:
             say(
                 "the run ended without any update, since no node called node.apply; to see the "
-                "updates that a method computes itself, write them with node.load(x, taken_at=...)"
+                "updates that a method computes itself, write them with "
+                "node.load(x, node.version + 1, taken_at=...)"
             )
         note_gradient_time([run.experiment])

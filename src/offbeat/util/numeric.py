@@ -60,6 +60,11 @@ def as_number(value: Any) -> Any:
     return value.item() if is_scalar else value
 
 
+def without_tensor(value: Any) -> Any:
+    """Like `as_number`, but keep a NumPy scalar, since checksums of saved work cover its type."""
+    return as_number(value) if isinstance(value, Tensor) else value
+
+
 def nearest_whole(value: Any) -> Any:
     """Return a float that is whole up to rounding as an int, and any other value as it is."""
     if isinstance(value, Integral) or not (isinstance(value, Real) and math.isfinite(value)):

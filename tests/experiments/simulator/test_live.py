@@ -327,7 +327,7 @@ class Loading(offbeat.Method):
 
 def test_a_run_without_updates_says_so(capsys):
     assert not list(live_of(Loading()))
-    assert "node.load(x, taken_at=...)" in capsys.readouterr().err
+    assert "node.load(x, node.version + 1, taken_at=...)" in capsys.readouterr().err
 
 
 def test_arguments_that_only_simulate_has_are_refused():

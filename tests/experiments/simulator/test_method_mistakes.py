@@ -107,3 +107,13 @@ class Twice(offbeat.Method):
 def test_the_first_advice_on_a_method_that_is_not_serial_sgd_is_to_find_the_bug():
     with pytest.raises(AssertionError, match=r"differ by up to [^;]*; look for a bug"):
         check_serial_equivalence(Twice())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Impatient(offbeat.Method):
+    async def step(self, node):
+        node.apply(node.gradient())
+
+
+def test_a_forgotten_await_is_named():
+    assert "await node.gradient()" in Simulation(small_experiment(Impatient())).run().error

@@ -32,11 +32,11 @@ def staleness_chart(groups: Mapping[str, Sequence[Run]]) -> Chart:
     if not series:
         raise ValueError(
             "these runs have no staleness, since their traces have no steps; a method records one "
-            "with node.apply, or with node.load(x, taken_at=...)"
+            "with node.apply, or with node.load(x, node.version + 1, taken_at=...)"
         )
     panel = Panel(y="share of applied gradients", series=series, percent=True)
     kind = "line" if len(panel.positions) <= MAX_MARKED_VALUES else "curve"
-    return Chart(kind=kind, x="staleness (steps)", panels=[panel])
+    return Chart(kind=kind, x="staleness (steps)", panels=[panel], discrete=True)
 
 
 def _by_worker(run: Run) -> dict[str, list[Values]]:
@@ -51,7 +51,7 @@ def _distribution(name: str, seeds: Sequence[Values]) -> Series:
     seeds = [np.sort(values) for values in seeds if len(values)]
     present = np.unique(np.concatenate(seeds))
     # Add the neighbors, so that a line falls to zero between values that are far apart.
-    positions = np.unique([present - 1, present, present + 1])
+    positions = np.unique([present - 1, present, present + 1]) if len(present) > 1 else present
     positions = positions[positions >= min(0, present[0])]
     shares = [
         (values.searchsorted(positions, "right") - values.searchsorted(positions)) / len(values)
