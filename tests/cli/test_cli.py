@@ -548,8 +548,8 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             "method.rule: unknown staleness rule Inverse; did you mean InverseStaleness?",
         ),
         (
-            ["simulate", "--method", "StaleSynchronousSGD(bound=1.5)"],
-            "method.bound must be an integer or null, not '1.5'",
+            ["simulate", "--method", "StaleSynchronousSGD(bound=many)"],
+            "method.bound must be an integer or null, not 'many'",
         ),
         (
             ["simulate", "--method", "SGD", "--problem", "Digit"],

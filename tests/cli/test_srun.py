@@ -9,9 +9,9 @@ import pytest
 from offbeat import load_run
 from offbeat.experiments.training.checkpoint import checkpoints
 from offbeat.runtime.recording.journal import JournalError, read_journal
-from offbeat.runtime.rendezvous.launchers import is_rank_of_srun
 from tests.support.commands import Command
 from tests.support.hosts import wait_until
+from tests.support.runtime import is_rank_of_srun
 
 RUN = "run --method LocalSGD --problem LeastSquares --workers 2 --budget.seconds 60 --out out"
 

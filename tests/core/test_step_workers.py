@@ -1,7 +1,7 @@
 """Which worker caused each step, and the tables of a trace as data frames."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -115,10 +115,10 @@ def test_senders_agree_with_a_list_of_all_messages():
             senders.take_back()
             del listed[-1:]
         else:
-            senders.clear()
+            senders.end_step(range(2))
             listed.clear()
         is_one_worker = set(listed) in ({0}, {1})  # Node 2 is another server.
-        assert senders.worker(range(2)) == (listed[0] if is_one_worker else NO_WORKER)
+        assert replace(senders).end_step(range(2)) == (listed[0] if is_one_worker else NO_WORKER)
 
 
 def test_checkpoints_keep_the_senders_of_buffered_gradients():

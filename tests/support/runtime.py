@@ -60,6 +60,7 @@ _NAMES = {
         "SLURM",
         "TORCHRUN",
         "current_launcher",
+        "is_rank_of_srun",
         "local_rank",
         "torchrun_variables",
     ],

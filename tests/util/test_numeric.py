@@ -208,4 +208,8 @@ def test_times_and_epochs_may_be_tensors():
         budget = offbeat.Budget(epochs=number(0.125), seconds=number(64.0))
         return offbeat.simulate(LocalSGD(local_steps=2), cluster=cluster, budget=budget)
 
-    assert run(torch.tensor).metrics == run(float).metrics
+    given, expected = run(torch.tensor), run(float)
+    assert (given.metrics, given.description.config) == (
+        expected.metrics,
+        expected.description.config,
+    )

@@ -170,6 +170,8 @@ class Cluster:
         for rank, factor in self.slow.items():
             self._require_worker("slow", rank)
             require_positive(f"cluster.slow of worker {rank}", factor)
+            if (number := without_tensor(factor)) is not factor:
+                object.__setattr__(self, "slow", {**self.slow, rank: number})
         for rank in self.computes:
             self._require_worker("computes", rank)
         self._check_transfer_time()
@@ -325,7 +327,7 @@ class Cluster:
     def compute_times(self, rank: int, seed: int, share: float = 1.0) -> Iterator[float]:
         """Yield a worker's seconds for `share` of a batch, excluding slowdowns caused by faults."""
         rng = np.random.default_rng([seed, rank, _COMPUTE_TIME_STREAM])
-        factor = without_tensor(self.slow.get(rank, 1.0)) * share
+        factor = self.slow.get(rank, 1.0) * share
         if not hasattr(self.computes, "get"):
             raise ValueError(
                 f"cluster.computes is a {type(self.computes).__name__}; {TIME_PER_WORKER}"

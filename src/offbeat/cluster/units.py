@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from ..util.numeric import without_tensor
+
 # Fields of these types accept text, but hold a number after construction. The config parser sees
 # the types that are accepted, and the type checker lets code use the fields as numbers.
 if TYPE_CHECKING:
@@ -16,8 +18,6 @@ if TYPE_CHECKING:
 else:
     Quantity = float | str
     Count = int | float | str
-
-from ..util.numeric import without_tensor
 
 Units = Mapping[str, Decimal | int]
 """Maps each unit to its size in the base unit, such as seconds or bytes."""

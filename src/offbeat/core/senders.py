@@ -6,6 +6,8 @@ import sys
 from dataclasses import dataclass
 from typing import TypeVar
 
+from torch import Tensor
+
 from .messages import codec_of
 
 M = TypeVar("M")
@@ -39,7 +41,8 @@ class Senders:
     def add(self, received: tuple[int, M]) -> tuple[int, M]:
         """Count a result of `recv` or `poll`, and return it."""
         sender, message = received
-        if any(vars(message)[name].numel() for name in codec_of(type(message)).tensors):
+        values = vars(message)
+        if any(map(Tensor.numel, map(values.__getitem__, codec_of(type(message)).tensors))):
             if self.count == 0:
                 self.first = sender
             if sender == self.first and self.leading == self.count:
@@ -52,10 +55,8 @@ class Senders:
         self.count = max(0, self.count - 1)
         self.leading = min(self.leading, self.count)
 
-    def clear(self) -> None:
-        self.count = self.leading = 0
-
-    def worker(self, workers: range) -> int:
-        """Return the worker that sent every message, or `NO_WORKER`."""
+    def end_step(self, workers: range) -> int:
+        """Return the worker that sent every message, or `NO_WORKER`, and forget the messages."""
         is_alone = 0 < self.count == self.leading
+        self.count = self.leading = 0
         return self.first if is_alone and self.first in workers else NO_WORKER

@@ -32,7 +32,7 @@ def _usage() -> list[int]:
         import psutil
 
         info = psutil.Process().memory_info()
-        return [min(info.rss, info.private), 0, 0]
+        return [min(info.rss, info.vms), 0, 0]  # On Windows, `vms` is the private memory.
     with suppress(OSError):
         total, resident, of_files, _, _, data, *_ = (_PROCESS / "statm").read_bytes().split()
         pages = int(resident) - int(of_files), int(total), int(data)

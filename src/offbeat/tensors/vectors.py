@@ -42,7 +42,8 @@ _STACKED_COLUMNS = 1 << 14
 def new_vector(like: Tensor, size: int | None = None) -> Tensor:
     """Return an uninitialized vector like `like`. A large one takes few page faults to fill."""
     vector = like.new_empty(len(like) if size is None else size)
-    if vector.nbytes >= HUGE_FROM_BYTES and vector.is_cpu:
+    is_plain = type(vector) is Tensor and vector.is_cpu and not vector.is_sparse
+    if is_plain and vector.nbytes >= HUGE_FROM_BYTES:
         advise_huge_pages(vector.data_ptr(), vector.nbytes)
     return vector
 

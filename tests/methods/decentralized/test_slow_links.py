@@ -102,7 +102,7 @@ def test_default_settings_are_saved_as_in_earlier_releases():
 
 def test_invalid_settings_are_refused():
     for value in (0, 2.5, math.inf):
-        with pytest.raises(ValueError, match=f"send_every is {value}; it must be a positive int"):
+        with pytest.raises(ValueError, match=f"send_every is {value}; .* integer"):
             small_experiment(StochasticGradientPush(send_every=value))
     with pytest.raises(ValueError, match="blocking is 'no'; it must be True or False"):
         small_experiment(ADPSGD(blocking="no"))

@@ -42,7 +42,6 @@ from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.methods import ADPSGD, METHODS, AllReduceSGD
 from offbeat.runtime.engine.causes import Cause, Kind
 from offbeat.runtime.recording.journal import Journal, read_journal
-from offbeat.runtime.rendezvous.torchrun import job_identity
 from offbeat.schedule import Cosine
 from offbeat.transport.wire.addresses import listen
 from offbeat.util.errors import RunError
@@ -72,6 +71,7 @@ from tests.support.runtime import (
     agent,
     control,
     run_processes,
+    torchrun,
 )
 
 pytestmark = pytest.mark.slow
@@ -321,15 +321,15 @@ def test_early_startup_failure_keeps_the_restart_directory_of_a_failed_job(
 ):
     for name, value in torchrun_s(1).items():
         monkeypatch.setenv(name, value)
-    with job_marker(tmp_path, job_identity()):
+    with job_marker(tmp_path, torchrun.job_identity()):
         pass
     assert restart_directory(str(tmp_path)) is None, "nothing is there, nor is the mark"
     (tmp_path / "run.json").touch()
     for _ in range(2):
-        with job_marker(tmp_path, job_identity()):
+        with job_marker(tmp_path, torchrun.job_identity()):
             pass
         assert restart_directory(str(tmp_path)) == str(tmp_path)
-    with job_marker(tmp_path, job_identity()) as on_success:
+    with job_marker(tmp_path, torchrun.job_identity()) as on_success:
         on_success(SimpleNamespace(stop="interrupted"))  # pyright: ignore[reportArgumentType]
     assert restart_directory(str(tmp_path)) is None
 
