@@ -117,3 +117,19 @@ class Impatient(offbeat.Method):
 
 def test_a_forgotten_await_is_named():
     assert "await node.gradient()" in Simulation(small_experiment(Impatient())).run().error
+
+
+@dataclass(frozen=True, kw_only=True)
+class Correcting(offbeat.Method):
+    loads: bool
+
+    async def step(self, node):
+        node.apply(await node.gradient())
+        if self.loads:
+            node.load(node.parameters, taken_at=node.version)
+
+
+def test_a_load_right_after_a_step_takes_no_more_optimizer_time():
+    cluster = Cluster(workers=1, optimizer_seconds=0.5)
+    runs = (small_experiment(Correcting(loads=each), steps=2, cluster=cluster) for each in (0, 1))
+    assert len({simulated(run).seconds for run in runs}) == 1
