@@ -22,6 +22,8 @@ from offbeat.core.messages import message
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.processes.coordination import membership
+from offbeat.experiments.processes.spawning.spawning import Spawner
 from offbeat.experiments.runs import Metrics, Run
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
@@ -131,6 +133,21 @@ def test_a_killed_worker_ends_a_synchronous_run_with_an_error_that_names_it(tmp_
     replayed = assert_replays(run, tmp_path)
     assert replayed.error is not None
     assert "worker 1 is gone" in replayed.error
+
+
+def test_the_error_waits_for_an_exit_status_that_arrives_late(monkeypatch):
+    ended, exits = Spawner.ended, {}
+
+    def ended_a_second_ago(spawner):
+        now = time.monotonic()
+        exits.update({host: (now + 1, reason) for host, reason in ended(spawner).items()})
+        return {host: exits.pop(host)[1] for host in [*exits] if exits[host][0] < now}
+
+    monkeypatch.setattr(Spawner, "ended", ended_a_second_ago)
+    monkeypatch.setattr(membership, "EXIT_STATUS_TIMEOUT", 60.0)
+    crash = Fault(kind="crash", rank=1, at=0.05)
+    run = run_processes(experiment(AllReduceSGD(), 2, samples=160_000, faults=(crash,)))
+    assert "node 1 (worker) was killed by SIGKILL" in run.error
 
 
 @pytest.mark.slow
