@@ -32,7 +32,7 @@ from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.system.platforms import is_linux
 from offbeat.testing import small_experiment
-from offbeat.util import progress
+from offbeat.util import notices, progress
 from tests.support.releases import unpack
 
 pytest_plugins = ["pytester", "tests.support.selection", "tests.support.utf8"]
@@ -100,6 +100,7 @@ def no_gradient_notice():
     dismiss_gradient_time()
     # These notices depend on the machine's speed.
     speed_advice.LONG_SECONDS = analysis_runs.LONG_SECONDS = progress.REPORT_SECONDS = math.inf
+    notices.NOTICE_SECONDS = math.inf
 
 
 @pytest.fixture(autouse=True)

@@ -60,6 +60,7 @@ def test_doctor_reports_versions_missing_private_names_and_unrepeatable_methods(
     assert "Unrepeatable: the parameters on cpu differ from the CPU's by" in output
 
 
+@pytest.mark.linux
 @pytest.mark.usefixtures("without_optional_libraries")
 def test_doctor_reports_its_launch_and_distribute_checks_and_rejects_a_single_rank(
     monkeypatch, capsys

@@ -25,7 +25,7 @@ def test_only_windows_is_told_of_wsl(platform, monkeypatch):
 def test_memory_is_known_on_windows(monkeypatch):
     psutil = SimpleNamespace(
         virtual_memory=lambda: SimpleNamespace(total=800),
-        Process=lambda: SimpleNamespace(memory_info=lambda: SimpleNamespace(rss=700, private=300)),
+        Process=lambda: SimpleNamespace(memory_info=lambda: SimpleNamespace(rss=700, vms=300)),
     )
     monkeypatch.setitem(sys.modules, "psutil", psutil)
     monkeypatch.setattr(capacity, "sys", SimpleNamespace(platform="win32"))

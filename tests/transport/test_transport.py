@@ -706,8 +706,13 @@ def test_receiving_lists_peers_with_a_partially_received_frame(hosts, tcp: bool,
         assert a.transport.receiving() == set()
         slow.sendall(frame[: 1 << 19])
         wait_until(lambda: a.transport.receiving() == {5})
-        clock.advance(2 * peer.SENDING_SECONDS, a)
-        assert a.transport.receiving() == ({5} if tcp else set()), "a process may hang there"
+
+        def receiving_after_a_pause() -> set[int]:
+            clock.advance(2 * peer.SENDING_SECONDS, a)
+            return a.transport.receiving()
+
+        # A local process may hang there. Bytes that are still in flight end the first pauses.
+        wait_until(lambda: receiving_after_a_pause() == ({5} if tcp else set()))
         slow.sendall(frame[1 << 19 :])
         a.wait(lambda: len(a.frames(5)) == 1)
         assert a.transport.receiving() == set()
