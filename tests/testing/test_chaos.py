@@ -376,6 +376,10 @@ def test_pausing_processes_does_not_affect_the_result(
     assert paused.wrong() == []
     assert any("joined at" in note for note in paused.run.notes) == (join is not None)
     assert before.leaks() == []
+    short = "only 98% of the budget was used: workers were absent for part of the run"
+    lost = "node 1 (worker) lost its connection at 0.20 s"
+    noted = dataclasses.replace(paused.run, notes=(short, lost))
+    assert dataclasses.replace(paused, run=noted).wrong() == [lost]
 
 
 def test_checks_report_each_defect_of_a_paused_run(whole: KilledRun):

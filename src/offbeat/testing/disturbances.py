@@ -38,6 +38,8 @@ PAUSE_GAP_SECONDS = (0.001, 0.01, 0.05)
 """Seconds between two pauses."""
 EXPECTED_NOTES = (
     " joined at ",
+    "workers were absent for part of the run",
+    "gradients never reached the model",
     " took longer than the injected",
     "tensors are not split",
     "if shares arrive late",
