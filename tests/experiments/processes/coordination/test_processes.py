@@ -22,8 +22,6 @@ from offbeat.core.messages import message
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.processes.coordination import membership
-from offbeat.experiments.processes.spawning.spawning import Spawner
 from offbeat.experiments.runs import Metrics, Run
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
@@ -56,7 +54,14 @@ from tests.support.real_runs import (
     time_out_stopped_processes,
 )
 from tests.support.real_runs import nothing_left_behind as nothing_left_behind
-from tests.support.runtime import Members, coordinator, lifecycle, run_processes
+from tests.support.runtime import (
+    Members,
+    Spawner,
+    coordinator,
+    lifecycle,
+    membership,
+    run_processes,
+)
 
 
 # test_several_machines.py runs all other methods. On one machine, the whole budget is used even by
