@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import re
 import signal
+import sys
 import threading
 import time
 from dataclasses import dataclass, replace
@@ -62,6 +63,8 @@ from tests.support.runtime import (
     membership,
     run_processes,
 )
+
+KILL_SIGNAL = "SIGTERM" if sys.platform == "win32" else "SIGKILL"
 
 
 # test_several_machines.py runs all other methods. On one machine, the whole budget is used even by
@@ -131,7 +134,7 @@ def test_a_killed_worker_ends_a_synchronous_run_with_an_error_that_names_it(tmp_
     planned = experiment(AllReduceSGD(), 3, samples=160_000, faults=(crash,))
     run = run_processes(planned, tmp_path)
     assert run.error is not None
-    assert "node 1 (worker) was killed by SIGKILL" in run.error
+    assert f"node 1 (worker) was killed by {KILL_SIGNAL}" in run.error
     assert "AllReduceSGD does not tolerate node failure" in run.error
     assert run.metrics[-1].samples > 0, "the others still have what was learnt"
     assert_speaks_of_one_model(run)
@@ -152,7 +155,7 @@ def test_the_error_waits_for_an_exit_status_that_arrives_late(monkeypatch):
     monkeypatch.setattr(membership, "EXIT_STATUS_TIMEOUT", 60.0)
     crash = Fault(kind="crash", rank=1, at=0.05)
     run = run_processes(experiment(AllReduceSGD(), 2, samples=160_000, faults=(crash,)))
-    assert "node 1 (worker) was killed by SIGKILL" in run.error
+    assert f"node 1 (worker) was killed by {KILL_SIGNAL}" in run.error
 
 
 @pytest.mark.slow
