@@ -5,6 +5,7 @@ import pytest
 import offbeat
 from offbeat.cli import main
 from offbeat.cli.commands import study
+from offbeat.cli.errors import UsageError
 from offbeat.cli.parsers import command_parser, parse_command
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.parsing.assignments import with_overrides
@@ -111,3 +112,12 @@ def test_python_api_accepts_cluster_presets_and_files_and_a_sweep_becomes_a_data
     assert (list(table.columns), list(table["seed"])) == (header.split(","), ["0", "1"])
     with pytest.raises(ValueError, match="did you mean one-straggler"):
         offbeat.simulate(SGD(), cluster="one-stragler")
+
+
+def test_aliases_with_a_colon_are_neither_accepted_nor_suggested():
+    parser = command_parser("simulate")
+    parser.add_argument("--model", "--model:keep", type=str)  # As jsonargparse 4.55 adds them.
+    assert parse_command(parser, ["--model", "a"]).model == "a"
+    for option in ("--model:keep", "--modl"):
+        with pytest.raises(UsageError, match=rf"unknown option {option}; did you mean --model\?$"):
+            parse_command(parser, [option, "a"])

@@ -26,8 +26,16 @@ def actions_of(parser: argparse.ArgumentParser) -> list[argparse.Action]:
 
 
 def options_of(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
-    """Return a parser's options by each of their spellings, such as `--out`."""
-    return {option: action for action in actions_of(parser) for option in action.option_strings}
+    """Return a parser's options by each of their spellings, such as `--out`.
+
+    This omits aliases such as `--method:keep`, since offbeat merges settings by its own rules.
+    """
+    return {
+        option: action
+        for action in actions_of(parser)
+        for option in action.option_strings
+        if ":" not in option
+    }
 
 
 def type_hint(action: argparse.Action | None, default: Any = None) -> Any:
