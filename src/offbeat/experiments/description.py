@@ -70,6 +70,8 @@ class Description:
     batch_size: int | None = None
     _declarations: tuple[str, ...] = field(default=(), repr=False)
     """Those of `_DECLARATIONS` that hold for the method."""
+    _latest: tuple[str, ...] = field(default=(), repr=False)
+    """The metrics from `node.record`. Releases up to 0.18 did not store their names."""
 
     @property
     def method(self) -> str:
@@ -101,6 +103,8 @@ class Description:
         rate = self.learning_rate if math.isfinite(self.learning_rate) else None
         record = {name: getattr(self, name) for name in _RECORD_TYPES}
         record["declarations"] = list(self._declarations)
+        if self._latest:
+            record["latest"] = list(self._latest)
         return record | {"learning_rate": rate, "batch_size": self.batch_size}
 
 
@@ -164,6 +168,7 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
         learning_rate=math.nan if rate is None else float(rate),
         batch_size=record.get("batch_size", _arguments(config["problem"]).get("batch_size")),
         _declarations=tuple(record.get("declarations", implied)),
+        _latest=tuple(record.get("latest", ())),
         **recorded,
     )
 
