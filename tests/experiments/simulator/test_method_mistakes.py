@@ -133,3 +133,13 @@ def test_a_load_right_after_a_step_takes_no_more_optimizer_time():
     cluster = Cluster(workers=1, optimizer_seconds=0.5)
     runs = (small_experiment(Correcting(loads=each), steps=2, cluster=cluster) for each in (0, 1))
     assert len({simulated(run).seconds for run in runs}) == 1
+
+
+class AveragingANumber(offbeat.Method):
+    async def step(self, node):
+        await node.all_reduce(0.3)
+
+
+def test_all_reduce_of_a_number_asks_for_a_tensor():
+    run = Simulation(small_experiment(AveragingANumber(), workers=2, steps=1)).run()
+    assert "node.all_reduce() needs a tensor or a gradient, got float" in run.error
