@@ -1,5 +1,6 @@
 """`Run.model` returns the trained model, or says that it may not."""
 
+import copy
 import sys
 from functools import partial
 from pathlib import Path
@@ -92,3 +93,37 @@ def test_a_saved_run_with_a_lambda_gives_its_model_but_no_experiment(settings, t
     assert offbeat.analyze(tmp_path, measures=["noise"], samples=64).notes == []
     with pytest.raises(ValueError, match="lambda"):
         _ = loaded.experiment
+
+
+def reusing(part):
+    """Return a frozen layer, and a factory whose models reuse that part of it under two names."""
+    backbone = nn.Linear(2, 2).requires_grad_(False)
+    backbone.register_buffer("table", torch.ones(2))
+
+    def factory():
+        first, second = (nn.Linear(2, 2).requires_grad_(False) for _ in range(2))
+        if part == "layer":
+            first = backbone
+        elif part == "parameter":
+            first.weight = backbone.weight
+        else:
+            first.weight.data = backbone.weight.data
+            first.register_buffer("table", backbone.table[:], persistent=False)
+        second.weight = first.weight
+        return nn.Sequential(first, second, nn.Linear(2, 2))
+
+    return backbone, factory
+
+
+@pytest.mark.parametrize("part", ["layer", "parameter", "memory"])
+def test_changing_a_runs_model_changes_no_other_model(part):
+    backbone, factory = reusing(part)
+    before = copy.deepcopy(backbone.state_dict())
+    run = simulate(factory)
+    model = run.model()
+    assert model[0].weight is model[1].weight
+    for tensor in (*model.parameters(), *model.buffers()):
+        tensor.detach().zero_()
+    torch.testing.assert_close(backbone.state_dict(), before)
+    torch.testing.assert_close(run.model().state_dict(), run.state_dict)
+    assert not any(tensor.any() for tensor in model.state_dict().values())

@@ -46,10 +46,13 @@ class Supervised(Problem):
     Batches may be tuples that end with the target, or dicts; see `call_model`. Accuracy is reported
     if the targets are class indices (N,) and the output, or its `logits`, is (N, classes).
 
-    `model_factory` is called several times, and its models may share a frozen backbone. Evaluation
-    uses its own instance. The run's seed determines what the factory, the model, the optimizer and
-    the data draw from the global generators of torch, NumPy and `random`. A generator of your own
-    is not seeded, so runs that share one depend on their order and on `jobs`.
+    `model_factory` is called several times, and its models may share a frozen backbone. The models
+    of `track` and `analyze` then share its weights too, so do not change those. `run.model()` has
+    its own.
+
+    Evaluation uses its own instance. The run's seed determines what the factory, the model, the
+    optimizer and the data draw from the global generators of torch, NumPy and `random`. A generator
+    of your own is not seeded, so runs that share one depend on their order and on `jobs`.
 
     Means over a split follow the class weights and `ignore_index` of `cross_entropy` and
     `nll_loss`. For other losses and metrics, the run has a note if the result depends on the batch

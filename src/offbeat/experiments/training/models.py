@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -68,6 +68,8 @@ class Models:
         first, second = ({t.data_ptr() for t in _mutable_tensors(module)} for module in pair)
         self._shared_memory = first & second
         """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
+        self._reused = {*map(id, pair[0].parameters())} & {*map(id, pair[1].parameters())}
+        """The ids of the parameters that the user holds, and puts into every model."""
         elsewhere = {p.device.type for p in pair[0].parameters()} - {"cpu", "meta"}
         if elsewhere and device.type == "cpu":
             self.notes.append(
@@ -107,9 +109,16 @@ class Models:
             defer(fuse_sequentials(module), self.deferred)
         return module
 
-    def trained(self, state: Mapping[str, Tensor], *, plain: bool = False) -> nn.Module:
-        """Return a new instance with a run's `state_dict`, in eval mode."""
+    def trained(
+        self, state: Mapping[str, Tensor], *, plain: bool = False, independent: bool = False
+    ) -> nn.Module:
+        """Return a new instance with a run's `state_dict`, in eval mode.
+
+        With `independent`, it shares no parameter or buffer, so its user may change all of them.
+        """
         module = self.make(plain=plain)
+        if independent:
+            _copy_untrained(module, self._reused)
         try:
             module.load_state_dict(state)
         except RuntimeError as error:
@@ -205,6 +214,18 @@ def _copy_of(module: nn.Module) -> nn.Module:
             "the model factory reuses modules or parameters between calls, and they cannot "
             f"be copied: {error}; create new ones on each call"
         ) from error
+
+
+def _copy_untrained(module: nn.Module, reused: Collection[int]) -> None:
+    """Give frozen parameters and buffers their own memory. `reused` has the ids of the user's."""
+    copies = {id(p): copy.copy(p) for p in module.parameters() if id(p) in reused}
+    for layer in module.modules():
+        for name, parameter in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
+            if id(parameter) in copies:
+                setattr(layer, name, copies[id(parameter)])
+    for tensor in (*module.parameters(), *module.buffers()):
+        if not tensor.requires_grad:
+            tensor.data = tensor.clone()
 
 
 def _copy_hooks(original: nn.Module, module: nn.Module) -> None:
