@@ -19,7 +19,7 @@ CALLS = {
     "map each slow worker": lambda: offbeat.Cluster(slow=LONG),
     "or a function": lambda: offbeat.simulate(AsyncSGD(), track=[LONG]),
     "pass resume=True": lambda: offbeat.simulate(AsyncSGD(), resume=LONG),
-    "choose sgd or adam": lambda: FedAvg(outer_optimizer=LONG).validate(2),
+    "choose from sgd, adam": lambda: FedAvg(outer_optimizer=LONG),
 }
 
 

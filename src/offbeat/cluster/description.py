@@ -15,7 +15,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
-from ..util.arguments import quoted
+from ..util.arguments import check_choices, quoted
 from ..util.fields import OMIT_DEFAULT
 from ..util.numeric import convert_numbers, without_tensor
 from .checks import (
@@ -138,6 +138,7 @@ class Cluster:
 
     def __post_init__(self) -> None:
         convert_numbers(self, "cluster.")
+        check_choices(self, "cluster.")
         convert_fields(self, "cluster.", parse_seconds, "latency", "server_work", *WORK_FIELDS)
         convert_fields(self, "cluster.", parse_bandwidth, "bandwidth")
         convert_fields(self, "cluster.", parse_count, "parameters")
@@ -159,14 +160,6 @@ class Cluster:
                 f"cluster.server_work is {self.server_work:g} s/byte; it must be finite and at "
                 "least 0"
             )
-        if self.all_reduce not in ALL_REDUCES:
-            raise ValueError(
-                f"cluster.all_reduce is {self.all_reduce!r:.200}; choose from "
-                f"{', '.join(ALL_REDUCES)}"
-            )
-        if self.network not in (None, *get_args(NetworkKind)):
-            choices = ", ".join(get_args(NetworkKind))
-            raise ValueError(f"cluster.network is {self.network!r:.200}; choose from {choices}")
         for rank, factor in self.slow.items():
             self._require_worker("slow", rank)
             require_positive(f"cluster.slow of worker {rank}", factor)
@@ -214,9 +207,6 @@ class Cluster:
             require_seconds(f"cluster.{name}", getattr(self, name))
         if self.parameters is not None and not 1 <= self.parameters <= MAX_PARAMETERS:
             raise ValueError(f"cluster.parameters is {self.parameters}; it must be from 1 to 10T")
-        if self.dtype not in (None, *get_args(DType)):
-            choices = ", ".join(map(repr, get_args(DType)))
-            raise ValueError(f"cluster.dtype is {self.dtype!r:.200}; choose from {choices}")
         for shape in self.shapes:
             if min(shape, default=0) < 0:
                 raise ValueError(f"cluster.shapes contains {shape}; sizes must not be negative")

@@ -6,6 +6,8 @@ import dataclasses
 from numbers import Real
 from typing import Any
 
+from ..util.arguments import check_choices
+from ..util.fields import is_built_in
 from ..util.numeric import convert_numbers
 
 _OBJECTS = {
@@ -18,22 +20,23 @@ _OBJECTS = {
 
 
 def check_settings(method: Any) -> None:
-    """Raise ValueError for a field of the wrong type, and convert 4.0 to 4 in integer fields."""
+    """Raise ValueError for a wrong type or choice, and convert 4.0 to 4 in integer fields."""
     # A user's method may accept more than its annotations say, such as a schedule for a number.
-    is_built_in = type(method).__module__.startswith("offbeat.")
+    is_ours = is_built_in(type(method))
     for field in dataclasses.fields(method):
         name, value = field.name, getattr(method, field.name, None)
         annotation = str(getattr(field.type, "__name__", field.type))  # It may be a string already.
         if annotation in _OBJECTS:
             attribute, example = _OBJECTS[annotation]
-            if isinstance(value, str | type) or (is_built_in and not hasattr(value, attribute)):
+            if isinstance(value, str | type) or (is_ours and not hasattr(value, attribute)):
                 if annotation == "Topology" and not isinstance(value, str | type):
                     example = _topology_example(value) or example
                 raise _error(name, value, f"a {annotation} instance, such as {name}={example}")
-        if is_built_in and not (value is None and annotation.endswith(" | None")):
+        if is_ours and not (value is None and annotation.endswith(" | None")):
             checked = _checked(name, value, annotation.removesuffix(" | None"))
             object.__setattr__(method, name, checked)
     convert_numbers(method)
+    check_choices(method)
 
 
 def _topology_example(value: Any) -> str | None:

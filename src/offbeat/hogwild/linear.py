@@ -15,7 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 from ..problems.libsvm import DATASETS, Name, files_of
 from ..problems.svmlight import SparseRows, read_svmlight_files
 from ..textio.text import DataError
-from ..util.arguments import require_at_least
+from ..util.arguments import check_choices, require_at_least
 from ..util.numeric import convert_numbers
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges, sum_by_edge
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
@@ -87,6 +87,7 @@ class LinearProblem(SparseProblem):
 
     def __post_init__(self) -> None:
         convert_numbers(self)
+        check_choices(self)
         require_at_least(1, rows=self.rows, features=self.features, nonzeros=self.nonzeros)
         require_at_least(0, skew=self.skew, noise=self.noise, l2=self.l2)
         if self.nonzeros > self.features:

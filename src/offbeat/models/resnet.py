@@ -2,10 +2,12 @@
 
 import math
 from collections.abc import Callable
-from typing import Literal
+from typing import Literal, get_args
 
 import torch.nn.functional as F
 from torch import Tensor, nn
+
+from offbeat.util.arguments import require_choice
 
 Norm = Literal["group", "batch"]
 MAX_NORM_GROUPS = 8
@@ -31,7 +33,7 @@ class ResNet(nn.Module):
         norm: "group" or "batch".
 
     Raises:
-        ValueError: if the depth or width is invalid.
+        ValueError: if the depth, width or norm is invalid.
     """
 
     def __init__(
@@ -42,6 +44,8 @@ class ResNet(nn.Module):
             raise ValueError(f"depth of a ResNet must be 8, 14, 20 and so on, not {depth}")
         if width < 1:
             raise ValueError(f"width must be at least 1, not {width}")
+        if type(self) is ResNet:
+            require_choice("norm", norm, get_args(Norm))
         make_norm = _group_norm if norm == "group" else nn.BatchNorm2d
         self.conv = nn.Conv2d(channels, width, 3, padding=1, bias=False)
         self.norm = make_norm(width)

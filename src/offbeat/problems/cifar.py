@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from offbeat.models.images import ImageNetwork, image_network
 from offbeat.models.standardize import Standardize
 from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, search_folders
-from offbeat.problems.images import ImageFiles, Images, check_labels, crop_and_flip
+from offbeat.problems.images import ANY_NETWORK, ImageFiles, Images, check_labels, crop_and_flip
 from offbeat.problems.problem import Data, DataError, Split, Summary
 from offbeat.util.fields import OMIT_DEFAULT
 
@@ -94,7 +94,7 @@ class CIFARImages(Images):
     deviations: ClassVar[tuple[float, ...]]
     shape: ClassVar[tuple[int, int, int]] = SHAPE
 
-    network: ImageNetwork = "course-lenet"
+    network: ImageNetwork = field(default="course-lenet", metadata=ANY_NETWORK)
     augment: bool = field(default=False, metadata=OMIT_DEFAULT)
     num_classes: int | None = field(default=None, metadata=OMIT_DEFAULT)
     size: int = field(default=32, metadata=OMIT_DEFAULT)

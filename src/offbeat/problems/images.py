@@ -14,12 +14,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from offbeat.models.images import ImageNetwork, check_width, image_network
+from offbeat.models.images import IMAGE_NETWORKS, ImageNetwork, check_width, image_network
 from offbeat.problems.classification import Classification
 from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, DataError, Split
 from offbeat.util.arguments import require_at_least
-from offbeat.util.fields import OMIT_DEFAULT
+from offbeat.util.fields import OMIT_DEFAULT, choices_from
+
+ANY_NETWORK = choices_from(lambda _: IMAGE_NETWORKS)
+"""Marks a `network` field, which also takes the keys that users add to `IMAGE_NETWORKS`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +49,7 @@ class Images(Classification):
     classes: ClassVar[int]
 
     data_dir: str | None = None
-    network: ImageNetwork = "lenet5"
+    network: ImageNetwork = field(default="lenet5", metadata=ANY_NETWORK)
     width: int | None = None
     batch_size: int = 64
     limit: int | None = None

@@ -5,7 +5,7 @@ Each line has a label and `index:value` pairs, with increasing indices. Source: 
 That page publishes no checksums; see `offbeat.problems.fetch` for how such files are verified.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, Literal
 
@@ -19,7 +19,7 @@ from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, Problem, Summary
 from offbeat.problems.svmlight import as_split, read_svmlight_files
 from offbeat.problems.tasks.common import note
-from offbeat.util.fields import Default
+from offbeat.util.fields import Default, choices_from
 from offbeat.util.file_cache import file_cache
 
 Name = Literal["a9a", "w8a", "rcv1"]
@@ -49,6 +49,11 @@ DATASETS: dict[Name, LIBSVMSet] = {
     # rcv1's test file is not used, because its 677,399 documents take 6.6 GB once `pack` pads them.
     "rcv1": _describe_dataset(47_236, "rcv1_train.binary.bz2"),
 }
+
+
+def _names(problem: "LIBSVM") -> list[str]:
+    """With a file of the user's, the name is only a label."""
+    return list(DATASETS) if problem.train is None else [problem.name]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +94,7 @@ class LIBSVM(Problem):
         samples="32,561 + 16,281", inputs="123, sparse", classes="2", source="csie.ntu.edu.tw"
     )
 
-    name: Name = "a9a"
+    name: Name = field(default="a9a", metadata=choices_from(_names))
     data_dir: str | None = None
     train: str | None = None
     test: str | None = None

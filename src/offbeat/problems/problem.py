@@ -12,6 +12,7 @@ from offbeat.problems.batch import Batch, count_targets
 from offbeat.problems.samples import Samples
 from offbeat.problems.samples import Split as Split
 from offbeat.textio.text import DataError as DataError
+from offbeat.util.arguments import check_choices
 from offbeat.util.fields import DERIVED
 from offbeat.util.numeric import convert_numbers
 
@@ -100,6 +101,7 @@ class Problem(ABC):
 
     def __post_init__(self) -> None:
         convert_numbers(self)
+        check_choices(self)
         if self.batch_size < 1:
             raise ValueError(f"batch_size must be at least 1, not {self.batch_size}")
 

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+import dataclasses
+import functools
+from collections.abc import Collection
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from .fields import is_built_in
 
 _MAX_REPR_LENGTH = 60
 """The maximum length of a value's repr in an error message."""
@@ -55,3 +61,39 @@ def require_momentum(name: str, value: float) -> None:
     """Raise ValueError, naming the setting, unless a momentum or decay factor is in [0, 1)."""
     if not 0 <= value < 1:
         raise ValueError(f"{name} is {value:g}; it must be at least 0 and less than 1")
+
+
+def require_choice(name: str, value: Any, choices: Collection[Any]) -> None:
+    """Raise ValueError, listing the choices, unless `value` is one of them."""
+    if value not in tuple(choices):  # A tuple also compares values that cannot be hashed.
+        listed = ", ".join(map(str, choices))
+        raise ValueError(f"{name} is {quoted(value)}; choose from {listed}")
+
+
+def check_choices(settings: Any, prefix: str = "") -> None:
+    """Check the `Literal` fields of a built-in dataclass. Errors get the prefix.
+
+    A user's subclass is not checked, since it may add choices to the fields that it inherits.
+    """
+    if not is_built_in(type(settings)):
+        return
+    for field, declared in _literal_fields(type(settings)).items():
+        choices = field.metadata["choices"](settings) if "choices" in field.metadata else declared
+        require_choice(prefix + field.name, getattr(settings, field.name), choices)
+
+
+@functools.cache
+def _literal_fields(cls: Any) -> dict[dataclasses.Field[Any], tuple[Any, ...]]:
+    hints = get_type_hints(cls)
+    choices = {field: _choices(hints[field.name]) for field in dataclasses.fields(cls)}
+    return {field: values for field, values in choices.items() if values}
+
+
+def _choices(hint: Any) -> tuple[Any, ...]:
+    """Return the values of a `Literal`, which may be optional, and none for any other type."""
+    if get_origin(hint) is Literal:
+        return get_args(hint)
+    if get_origin(hint) in (Union, UnionType) and get_args(hint)[1:] == (type(None),):
+        values = _choices(get_args(hint)[0])
+        return (*values, None) if values else ()
+    return ()

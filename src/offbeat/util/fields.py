@@ -1,6 +1,7 @@
 """Markers for the dataclass fields of saved settings, as in `field(metadata=OMIT_DEFAULT)`."""
 
 import dataclasses
+from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -14,6 +15,16 @@ DERIVED = {"derived": True}
 """Leaves a field out of input checksums, because the other inputs determine it."""
 OVERRIDABLE = OMIT_DEFAULT | {"overridable": True}
 """Marks a field whose name a subclass may use for something of its own."""
+
+
+def choices_from(function: Callable[[Any], Collection[Any]]) -> dict[str, Any]:
+    """Mark a `Literal` field that takes more than it lists: what `function(settings)` returns."""
+    return {"choices": function}
+
+
+def is_built_in(cls: type) -> bool:
+    """Return whether a class is offbeat's own, and not a user's subclass of one."""
+    return cls.__module__.startswith("offbeat.")
 
 
 def is_overridden(value: Any, field: dataclasses.Field[Any]) -> bool:

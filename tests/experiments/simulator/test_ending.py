@@ -72,7 +72,7 @@ def test_the_rule_does_not_affect_a_run_that_stops_at_a_time():
 
 
 def test_an_unknown_rule_is_refused():
-    with pytest.raises(ValueError, match="counts is 'done'; choose completed or begun"):
+    with pytest.raises(ValueError, match="counts is 'done'; choose from begun, completed"):
         Budget(samples=1, counts="done")
 
 

@@ -87,7 +87,7 @@ def test_losing_the_server_is_an_error():
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("servers", 2), ("fragments", 9), ("quorum", 4), ("grace", 1), ("merging", "median")],
+    [("servers", 2), ("fragments", 9), ("quorum", 4), ("grace", 1)],
 )
 def test_invalid_settings_are_rejected(name, value):
     with pytest.raises(ValueError, match=f"{name} is {value}; it must be"):

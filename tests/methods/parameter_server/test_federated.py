@@ -258,7 +258,6 @@ def test_outer_optimizer_and_concurrency_defaults_are_omitted_from_the_config():
 @pytest.mark.parametrize(
     ("method", "text"),
     [
-        (FedAvg(outer_optimizer="yogi"), "outer_optimizer is 'yogi'; choose sgd or adam"),
         (FedAvg(outer_lr=0), "outer_lr is 0; it must be positive"),
         (FedAvg(outer_eps=0), "outer_eps is 0; it must be positive"),
         (FedProx(mu=-1), "mu is -1; it must be at least 0"),

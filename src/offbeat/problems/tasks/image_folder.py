@@ -16,7 +16,7 @@ from offbeat.models.standardize import Standardize
 from offbeat.problems.classification import Classification
 from offbeat.problems.datasets import DatasetSplit
 from offbeat.problems.holdout import check_fraction
-from offbeat.problems.images import crop_and_flip
+from offbeat.problems.images import ANY_NETWORK, crop_and_flip
 from offbeat.problems.problem import Data, DataError, Summary
 from offbeat.problems.tasks.common import ANY_CLASSES, note, store_paths_as_text
 from offbeat.problems.tasks.image_layout import (
@@ -69,7 +69,7 @@ class ImageFolder(UserData, Classification):
 
     path: str
     size: int = 32
-    network: ImageNetwork = "resnet8-gn"
+    network: ImageNetwork = field(default="resnet8-gn", metadata=ANY_NETWORK)
     width: int | None = None
     augment: bool = False
     batch_size: int = Default(32)
