@@ -72,6 +72,15 @@ def test_midpoints_are_valid_values_of_the_only_list(name, values, added):
     assert repr(trials[3:]) == repr([[value] for value in added])
 
 
+def test_the_list_of_the_part_is_refined_if_an_arm_adds_another():
+    part = {
+        "arms": {"A": {"tune": {"b": [1, 9]}}},
+        "tune": {"over": {"a": [1, 4, 16]}, "refine": 1},
+    }
+    [search] = searched(study_of({"main": part}), lambda _, v: abs(v["a"] - 4) + v["b"])
+    assert [values for values, _ in search.trials[6:]] == [{"a": 2, "b": 1}, {"a": 8, "b": 1}]
+
+
 def test_nothing_is_refined_if_all_trials_diverge_or_the_user_fixes_the_learning_rate():
     assert len(tried({"over": {LR: [0.1, 0.4]}, "refine": 1}, lambda _: inf)) == 2
     tune = {"over": {LR: [0.1, 0.4], "a": [1, 4], "b": [1, 4]}, "refine": 1}

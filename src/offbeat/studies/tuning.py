@@ -119,7 +119,10 @@ def plan_searches(planner: Planner, name: str) -> list[Search]:
         parsed = {key: _parse_space(key, values, part.tune) for key, values in tunable.items()}
         rate = _rate_in(parsed)
         # If the user has fixed the learning rate, the study file is not at fault.
-        if part.tune.refine and parsed and not rate and LR_SETTING not in space:
+        needs_rate = bool(part.tune.refine and parsed) and LR_SETTING not in space
+        if needs_rate and not rate:  # An arm or an entry may add lists to the part's only one.
+            rate = _rate_in({key: parsed[key] for key in parsed if key in part.tune.over})
+        if needs_rate and not rate:
             raise StudyError(
                 f"tune.refine needs {LR_SETTING} or a single list of numbers, but the search is "
                 f"over {', '.join(parsed)}; tune {LR_SETTING} too, or remove refine"
