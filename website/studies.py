@@ -152,16 +152,30 @@ def data_section(result: StudyResult) -> str:
     return f"## Data\n\nThe result files are {links}."
 
 
+def releases_text(result: StudyResult) -> str:
+    """Return the releases that ran a study, with their parts if there are several.
+
+    `benchmarks/studies/revise.py` records the release of each part that a revision did not run.
+    """
+    manifest = json.loads((result.directory / MANIFEST).read_text(encoding="utf-8"))
+    parts: dict[str, list[str]] = {}
+    for name in result.study.parts:
+        release = manifest.get("kept_parts", {}).get(name, manifest["versions"]["offbeat"])
+        parts.setdefault(release, []).append(f"`{name}`")
+    if len(parts) == 1:
+        return next(iter(parts))
+    return " and ".join(f"{release} ({', '.join(names)})" for release, names in parts.items())
+
+
 def report_block(result: StudyResult) -> str:
     """Return the link from a study's summary to its tables, and its runs' version and cost."""
-    manifest = json.loads((result.directory / MANIFEST).read_text(encoding="utf-8"))
     report = f"results/{result.study.name}/README.md"
     starts_processes = any(part.runner in PROCESS_RUNNERS for part in result.study.parts.values())
     uncounted = ", not counting real worker processes" if starts_processes else ""
     return (
         f"The [full report]({report}) has all tables and figures, and the "
         f"[verdict on each claim]({report}#verdicts). The runs used offbeat "
-        f"{manifest['versions']['offbeat']} and took {result.cpu_seconds / 60:.0f} CPU "
+        f"{releases_text(result)} and took {result.cpu_seconds / 60:.0f} CPU "
         f"minutes{uncounted}."
     )
 

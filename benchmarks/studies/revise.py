@@ -6,6 +6,7 @@
 Only the parts that differ from the catalog's design are run. The others keep their committed rows.
 """
 
+import json
 import sys
 import tempfile
 from dataclasses import replace
@@ -14,8 +15,9 @@ from pathlib import Path
 from offbeat.cli import main as offbeat
 from offbeat.studies import Study, load_results, load_study
 from offbeat.studies.adapting.parts import prerequisites
+from offbeat.studies.budget_rule import PUBLISHED_AS_COMPLETED
 from offbeat.studies.measures import Measurements
-from offbeat.studies.saved import _design, save_results
+from offbeat.studies.saved import MANIFEST, _design, save_results
 from offbeat.studies.schema import CATALOG
 
 HERE = Path(__file__).parent
@@ -33,6 +35,17 @@ def changed_parts(old: Study, new: Study) -> list[str]:
     return [name for name in new.parts if name in changed]
 
 
+def record_releases(merged: Path, old: Path, new: Path, kept: list[str]) -> None:
+    """Give the merged manifest the versions of the new runs, and the release of each kept part."""
+    manifest, before, after = (
+        json.loads((folder / MANIFEST).read_text(encoding="utf-8")) for folder in (merged, old, new)
+    )
+    manifest["versions"] = after["versions"]
+    earlier = before.get("kept_parts", {})
+    manifest["kept_parts"] = {p: earlier.get(p, before["versions"]["offbeat"]) for p in kept}
+    (merged / MANIFEST).write_text(json.dumps(manifest, indent=1), encoding="utf-8")
+
+
 def publish(path: Path, parts: list[str], directory: str) -> None:
     """Combine new and committed rows, move the design into the catalog, and write the pages."""
     from website import studies as pages
@@ -48,11 +61,12 @@ def publish(path: Path, parts: list[str], directory: str) -> None:
         for run in source.data.all_runs():
             if run.cell.part == part:
                 data.add(run)
-    kept = study.parts.keys() - new.study.parts.keys()
+    kept = [part for part in study.parts if part not in new.study.parts]
     seconds = new.cpu_seconds + old.cpu_seconds * bool(kept)
     with tempfile.TemporaryDirectory() as folder:
         merged = replace(new, study=study, data=data, searches=searches, cpu_seconds=seconds)
         save_results(replace(merged, directory=Path(folder)))
+        record_releases(Path(folder), old.directory, new.directory, kept)
         load_results(study, folder)  # Fails before anything is replaced.
         path.replace(CATALOG / path.name)
         pages.main([f"{name}={folder}"])
@@ -67,5 +81,8 @@ if __name__ == "__main__":
     if action == "publish":
         publish(path, parts, directory)
     else:
-        sys.argv[1:] = ["study", str(path), "--part", ",".join(parts), "--out", directory, *options]
+        # Outside the catalog, the default would be "completed" for every study.
+        rule = "completed" if name in PUBLISHED_AS_COMPLETED else "begun"
+        options = ["--budget.counts", rule, "--out", directory, *options]
+        sys.argv[1:] = ["study", str(path), "--part", ",".join(parts), *options]
         sys.exit(offbeat())
