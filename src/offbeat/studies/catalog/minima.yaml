@@ -9,7 +9,8 @@ notes:
     in a random direction. Unlike the eigenvalue, it does not change when layers are rescaled.
   - >-
     The sensitivity of a coordinate is how fast the gradient's norm grows along it, after each weight is standardized by
-    the root mean square of its input. A layer's value is the root mean square over its coordinates.
+    the root mean square of its input. A parameter tensor's value is the root mean square over its coordinates. The most
+    sensitive tensor may be a bias vector.
   - The ball has Euclidean radius 1. All measures of shape use 1,024 training samples.
   - The runs end at points of low loss, not at exact stationary points.
   - >-
@@ -38,7 +39,7 @@ measures:
   eigenvalue: {value: reached * sharpness().top_eigenvalue, label: top Hessian eigenvalue}
   ball: {value: reached * sharpness().gradient_change, label: gradient change over the ball}
   top_ratio: {value: reached * sharpness().top_ratio, label: top direction / ball mean, unit: ×}
-  sensitivity: {value: reached * sharpness().max_sensitivity, label: largest layer sensitivity}
+  sensitivity: {value: reached * sharpness().max_sensitivity, label: sensitivity of the most sensitive tensor}
 parts:
   main:
     title: Tuned optimizers
@@ -62,9 +63,9 @@ parts:
     settings: {reuse: {part: main}}
     arms: {SGD: {}, Adam: {optimizer: Adam}, AdaGrad: {optimizer: Adagrad}}
     measures:
-      first: {value: reached * layer_sensitivity().first, label: sensitivity of the first layer}
-      last: {value: reached * layer_sensitivity().last, label: sensitivity of the last layer}
-      largest: {value: reached * layer_sensitivity().largest, label: largest layer sensitivity}
+      first: {value: reached * layer_sensitivity().first, label: sensitivity of the first weight matrix}
+      last: {value: reached * layer_sensitivity().last, label: sensitivity of the last weight matrix}
+      largest: {value: reached * layer_sensitivity().largest, label: sensitivity of the most sensitive tensor}
   staleness:
     title: ASGD at its tuned learning rate, by number of workers
     measures: {train_loss: {value: train_loss, label: training loss}}
@@ -119,9 +120,19 @@ claims:
     of: {arm: [Adam, AdaGrad]}
     is: higher
     than: {arm: SGD}
-  - claim: Per standardized coordinate of the most sensitive layer, the gradient changes less for tuned Adam and AdaGrad than for SGD
+  - claim: Per standardized coordinate of the most sensitive parameter tensor, the gradient changes less for tuned Adam and AdaGrad than for SGD
     headline: true
     measure: largest
+    of: {part: coordinates, arm: [Adam, AdaGrad]}
+    is: lower
+    than: {arm: SGD}
+  - claim: Per standardized weight of the first layer, the gradient changes less for tuned Adam and AdaGrad than for SGD
+    measure: first
+    of: {part: coordinates, arm: [Adam, AdaGrad]}
+    is: lower
+    than: {arm: SGD}
+  - claim: Per standardized weight of the last layer, the gradient changes less for tuned Adam and AdaGrad than for SGD
+    measure: last
     of: {part: coordinates, arm: [Adam, AdaGrad]}
     is: lower
     than: {arm: SGD}

@@ -245,6 +245,11 @@ claims:
     is: lower
     than: {arm: SGD}
     negligible: 0.01
+  - claim: "On {{ problem('real data') }}, tuned SGD generalizes better than tuned Adam"
+    measure: test_loss
+    of: {part: real, arm: SGD}
+    is: lower
+    than: {arm: Adam}
   - claim: "On {{ problem('real data') }}, SGD and ASGD reach a smaller parameter norm than Adam"
     measure: norm
     of: {part: real, arm: [SGD, ASGD (8 workers)]}
