@@ -58,13 +58,13 @@ class LiveSimulation:
         hint = "; use simulate() for that, or save the run with live.result().save(directory)"
         require_keywords("LiveSimulation", _ONLY_IN_SIMULATE & settings.keys(), (), hint)
         experiment = build_experiment("LiveSimulation", method=method, problem=problem, **settings)
-        self._device, self._dtype = torch.device(experiment.device), torch.get_default_dtype()
-        with plain_modes(self._device, self._dtype):
+        self._dtype = torch.get_default_dtype()
+        with plain_modes(self._dtype):
             if settings.get("optimizer") is None:
                 experiment = with_stable_learning_rate(experiment)
             self._simulation = ObservedSimulation(experiment)
         self._evaluations = self._simulation._evaluations
-        self._generators = RunGenerators(experiment.seed, self._device)
+        self._generators = RunGenerators(experiment.seed, torch.device(experiment.device))
         # Collecting this generator closes it, which ends the simulation's processes and threads.
         self._events = self._simulation.events(pauses=True)
         self._run: Run | None = None
@@ -137,7 +137,7 @@ class LiveSimulation:
         """Switch to the run's settings and generators. Ctrl-C takes effect after the block."""
         with (
             deferred_signals() as signals,
-            plain_modes(self._device, self._dtype),
+            plain_modes(self._dtype),
             self._simulation._apply_run_settings(self._generators.active(advance=advance)),
         ):
             yield signals

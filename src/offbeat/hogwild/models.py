@@ -19,6 +19,7 @@ from ..core.node import Node
 from ..experiments.curves import extra_metric_names, main_metric
 from ..experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment
 from ..experiments.progress import with_progress
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..experiments.simulator.simulation import Simulation
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import Hogwild
@@ -90,6 +91,7 @@ def workers_text(count: int) -> str:
     return "1 worker" if count == 1 else f"{count} workers"
 
 
+@outside_callers_modes()
 def count_collisions(
     problem: Problem,
     workers: int | Iterable[int] = DEFAULT_WORKERS,

@@ -16,6 +16,7 @@ from ..core.node import Node
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints import with_checkpoints
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..experiments.simulator.simulation import Simulation
 from ..runtime.engine.clock import SECOND
 from ..util.errors import user_code_location
@@ -25,6 +26,7 @@ from .simulation import ReplicaSimulation, StopRule
 _log = logging.getLogger(__name__)
 
 
+@outside_callers_modes()
 def simulate_group(
     experiments: Sequence[Experiment],
     *,

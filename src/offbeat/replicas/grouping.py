@@ -20,6 +20,7 @@ from ..cluster import Cluster
 from ..compression import Compressor
 from ..core.method import Method
 from ..experiments.experiment import Experiment, OptimizerClass
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import SGD
 from ..problems import IID, Problem
@@ -44,6 +45,7 @@ MAX_CLUSTER_BYTES = 64 << 20
 _log = logging.getLogger(__name__)
 
 
+@outside_callers_modes()
 def group_experiments(experiments: Sequence[Experiment]) -> list[list[int]]:
     """Partition the indices of `experiments` into groups for `simulate_group`.
 

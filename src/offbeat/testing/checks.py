@@ -15,6 +15,7 @@ from ..core.messages import codec_of
 from ..core.method import Method
 from ..core.trace import LOST
 from ..experiments.experiment import Budget, Experiment
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..experiments.simulator.simulation import Simulation
 from ..methods import SGD, ChocoSGD, SparseAsyncSGD
 from ..methods.elastic import min_workers_of
@@ -28,6 +29,7 @@ STEPS = 25
 """The mean number of gradients per worker in the short checks."""
 
 
+@outside_callers_modes()
 def check_method(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
     """Run the standard conformance checks with the given number of workers.
 

@@ -1,4 +1,4 @@
-"""Keep the state of PyTorch that a paused simulation uses apart from that of its caller."""
+"""Keep the state of PyTorch that a run uses apart from that of its caller."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from typing import Any
 import torch
 
 from ...problems.seeding import GlobalRandomState
+from ...util.notices import say_once
 from ..training.gradient_backends import seed_generators
+
+_AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu", "xla", "hpu", "privateuseone")
 
 
 class RunGenerators:
@@ -41,12 +44,12 @@ class RunGenerators:
 
 
 @contextmanager
-def plain_modes(device: torch.device, dtype: torch.dtype) -> Generator[None]:
+def plain_modes(dtype: torch.dtype) -> Generator[None]:
     """Leave the caller's `no_grad`, `inference_mode` and `autocast`, and set the default dtype."""
     with torch.inference_mode(False), torch.enable_grad(), ExitStack() as stack:
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         torch.set_default_dtype(dtype)
-        for kind in filter(torch.is_autocast_enabled, {"cpu", device.type}):
+        for kind in filter(torch.is_autocast_enabled, _AUTOCAST_DEVICES):
             stack.callback(torch.set_autocast_enabled, kind, True)
             torch.set_autocast_enabled(kind, False)
         # Only the outermost autocast block clears the cache of cast weights. If the model has a
@@ -54,4 +57,23 @@ def plain_modes(device: torch.device, dtype: torch.dtype) -> Generator[None]:
         torch.autocast_increment_nesting()
         while torch.autocast_decrement_nesting() > 0:
             stack.callback(torch.autocast_increment_nesting)
+        yield
+
+
+@contextmanager
+def outside_callers_modes() -> Generator[None]:
+    """Enter `plain_modes`. Decorate each public function that trains or analyzes runs with this.
+
+    An autocast block without a cache stays in effect, because it casts the current weights.
+    """
+    if not torch.is_autocast_cache_enabled():
+        with torch.inference_mode(False), torch.enable_grad():
+            yield
+        return
+    if any(map(torch.is_autocast_enabled, _AUTOCAST_DEVICES)):
+        say_once(
+            "torch.autocast has no effect around this call; for mixed precision, use it inside "
+            "your model's forward"
+        )
+    with plain_modes(torch.get_default_dtype()):
         yield
