@@ -3,6 +3,7 @@
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -74,6 +75,22 @@ def test_invalid_backend_options_are_rejected(options, message, tmp_path, capsys
     assert main(f"{SWEEP} {options} --out {tmp_path}".split()) != 0
     (error,) = capsys.readouterr().err.splitlines()
     assert message in error
+
+
+def test_a_ray_node_gets_the_default_dtype_and_the_precision_flags(tmp_path):
+    send = (
+        "import pickle, sys, torch; from offbeat.grid.shipping import UserCode; "
+        "torch.set_default_dtype(torch.float64); torch.set_float32_matmul_precision('high'); "
+        "sys.stdout.buffer.write(pickle.dumps(UserCode()))"
+    )
+    receive = (
+        "import os, pickle, sys, torch; pickle.load(sys.stdin.buffer).install(); "
+        "print(torch.ones(1).dtype, torch.get_float32_matmul_precision(), os.getenv('MINE'))"
+    )
+    options = {"check": True, "capture_output": True, "cwd": tmp_path}
+    sent = subprocess.run([sys.executable, "-c", send], env=os.environ | {"MINE": "1"}, **options)
+    done = subprocess.run([sys.executable, "-c", receive], input=sent.stdout, **options)
+    assert done.stdout.split() == [b"torch.float64", b"high", b"None"]
 
 
 def test_only_user_code_is_sent_to_ray_nodes_and_library_versions_must_match():

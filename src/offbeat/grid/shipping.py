@@ -21,6 +21,7 @@ from types import ModuleType
 from typing import Any
 
 from ..experiments.run_files import versions
+from ..system.process_state import apply_torch_settings, torch_settings
 from ..util.user_code import is_user_file
 from .backends import BackendError
 from .storage import atomic_folder
@@ -45,10 +46,14 @@ class _Source(SourceLoader):
 
 
 class UserCode(MetaPathFinder):
-    """A snapshot of the imported pure-Python modules that are not installed libraries."""
+    """A snapshot of the imported pure-Python modules that are not installed libraries.
+
+    It also has the default dtype and the precision flags that this code has set in PyTorch.
+    """
 
     def __init__(self) -> None:
         self.versions = _release_versions()
+        self.torch_settings = torch_settings()
         self.main = getattr(sys.modules["__main__"], "__file__", None)
         files = {
             name: file
@@ -95,6 +100,7 @@ class UserCode(MetaPathFinder):
                     f"a Ray node has {name} {version}, but this machine has "
                     f"{self.versions[name]}; install the same version on every node"
                 )
+        apply_torch_settings(self.torch_settings)
         for older in [finder for finder in sys.meta_path if isinstance(finder, UserCode)]:
             if older.sources == self.sources:
                 return

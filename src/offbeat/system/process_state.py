@@ -51,7 +51,12 @@ _SETTINGS: list[_Setting] = [
 
 def process_state() -> object:
     """Return an object that gives the process that unpickles it the current settings."""
-    return Reduced(_apply, dict(os.environ), os.getcwd(), [_read(get) for get, _ in _SETTINGS])
+    return Reduced(_apply, dict(os.environ), os.getcwd(), torch_settings())
+
+
+def torch_settings() -> list[Any]:
+    """Return the default dtype, and PyTorch's precision and determinism flags."""
+    return [_read(get) for get, _ in _SETTINGS]
 
 
 def _read(get: Callable[[], Any]) -> Any:
@@ -65,6 +70,11 @@ def _apply(environment: dict[str, str], directory: str, values: list[Any]) -> No
         del os.environ[name]
     os.environ.update(environment.items() - os.environ.items())
     os.chdir(directory)
+    apply_torch_settings(values)
+
+
+def apply_torch_settings(values: list[Any]) -> None:
+    """Give this process the result of `torch_settings` in another one."""
     for (get, set_value), value in zip(_SETTINGS, values, strict=True):
         if value is not None and _read(get) != value:
             set_value(value)
