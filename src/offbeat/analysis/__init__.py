@@ -4,6 +4,9 @@ The functions take `(model, loss_function, batches, ...)`. `loss_function(output
 the mean loss of a batch, and `batches` is a finite iterable, such as a `DataLoader`, that is read
 once and kept in memory. The model is evaluated in eval mode with respect to the parameters that
 require gradients. The model and torch's random state are left unchanged.
+
+Batches are weighted by their number of labels, or else by the length of their first dimension.
+With time-major batches and float targets, pass batches of equal size, or analyze a run.
 """
 
 from .ball import BallSharpness, ball_sharpness

@@ -12,6 +12,7 @@ import torch
 from ..experiments.runs import Run
 from ..experiments.saved import experiment_for_model
 from ..experiments.training.determinism import seeded
+from ..experiments.training.evaluation_size import with_safe_joining
 from ..problems import CSV, Samples, Split, Supervised
 from ..problems.evaluation import SeparateBatches, batch_notes, evaluate_model
 from ..problems.tasks.tabular import in_target_units
@@ -49,6 +50,7 @@ def final_metrics(run: Run, metrics: Mapping[str, Any], device: str) -> FinalMet
     if isinstance(problem, CSV) and isinstance(split, Split) and not problem.classes:
         split = Split(split.inputs, in_target_units(problem, split.targets))
         model.register_forward_hook(partial(_outputs_in_units, problem))
+    split = with_safe_joining(model, split, problem.batch_size)
     measured = Supervised(
         model_factory=problem.model,
         train=split,

@@ -26,8 +26,15 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from ..experiments.training.determinism import fork_generators
-from ..problems.batch import Batch, as_batch, call_model, to_device
-from ..problems.means import BatchMean, batch_dependence, batch_mean, combine, sample_count
+from ..problems.batch import Batch, call_model, to_device
+from ..problems.means import (
+    CHECKED_BATCHES,
+    BatchMean,
+    CountedBatches,
+    batch_dependence,
+    batch_mean,
+    combine,
+)
 from ..problems.supervised import Penalty
 from ..util.arguments import require_at_least
 from ..util.devices import is_out_of_memory
@@ -121,7 +128,8 @@ class Objective:
                 )
         self.center = torch.cat([p.detach().reshape(-1) for p in self.parameters.values()])
         self.size = self.center.numel()
-        self.batches = [as_batch(batch) for batch in batches]
+        counted = CountedBatches.of(batches)
+        self.batches, self._counts = list(counted), counted.counts
         self._seed, self._accelerators = torch.initial_seed(), accelerators_of(model)
         self._is_hessian_checked = False
         self._failed_op: str | None = None
@@ -129,7 +137,8 @@ class Objective:
         self.center_loss = self.loss(self.center)
         if not math.isfinite(self.center_loss):
             raise NotFinite(f"the loss is {self.center_loss}; a diverged model cannot be analyzed")
-        on_device = (to_device(batch, str(self.center.device)) for batch in self.batches)
+        checked = to_device(self.batches[:CHECKED_BATCHES], str(self.center.device))
+        on_device = CountedBatches(checked, self._counts)
         if len(self.batches) > 1 and (reason := batch_dependence(model, loss_function, on_device)):
             warnings.warn(
                 f"the analysis depends on the batch size: {reason}; pass all samples as one batch",
@@ -161,7 +170,7 @@ class Objective:
             # Seed each batch, so that a model that samples draws the same numbers at every point.
             with seeded_generators(self._seed + 1 + index, self._accelerators):
                 outputs = call_model(self.model, inputs)
-                mean = batch_mean(self.loss_function, outputs, targets, sample_count(batch))
+                mean = batch_mean(self.loss_function, outputs, targets, self._counts[index])
                 if mean is not None and self._penalty is not None:
                     mean = BatchMean(
                         mean.value + self._penalty(self.model), mean.weight, mean.count

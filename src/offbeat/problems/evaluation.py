@@ -14,6 +14,7 @@ from offbeat.problems.batch import call_model
 from offbeat.problems.means import (
     CHECKED_BATCHES,
     BatchMean,
+    CountedBatches,
     batch_dependence,
     batch_mean,
     combine,
@@ -138,7 +139,7 @@ def mean_metrics(
 
 def batch_notes(problem: Problem, model: nn.Module, samples: Samples, size: int) -> list[str]:
     """Return a note if the means of `problem.evaluate` depend on the batch size."""
-    checked = samples.sample(CHECKED_BATCHES * size).batches(size)
+    checked = CountedBatches.read(samples.sample(CHECKED_BATCHES * size), size)
     if not (reason := batch_dependence(model, problem.evaluate, checked)):
         return []
     return [

@@ -23,12 +23,14 @@ from torch.overrides import TorchFunctionMode
 from offbeat.problems.batch import (
     IGNORE_INDEX,
     Batch,
+    as_batch,
     call_model,
     count_targets,
     leaves,
     map_tensors,
 )
 from offbeat.problems.problem import Problem
+from offbeat.problems.samples import Samples
 
 T = TypeVar("T")
 CHECKED_BATCHES = 3
@@ -140,9 +142,30 @@ def sample_count(batch: Batch) -> int:
     return next((len(x) for x in leaves(batch[::-1]) if isinstance(x, Tensor) and x.ndim), 1)
 
 
+class CountedBatches(list[Batch]):
+    """Batches with the number of samples in each, which need not be their first dimension."""
+
+    def __init__(self, batches: Iterable[Batch], counts: Sequence[int]) -> None:
+        super().__init__(batches)
+        self.counts = counts
+
+    @classmethod
+    def read(cls, samples: Samples, size: int) -> CountedBatches:
+        counts = [min(size, len(samples) - start) for start in range(0, len(samples), size)]
+        return cls(samples.batches(size), counts)
+
+    @classmethod
+    def of(cls, batches: Iterable[Any]) -> CountedBatches:
+        """Count bare batches along their first dimension."""
+        if isinstance(batches, CountedBatches):
+            return batches
+        pairs = [as_batch(batch) for batch in batches]
+        return cls(pairs, [sample_count(pair) for pair in pairs])
+
+
 @torch.no_grad()
 def batch_dependence(
-    model: nn.Module, function: Callable[[Any, Any], Any], batches: Iterable[Batch]
+    model: nn.Module, function: Callable[[Any, Any], Any], batches: CountedBatches
 ) -> str | None:
     """Detect a loss or metric that `combine` cannot merge, such as a sum instead of a mean.
 
@@ -153,13 +176,15 @@ def batch_dependence(
     tolerance = max([1e-4, *(4 * torch.finfo(dtype).eps for dtype in dtypes)])
 
     def mean_of(batch: Batch, start: int, stop: int) -> BatchMean[Any] | None:
-        inputs, targets = map_tensors(lambda x: x[start:stop].clone(), batch)
+        inputs, targets = map_tensors(lambda x: x.narrow(dim, start, stop - start).clone(), batch)
         return batch_mean(function, call_model(model, inputs), targets, stop - start)
 
-    for batch in islice(batches, CHECKED_BATCHES):
-        size = sample_count(batch)
-        if size < 2 or any(getattr(x, "shape", ())[:1] != (size,) for x in leaves(batch)):
-            continue  # Slicing needs two samples, and one row per sample in every entry.
+    for batch, size in islice(zip(batches, batches.counts, strict=False), CHECKED_BATCHES):
+        shapes = [x.shape if isinstance(x, Tensor) else () for x in leaves(batch)]
+        dims = [k for k in (0, 1) if all(shape[k : k + 1] == (size,) for shape in shapes)]
+        if size < 2 or not dims:
+            continue  # Slicing needs two samples, in the first or second dimension of every entry.
+        dim = dims[0]
         # Use parts of unequal size. Avoid a first part of one sample, which batch norm rejects.
         cuts = sorted({0, size // 8, size // 2, size} - ({1} if size > 3 else set[int]()))
         try:

@@ -16,11 +16,12 @@ from torch.overrides import TorchFunctionMode
 
 from ...problems import DatasetSplit, Problem, Samples, Split, call_model
 from ...problems.batch import leaves
-from ...problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
+from ...problems.evaluation import MAX_BATCH, SeparateBatches, evaluation_batch_size, mean_metrics
 from ...util.devices import is_out_of_memory
 from .determinism import seeded
 from .policy import Policy
 from .thread_checks import is_compiled
+from .trial import OUTPUT_TOLERANCE, are_close
 
 DEVICE_ACTIVATION_BYTES = 256 << 20
 """Replaces `Policy.activation_bytes` on an accelerator, where each batch waits for the device."""
@@ -113,3 +114,44 @@ def ignores_batch_size(problem: Problem, module: nn.Module, samples: Samples, si
     # Rounding may change the class of one sample.
     flipped = abs(found.get("accuracy", 0) - expected.get("accuracy", 0)) * len(few)
     return flipped < 1.5 and math.isclose(found["loss"], expected["loss"], rel_tol=tolerance)
+
+
+@torch.no_grad()
+def can_join_outputs(module: nn.Module, split: Split, batch_size: int) -> bool:
+    """Return whether the outputs of several passes may be concatenated along the first dimension.
+
+    That is wrong for time-major outputs, for example. Leaves the module in eval mode.
+    """
+    module.eval()
+
+    def outputs(start: int, stop: int) -> list[Tensor]:
+        inputs, _ = split.batch(torch.arange(start, stop) % len(split))
+        with seeded(0, split.targets.device):
+            parts = leaves(call_model(module, inputs))
+        # Copy them, since a model may return the same buffer on every pass.
+        return [part.clone() for part in parts if isinstance(part, Tensor) and part.ndim]
+
+    try:
+        first, second, both = outputs(0, 2), outputs(2, 5), outputs(0, 5)
+    except Exception as error:  # The model may accept only its own batch size.
+        if is_out_of_memory(error):
+            raise
+        return all(len(part) == batch_size for part in outputs(0, batch_size))
+    return len(first) == len(second) == len(both) and all(map(_joins, first, second, both))
+
+
+def _joins(first: Tensor, second: Tensor, both: Tensor) -> bool:
+    """Return whether outputs for two and for three samples join like those of one pass."""
+    if first.shape[1:] != second.shape[1:]:
+        return False
+    if (len(first), len(second)) == (2, 3):  # One row per sample, also if the values are random.
+        return True
+    expected = both if both.is_floating_point() else both.float()
+    return are_close([expected], [torch.cat([first, second]).to(expected)], OUTPUT_TOLERANCE)
+
+
+def with_safe_joining(module: nn.Module, samples: Samples, batch_size: int) -> Samples:
+    """Return the samples, marked to be evaluated batch by batch unless `can_join_outputs`."""
+    if isinstance(samples, Split) and not can_join_outputs(module, samples, batch_size):
+        return SeparateBatches(samples.inputs, samples.targets)
+    return samples

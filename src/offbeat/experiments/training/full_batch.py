@@ -7,7 +7,7 @@ from torch import nn
 
 from ...problems import Problem, Samples, call_model
 from ...problems.evaluation import evaluation_batch_size
-from ...problems.means import CHECKED_BATCHES, batch_dependence, batch_mean
+from ...problems.means import CHECKED_BATCHES, CountedBatches, batch_dependence, batch_mean
 from ...problems.seeding import GlobalRandomState
 from ...problems.supervised import penalty_of
 from ...tensors.batch_norm import is_batch_norm
@@ -49,7 +49,7 @@ def chunk_size(
         if any(is_batch_norm(layer) and layer.training for layer in module.modules()):
             reason = "batch norm normalizes each chunk separately"
         else:
-            reason = batch_dependence(module, problem.loss, subset.batches(size))
+            reason = batch_dependence(module, problem.loss, CountedBatches.read(subset, size))
     if reason is None:
         return size, None
     # Use one pass if the activations of a whole shard, extrapolated from one chunk, fit.

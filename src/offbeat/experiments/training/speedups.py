@@ -16,13 +16,13 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
-from ...problems import Problem, Samples, call_model
+from ...problems import Problem, Samples, Split, call_model
 from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
 from ...util.devices import is_out_of_memory, using_threads
 from ..experiment import Experiment
 from .determinism import deterministic_kernels, seeded
-from .evaluation_size import ignores_batch_size, proposed_batch_size
+from .evaluation_size import can_join_outputs, ignores_batch_size, proposed_batch_size
 from .gradient_backends import (
     Evaluator,
     EvaluatorName,
@@ -302,8 +302,19 @@ class Speedups:
         """Return whether one loss may cover the outputs of several forward passes.
 
         It may not if it also reads what the last one stored, such as the features of a hook.
+        Nor may it if the outputs cannot be concatenated, which needs no note.
         """
         trial = self.trial
+
+        def outputs_join() -> bool:
+            splits = (trial.data.test, trial.data.validation, trial.data.train)
+            in_memory = [split for split in splits if isinstance(split, Split) and len(split)]
+            with trial.model() as module:
+                size = trial.problem.batch_size
+                return all(can_join_outputs(module, split, size) for split in in_memory[:1])
+
+        if self._policy.runs_trial and not self._once("outputs join", outputs_join):
+            return False
 
         def agrees() -> bool:
             with trial.model() as module:
