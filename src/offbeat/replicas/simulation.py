@@ -31,6 +31,7 @@ from ..experiments.stops import Stop
 from ..experiments.training.divergence import (
     Diverged,
     divergence_error,
+    nan_loss_notes,
     require_finite,
 )
 from ..experiments.training.evaluation import Evaluation
@@ -181,7 +182,8 @@ class ReplicaSimulation(Simulation):
         if not job.known_finite:
             assert isinstance(job.vector, Tensor)
             rows = self._stacked.stack.rows(job.vector)
-            replica_job = PendingGradient(job.snapshot, job.indices, job.seed)
+            parameters = self._stacked.stack.rows(request.node.parameters)
+            replica_job = PendingGradient(job.snapshot, job.indices, job.seed, job.batch)
             for replica in list(self._running):
                 replica_job.vector, replica_job.loss = rows[replica], losses[replica]
                 try:
@@ -191,6 +193,7 @@ class ReplicaSimulation(Simulation):
                         request.step,
                         self.clock.now / SECOND,
                         self.setup.data.train,
+                        parameters[replica],
                     )
                 except Diverged as error:
                     self._measure([replica], final=True)
@@ -240,6 +243,7 @@ class ReplicaSimulation(Simulation):
                 table["loss"] = np.array(self._losses[replica :: self.replicas])[:length]
             trace.rows[name].extend(table)
         self._evaluations.last_model = self._models[replica]
+        fields["notes"] = fields["notes"] + nan_loss_notes(trace, fields["error"])
         return replace(
             self._result.run(self.stop, None),
             experiment=self._experiments[replica],

@@ -7,6 +7,7 @@ time has passed. In between, a backend computes its value at the requested param
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from itertools import islice
 from typing import Any
@@ -202,10 +203,13 @@ class Gradients:
             if count:
                 deque(islice(self._compute_times[rank], count), maxlen=0)
         no_samples = torch.empty(0, dtype=torch.int64)
-        for request, *result in saved["computed"]:
+        for request, vector, loss, known_finite in saved["computed"]:
             seed = self._setup.seed_of(request.node.rank, request.step)
-            job = self._jobs[request] = PendingGradient(request.snapshot, no_samples, seed)
-            job.vector, job.loss, job.known_finite = result
+            job = PendingGradient(request.snapshot, no_samples, seed)
+            if math.isnan(loss):  # `require_finite` will look at its minibatch.
+                job = self._setup.job(request.node.rank, request)
+            job.vector, job.loss, job.known_finite = vector, loss, known_finite
+            self._jobs[request] = job
         for request, snapshot in saved["queued"]:
             if request is None:  # Cancelled, but it still occupies a row of the batch.
                 self._evaluator.ask(job := PendingGradient(snapshot, no_samples, 0))

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from ...core.trace import Trace
 from ...problems.batch import leaves
 from ...problems.samples import Samples
 from ...tensors.parameters import SparseVector, Values
@@ -28,12 +30,20 @@ MAX_SLICES = 64
 
 
 def require_finite(
-    job: PendingGradient, rank: int, step: int, seconds: float, train: Samples | None = None
+    job: PendingGradient,
+    rank: int,
+    step: int,
+    seconds: float,
+    train: Samples | None = None,
+    parameters: Tensor | None = None,
 ) -> None:
     """Check that a gradient and its loss are finite.
 
     Reading all of a large gradient again would slow each step down noticeably, so each step checks
     a different slice. A value that is missed usually makes the next loss non-finite.
+
+    A NaN loss passes if the whole gradient, the minibatch and the `parameters` (by default the
+    job's) are finite. A mean over no labels gives that, and a plain loop trains on.
 
     Raises:
         Diverged: if either is not finite. The message names the worker and the step, and blames
@@ -45,13 +55,24 @@ def require_finite(
         what = f"loss {job.loss:.6g} and a non-finite gradient"
     else:
         return
+    parameters = job.snapshot if parameters is None else parameters
     advice = "lower the learning rate" if step else "check the model, the loss and the data"
     if train is not None and _has_non_finite_data(job, train):
         advice = "its minibatch contains NaN or infinity, so check the training data"
+    elif math.isnan(job.loss) and _is_finite(job.vector) and are_finite(parameters):
+        return
     raise Diverged(
         f"{Failure.DIVERGED}: worker {rank} had {what} at gradient {step}, "
         f"{seconds:.6g} s into the run; {advice}"
     )
+
+
+def _is_finite(gradient: Values | None) -> bool:
+    assert gradient is not None
+    if isinstance(gradient, SparseVector):
+        return are_finite(gradient.values)
+    parts = [gradient] if isinstance(gradient, Tensor) else gradient.parts(0, gradient.shape[0])
+    return all(map(are_finite, parts))
 
 
 def _has_non_finite_data(job: PendingGradient, train: Samples) -> bool:
@@ -88,12 +109,24 @@ def divergence_error(metrics: Sequence[Metrics]) -> str | None:
     if not math.isfinite(first.loss) and first.steps == 0:
         return (
             f"the loss was {first.loss} before the first step; check the data for NaN or "
-            "infinity, and then the model and the loss"
+            "infinity, then for a batch in which one term of the loss has only ignored labels, "
+            "and then the model and the loss"
         )
     return (
         f"{Failure.DIVERGED}: after {last.samples:,} samples the loss is {last.loss:.4g}, "
         f"compared with {first.loss:.4g} at the start; lower the learning rate"
     )
+
+
+def nan_loss_notes(trace: Trace, error: str | None) -> list[str]:
+    """Return a note if a run that did not fail trained on minibatches with a NaN loss."""
+    count = int(np.isnan(trace.gradients["loss"]).sum())
+    if error is not None or not count:
+        return []
+    return [
+        f"training continued after a NaN loss in {count:,} of {len(trace.gradients):,} "
+        "minibatches; the usual cause is a minibatch whose labels are all ignored, such as -100"
+    ]
 
 
 def rising_loss_notes(metrics: Sequence[Metrics]) -> list[str]:
