@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, NewType, Self
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from .util.fields import OMIT_DEFAULT
+from .util.fields import FRACTIONAL, OMIT_DEFAULT
 from .util.numeric import convert_numbers
 from .util.plain_classes import rebuild
 
@@ -52,7 +52,7 @@ class _WithWarmup(Schedule):
         warmup_epochs: length of the warm-up in epochs, instead of `warmup`.
     """
 
-    warmup: int = field(default=0, metadata=OMIT_DEFAULT)
+    warmup: int = field(default=0, metadata=OMIT_DEFAULT | FRACTIONAL)
     warmup_epochs: float = field(default=0.0, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
@@ -94,8 +94,8 @@ class _Decay(_WithWarmup):
         epochs: length in epochs, instead of `total`.
     """
 
-    warmup: int = 0
-    total: int | None = None
+    warmup: int = field(default=0, metadata=FRACTIONAL)
+    total: int | None = field(default=None, metadata=FRACTIONAL)
     epochs: float | None = field(default=None, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
@@ -164,7 +164,7 @@ class Steps(_WithWarmup):
         gamma: the decay factor.
     """
 
-    milestones: tuple[int, ...] | None = None
+    milestones: tuple[int, ...] | None = field(default=None, metadata=FRACTIONAL)
     epochs: tuple[float, ...] | None = field(default=None, metadata=OMIT_DEFAULT)
     gamma: float = 0.1
 

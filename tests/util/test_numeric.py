@@ -24,6 +24,7 @@ SMALL = {
 }
 FRACTIONAL = re.compile(
     r"Budget\.samples|Experiment\.(evaluate_every|delay)|DropBeyond\.limit|"
+    r"FedBuff\.(local_steps|concurrency)|\w+\.local_epochs|"
     r"(StochasticGradientPush|DecoupledDiLoCo)\.overlap|\w+\.(warmup|total|milestones|splitting|"
     r"bound|threshold|delay_threshold|start|warm_start|outer_warmup|quorum|min_workers|backups)"
 )
@@ -118,9 +119,57 @@ def test_only_the_inherited_fields_of_a_subclass_are_converted():
     assert Own(local_steps=math.sqrt).local_steps is math.sqrt
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class MeanPeriod(LocalSGD):
+    def agreed(self, round):
+        return (round + 1) // self.local_steps > round // self.local_steps
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class DeclaredPeriod(MeanPeriod):
+    local_steps: float = 2.5
+
+
+def test_a_subclass_of_a_method_keeps_a_fraction_with_a_note_until_it_declares_the_field():
+    def run(method):
+        return offbeat.simulate(method, **SMALL | {"budget": Budget(samples=80)})
+
+    inherited, declared = run(MeanPeriod(local_steps=2.5)), run(DeclaredPeriod())
+    assert inherited.metrics[-1].bytes * 2.5 == run(LocalSGD(local_steps=1)).metrics[-1].bytes
+    assert torch.equal(inherited.vector, declared.vector)
+    [note] = inherited.notes
+    assert note.startswith("local_steps is 2.5, but the code that MeanPeriod inherits expects an")
+    assert declared.notes == run(MeanPeriod(local_steps=2 + 1e-12)).notes == []
+
+
+@pytest.mark.parametrize(
+    ("fractional", "whole"),
+    [
+        (methods.FedBuff(concurrency=2.5), methods.FedBuff(concurrency=3, buffer_size=3)),
+        (methods.FedBuff(concurrency=4.5), methods.FedBuff(concurrency=4, buffer_size=4)),
+        (methods.FedBuff(concurrency=math.inf), methods.FedBuff(concurrency=4)),
+        (methods.FedBuff(local_steps=1.5), methods.FedBuff(local_steps=2)),
+        (methods.FedAvg(local_epochs=1.5), methods.FedAvg(local_steps=6)),
+        (methods.FedAvg(local_epochs=1.3), methods.FedAvg(local_steps=5)),
+        (methods.SCAFFOLD(local_epochs=1.4), methods.SCAFFOLD(local_steps=6)),
+        (methods.BackupSyncSGD(backups=1.5), methods.BackupSyncSGD(backups=1)),
+        (methods.SoftsyncSGD(splitting=1.5), methods.SoftsyncSGD(splitting=2)),
+        (methods.StochasticGradientPush(overlap=1.5), methods.StochasticGradientPush(overlap=2)),
+    ],
+)
+def test_a_fractional_count_trains_as_the_whole_number_that_the_manual_names(fractional, whole):
+    settings = SMALL | {"cluster": offbeat.Cluster(workers=4), "budget": Budget(samples=512)}
+    one, other = (offbeat.simulate(method, **settings) for method in (fractional, whole))
+    assert one.error is None
+    assert one.metrics[-1].loss < one.metrics[0].loss
+    assert torch.equal(one.vector, other.vector)
+
+
 @pytest.mark.parametrize(
     "settings",
     [
+        {"method": MeanPeriod(local_steps=2.5)},
+        {"method": methods.FedAvg(local_epochs=1.5)},
         {"method": LocalSGD(local_steps=math.inf), "budget": Budget(samples=1000 / 7)},
         {
             "method": methods.SoftsyncSGD(splitting=1.5, rule=staleness.DropBeyond(limit=1.5)),

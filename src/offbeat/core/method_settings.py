@@ -35,7 +35,7 @@ def check_settings(method: Any) -> None:
         if is_ours and not (value is None and annotation.endswith(" | None")):
             checked = _checked(name, value, annotation.removesuffix(" | None"))
             object.__setattr__(method, name, checked)
-    convert_numbers(method)
+    convert_numbers(method, keeps_fractions=not is_ours)
     check_choices(method)
 
 

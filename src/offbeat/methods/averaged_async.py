@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import torch
@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ..core.method import Holder
 from ..core.node import Node
+from ..util.fields import FRACTIONAL
 from .async_sgd import AsyncSGD
 
 
@@ -43,7 +44,7 @@ class AveragedAsyncSGD(AsyncSGD):
     is averaged separately.
     """
 
-    start: int = 50
+    start: int = field(default=50, metadata=FRACTIONAL)
 
     serial: ClassVar[dict[str, Any] | None] = {"servers": 1, "start": 1_000_000}
     supports_replicas: ClassVar[bool] = True

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 from ..collectives import ring_mean
 from ..core.node import Node
 from ..core.suspensions import PeerLost
+from ..util.fields import FRACTIONAL
 from .async_sgd import AsyncSGD, Pull, Push, require_one_server
 
 
@@ -38,7 +39,7 @@ class BackupSyncSGD(AsyncSGD):
     Differences: a single server selects the first N gradients for all parameters.
     """
 
-    backups: int = 1
+    backups: int = field(default=1, metadata=FRACTIONAL)
 
     serial: ClassVar[dict[str, Any] | None] = {"backups": 0}
     unequal_rounds: ClassVar[bool] = True

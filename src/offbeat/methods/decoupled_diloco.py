@@ -23,6 +23,7 @@ from ..core.messages import message
 from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
+from ..util.fields import FRACTIONAL
 from .diloco import check_outer_settings, nesterov
 
 SMOOTHING = 0.1
@@ -146,8 +147,8 @@ class DecoupledDiLoCo(ServerMethod):
 
     local_steps: int = 8
     fragments: int = 2
-    quorum: int = 1
-    overlap: int = 2
+    quorum: int = field(default=1, metadata=FRACTIONAL)
+    overlap: int = field(default=2, metadata=FRACTIONAL)
     grace: float = 0.5
     merging: Literal["radial", "mean"] = "radial"
     outer_lr: float = 0.7

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+from ..util.fields import FRACTIONAL
 from .gathering import GatheringSGD
 from .staleness import DelayAdaptive, DropBeyond, StalenessRule
 
@@ -32,7 +33,7 @@ class DelayAdaptiveSGD(GatheringSGD):
     gradients. The theory covers plain SGD; momentum and other state come from the inner optimizer.
     """
 
-    threshold: int | None = None
+    threshold: int | None = field(default=None, metadata=FRACTIONAL)
     late: Literal["scale", "drop"] = "scale"
 
     supports_replicas: ClassVar[bool] = True

@@ -13,7 +13,7 @@ from ..core.costs import charge
 from ..core.node import Node
 from ..tensors.flat_optimizer import OuterOptimizer
 from ..util.arguments import require_above_zero, require_momentum
-from ..util.fields import OMIT_DEFAULT
+from ..util.fields import FRACTIONAL, OMIT_DEFAULT
 from .local_sgd import LocalSGD
 from .outer_compression import OuterCompression
 
@@ -74,7 +74,7 @@ class DiLoCo(OuterCompression, LocalSGD):
     local_steps: int = 16
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
-    outer_warmup: int = field(default=0, metadata=OMIT_DEFAULT)
+    outer_warmup: int = field(default=0, metadata=OMIT_DEFAULT | FRACTIONAL)
 
     messages: ClassVar[tuple[type, ...]] = (CompressedVector,)
     supports_replicas: ClassVar[bool] = True

@@ -14,6 +14,7 @@ from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
 from ..util.arguments import require_at_least
+from ..util.fields import FRACTIONAL
 from .async_sgd import Pull, pull_parameters
 
 
@@ -67,7 +68,7 @@ class Downpour(ServerMethod):
     push_every: int = 1
     local_lr: float = 0.01
     fetch: Literal["overlap", "wait"] = "overlap"
-    warm_start: int = 0
+    warm_start: int = field(default=0, metadata=FRACTIONAL)
 
     messages: ClassVar[tuple[type, ...]] = (AccruedPush, Pull)
     serial: ClassVar[dict[str, Any] | None] = {

@@ -15,7 +15,7 @@ from torch import Tensor
 from ..core.method import Holder, Method
 from ..core.node import Node
 from ..tensors.vectors import are_finite
-from ..util.fields import OMIT_DEFAULT
+from ..util.fields import FRACTIONAL, OMIT_DEFAULT
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +30,7 @@ class ElasticMethod(Method):
             join. By default, all workers are required.
     """
 
-    min_workers: int | None = field(default=None, metadata=OMIT_DEFAULT)
+    min_workers: int | None = field(default=None, metadata=OMIT_DEFAULT | FRACTIONAL)
 
     synchronous: ClassVar[bool] = True
     fixed_membership: ClassVar[str | None] = None

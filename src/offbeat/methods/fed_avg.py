@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ from ..core.node import LocalData, Node
 from ..core.suspensions import Gradient, PeerLost
 from ..schedule import Constant
 from ..util.arguments import require_above_zero, require_at_least
-from ..util.fields import OMIT_DEFAULT
+from ..util.fields import FRACTIONAL, OMIT_DEFAULT
 from .async_sgd import Pull, require_one_server
 from .diloco import check_outer_settings
 
@@ -87,7 +88,7 @@ class FedAvg(ServerMethod):
         fraction: C, the fraction of workers per round. The paper mostly uses 0.1.
         local_steps: The number of local steps per round.
         local_epochs: E, the number of passes over the worker's shard per round. If set, it replaces
-            `local_steps`.
+            `local_steps`. With a fraction, such as 1.5, the steps are rounded to a whole number.
         outer_optimizer: The server's optimizer, `torch.optim.SGD` or `torch.optim.Adam`.
         outer_lr: Its learning rate. Defaults to 1 for SGD and 0.01 for Adam.
         outer_momentum: SGD's momentum (default 0) or Adam's beta1 (default 0.9). beta2 is 0.99.
@@ -102,7 +103,7 @@ class FedAvg(ServerMethod):
 
     fraction: float = 1.0
     local_steps: int | None = 8
-    local_epochs: int | None = None
+    local_epochs: int | None = field(default=None, metadata=FRACTIONAL)
     outer_optimizer: Literal["sgd", "adam"] = field(default="sgd", metadata=OMIT_DEFAULT)
     outer_lr: float | None = field(default=None, metadata=OMIT_DEFAULT)
     outer_momentum: float | None = field(default=None, metadata=OMIT_DEFAULT)
@@ -183,7 +184,8 @@ class FedAvg(ServerMethod):
 
     def _steps_per_round(self, data: LocalData) -> int:
         if self.local_epochs is not None:
-            return self.local_epochs * data.batches
+            steps = self.local_epochs * data.batches
+            return steps if steps == math.inf else round(steps)
         return self.local_steps or 0
 
     def _outer_step(self, node: Node, mean: Tensor) -> Tensor:

@@ -11,7 +11,7 @@ from torch import Tensor
 from ..core.method import ServerMethod
 from ..core.node import Node
 from ..core.suspensions import PeerLost
-from ..util.fields import OMIT_DEFAULT
+from ..util.fields import FRACTIONAL, OMIT_DEFAULT
 from .async_sgd import Pull, Push, pull_parameters, require_one_server
 from .diloco import check_outer_settings
 from .fed_avg import absent_workers, live_workers
@@ -55,13 +55,13 @@ class FedBuff(ServerMethod):
     contribute more often. The trace records the largest tau_i of each step.
 
     Args:
-        local_steps: H, the number of local steps per change.
+        local_steps: H, the number of local steps per change. A fraction is rounded up.
         buffer_size: K, the number of changes per server step. Defaults to the number of workers
             that train at a time.
         outer_lr: eta, the server's learning rate.
         staleness_exponent: a. 0 weights all changes equally.
         concurrency: The most workers that train at a time. When one finishes, the server samples
-            the next uniformly from the idle ones. By default, all train.
+            the next uniformly from the idle ones. By default, all train. A fraction is rounded up.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Nguyen et al., "Federated Learning with Buffered Asynchronous Aggregation", AISTATS
@@ -70,11 +70,11 @@ class FedBuff(ServerMethod):
     divides weights by 2^-a; outer_lr = K 2^a times its learning rate gives the same steps.
     """
 
-    local_steps: int = 8
+    local_steps: int = field(default=8, metadata=FRACTIONAL)
     buffer_size: int | None = None
     outer_lr: float = 1.0
     staleness_exponent: float = 0.5
-    concurrency: int | None = field(default=None, metadata=OMIT_DEFAULT)
+    concurrency: int | None = field(default=None, metadata=OMIT_DEFAULT | FRACTIONAL)
 
     family: ClassVar[str] = "local updates"
     messages: ClassVar[tuple[type, ...]] = (Push, Pull)
@@ -88,7 +88,7 @@ class FedBuff(ServerMethod):
             object.__setattr__(self, "unequal_rounds", True)
 
     def active_workers(self, workers: int) -> int:
-        return min(workers, self.concurrency or workers)
+        return math.ceil(min(workers, self.concurrency or workers))
 
     def validate(self, workers: int) -> None:
         super().validate(workers)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
+from ..util.fields import FRACTIONAL
 from .restarting import RestartingSGD
 from .staleness import ConstantWeight, DropBeyond, StalenessRule
 
@@ -30,7 +31,7 @@ class RingmasterSGD(RestartingSGD):
     Optimal Time Complexity", ICML 2025, algorithm 4, or 5 with `stop_outdated`.
     """
 
-    delay_threshold: int | None = 16
+    delay_threshold: int | None = field(default=16, metadata=FRACTIONAL)
 
     supports_replicas: ClassVar[bool] = True
 

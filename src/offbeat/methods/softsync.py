@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from ..util.fields import FRACTIONAL
 from .gathering import GatheringSGD
 from .staleness import InverseStaleness, StalenessRule
 
@@ -29,7 +30,7 @@ class SoftsyncSGD(GatheringSGD):
     gradients, and the mean weight scales the learning rate.
     """
 
-    splitting: int = 1
+    splitting: int = field(default=1, metadata=FRACTIONAL)
     rule: StalenessRule = field(default_factory=InverseStaleness)
 
     supports_replicas: ClassVar[bool] = True

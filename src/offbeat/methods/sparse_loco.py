@@ -10,7 +10,7 @@ from ..compression import BlockTopK, Compressed
 from ..core.costs import charge
 from ..core.node import Node
 from ..tensors.flat_optimizer import OuterOptimizer
-from ..util.fields import OMIT_DEFAULT
+from ..util.fields import FRACTIONAL, OMIT_DEFAULT
 from .compressed_all_reduce import ErrorMemory
 from .diloco import check_outer_settings, nesterov, outer_step
 from .local_sgd import LocalSGD
@@ -50,7 +50,7 @@ class SparseLoCo(LocalSGD):
     k: int = 128
     block: int = 64
     bits: int | None = 2
-    outer_warmup: int = field(default=0, metadata=OMIT_DEFAULT)
+    outer_warmup: int = field(default=0, metadata=OMIT_DEFAULT | FRACTIONAL)
 
     messages: ClassVar[tuple[type, ...]] = (Compressed,)
     outer_steps: ClassVar[bool] = True

@@ -10,6 +10,7 @@ from torch import Tensor
 from ..core.messages import message
 from ..core.node import Node
 from ..core.suspensions import PeerLost
+from ..util.fields import FRACTIONAL
 from .async_sgd import AsyncSGD, Pull, pull_parameters
 
 
@@ -52,7 +53,7 @@ class StaleSynchronousSGD(AsyncSGD):
     be one clock further ahead.
     """
 
-    bound: int | None = 3
+    bound: int | None = field(default=3, metadata=FRACTIONAL)
 
     messages: ClassVar[tuple[type, ...]] = (Update, Pull)
     keeps_pace: ClassVar[bool] = True

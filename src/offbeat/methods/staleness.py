@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from ..util.fields import FRACTIONAL
 from ..util.numeric import convert_numbers
 
 
@@ -59,7 +60,7 @@ class DropBeyond(StalenessRule):
         limit: Maximum staleness to accept. 0 accepts only fresh gradients.
     """
 
-    limit: int = 0
+    limit: int = field(default=0, metadata=FRACTIONAL)
 
     def weight(self, staleness: int, workers: int) -> float:
         return 1.0 if staleness <= self.limit else 0.0
@@ -84,7 +85,7 @@ class DelayAdaptive(StalenessRule):
     NeurIPS 2022.
     """
 
-    threshold: int | None = None
+    threshold: int | None = field(default=None, metadata=FRACTIONAL)
 
     def weight(self, staleness: int, workers: int) -> float:
         threshold = workers if self.threshold is None else self.threshold

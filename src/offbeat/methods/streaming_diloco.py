@@ -15,7 +15,7 @@ from ..core.costs import charge, timed_model
 from ..core.node import Node
 from ..core.suspensions import Started
 from ..tensors.parameters import Layout
-from ..util.fields import OMIT_DEFAULT
+from ..util.fields import FRACTIONAL, OMIT_DEFAULT
 from .diloco import check_outer_settings, nesterov, outer_step
 from .outer_compression import OuterCompression, check_decay
 
@@ -120,7 +120,7 @@ class StreamingDiLoCo(OuterCompression):
     mixing: float = 0.5
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
-    outer_warmup: int = field(default=0, metadata=OMIT_DEFAULT)
+    outer_warmup: int = field(default=0, metadata=OMIT_DEFAULT | FRACTIONAL)
     compressor: Compressor = field(default_factory=Identity)
     reduce_scatter: bool | None = field(default=False, metadata=OMIT_DEFAULT)
 

@@ -11,6 +11,8 @@ OMIT_DEFAULT = {"omit_default": True}
 
 Use it for new fields, so that existing checkpoints and sweeps still match their experiment.
 """
+FRACTIONAL = {"fractional": True}
+"""Lets an integer field keep a fraction, as a bound or a length can. Others refuse fractions."""
 DERIVED = {"derived": True}
 """Leaves a field out of input checksums, because the other inputs determine it."""
 OVERRIDABLE = OMIT_DEFAULT | {"overridable": True}

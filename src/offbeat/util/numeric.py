@@ -13,29 +13,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-_FRACTIONAL = {
-    "Budget": ("samples",),
-    "Experiment": ("evaluate_every", "delay"),
-    "_WithWarmup": ("warmup",),
-    "_Decay": ("total",),
-    "Steps": ("milestones",),
-    "ElasticMethod": ("min_workers",),
-    "AveragedAsyncSGD": ("start",),
-    "BackupSyncSGD": ("backups",),
-    "DecoupledDiLoCo": ("quorum", "overlap"),
-    "DelayAdaptive": ("threshold",),
-    "DelayAdaptiveSGD": ("threshold",),
-    "DiLoCo": ("outer_warmup",),
-    "Downpour": ("warm_start",),
-    "DropBeyond": ("limit",),
-    "RingmasterSGD": ("delay_threshold",),
-    "SoftsyncSGD": ("splitting",),
-    "SparseLoCo": ("outer_warmup",),
-    "StaleSynchronousSGD": ("bound",),
-    "StochasticGradientPush": ("overlap",),
-    "StreamingDiLoCo": ("outer_warmup",),
-}
-"""The integer fields that are bounds or lengths, and so are also right with a fraction."""
+from .fields import is_built_in
+
 _CONTAINERS = re.compile(r"(tuple|Sequence)\[|Mapping\[str|None|\W")
 
 
@@ -96,16 +75,16 @@ def as_integers(name: str, value: Any, *, keeps_fractions: bool = False) -> Any:
     return value
 
 
-def convert_numbers(settings: Any, prefix: str = "") -> None:
+def convert_numbers(settings: Any, prefix: str = "", *, keeps_fractions: bool = False) -> None:
     """Convert the built-in integer and list fields of a frozen dataclass. Errors get the prefix.
 
     An integer field takes a float within a relative 1e-9 of a whole number. It refuses other
-    fractions, unless it is in `_FRACTIONAL`. That covers the fields that a user's subclass
-    inherits, but not those that it declares.
+    fractions, unless it is marked `FRACTIONAL` or `keeps_fractions` is set. That covers the fields
+    that a user's subclass inherits, but not those that it declares.
     """
-    for name, keeps_fractions in integer_fields(type(settings)).items():
+    for name, is_marked in integer_fields(type(settings)).items():
         given = getattr(settings, name, None)
-        value = as_integers(prefix + name, given, keeps_fractions=keeps_fractions)
+        value = as_integers(prefix + name, given, keeps_fractions=keeps_fractions or is_marked)
         if value is not given:
             object.__setattr__(settings, name, value)
     for name, kind in _built_in_fields(type(settings)).items():
@@ -115,14 +94,23 @@ def convert_numbers(settings: Any, prefix: str = "") -> None:
             object.__setattr__(settings, name, value)
 
 
+def unexpected_fractions(settings: Any) -> dict[str, Any]:
+    """Return the fields that `convert_numbers` refuses without `keeps_fractions`, with values."""
+    found: dict[str, Any] = {}
+    for name, is_marked in integer_fields(type(settings)).items():
+        try:
+            as_integers(name, getattr(settings, name, None), keeps_fractions=is_marked)
+        except ValueError:
+            found[name] = getattr(settings, name)
+    return found
+
+
 @functools.lru_cache(maxsize=256)
 def integer_fields(cls: Any) -> dict[str, bool]:
     """Return the built-in fields that hold integers, and whether each also takes a fraction."""
-    bases = getattr(cls, "__mro__", ())
-    fractional = {name for base in bases for name in _FRACTIONAL.get(base.__name__, ())}
     kinds = _built_in_fields(cls).items()
     return {
-        name: name in fractional
+        name: "fractional" in cls.__dataclass_fields__[name].metadata
         for name, kind in kinds
         if set(_CONTAINERS.sub(" ", kind).split()) == {"int"}
     }
@@ -133,7 +121,7 @@ def _built_in_fields(cls: Any) -> dict[str, str]:
     """Return the annotation of each field that offbeat declared, and no subclass declared again."""
     if not dataclasses.is_dataclass(cls):
         return {}
-    ours = [base for base in getattr(cls, "__mro__", ()) if base.__module__.startswith("offbeat.")]
+    ours = [base for base in getattr(cls, "__mro__", ()) if is_built_in(base)]
     declared = {f for base in ours for f in getattr(base, "__dataclass_fields__", {}).values()}
     return {
         field.name: field.type.__name__ if isinstance(field.type, type) else str(field.type)

@@ -22,6 +22,7 @@ from torch import Tensor
 from ...core.method import Method
 from ...textio import yaml12
 from ...util.call_syntax import did_you_mean
+from ...util.fields import is_built_in
 from ...util.numeric import Unrounded, integer_fields, nearest_whole
 from .classes import (
     FACTORY_BASES,
@@ -293,7 +294,8 @@ def _with_integers(value: Any, owner: Any, key: str) -> Any:
         return [_with_integers(item, owner, key) for item in value]
     number = nearest_whole(_read_scalar(value) if isinstance(value, str) else value)
     is_never = number == math.inf and issubclass(owner, Method) and key != "servers"
-    if type(number) is float and (integer_fields(owner)[key] or is_never):
+    is_own_method = issubclass(owner, Method) and not is_built_in(owner)
+    if type(number) is float and (integer_fields(owner)[key] or is_never or is_own_method):
         carrier = Unrounded()
         carrier.value = number
         return carrier
