@@ -83,6 +83,7 @@ class Result:
             notes=self.notes(stop, rows),
             resolved={"evaluator": simulation.gradients.evaluator},
             fused_conv=setup.fused_conv,
+            _latest=setup.latest,
             inputs=record_code(simulation.experiment, setup.models.checksum),
         )
 
