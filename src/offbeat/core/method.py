@@ -67,6 +67,20 @@ class Method(ABC):
     which each worker calls once per round. `background` names additional coroutine methods that
     each worker calls repeatedly, concurrently with `step`. A "Reference:" paragraph in the
     subclass's docstring supplies the citation for `offbeat cite`.
+
+    Set `synchronous = True` in the class if all workers always compute equally many gradients, as
+    in local SGD or synchronous gossip. Each worker then gets an equal share of the budget, and a
+    run ends after a whole round. Otherwise, the budget's last gradient ends it.
+
+    Example:
+        import dataclasses, offbeat
+        @dataclasses.dataclass(frozen=True, kw_only=True)
+        class MyAllReduce(offbeat.Method):
+            synchronous = True
+            async def step(self, node):
+                gradient = await node.gradient()
+                node.apply(await node.all_reduce(gradient), taken_at=gradient)
+        print(offbeat.simulate(MyAllReduce(), budget=offbeat.Budget(samples=2560)))
     """
 
     family: ClassVar[str] = "user"
