@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, ParamSpec, TypedDict, TypeVar
 
@@ -13,6 +14,7 @@ from ..problems import Digits, Partition
 from ..problems.tasks.user_data import DataVersion
 from ..schedule import Schedule
 from ..util.call_syntax import require_keywords
+from .budget_rule import say_inherited_rule
 from .config import load_cluster
 from .experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
 from .overrides import full_name_hint, replaced
@@ -106,6 +108,42 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
     except ValueError as error:
         error.args = (f"{caller}: {error}",)
         raise
+
+
+def has_experiment(method: object, problem: object) -> bool:
+    """Return whether a call passes an `Experiment` in place of its method or its problem."""
+    return isinstance(method, Experiment) or isinstance(problem, Experiment)
+
+
+def experiment_of_call(caller: str, method: Any, problem: Any, **settings: Any) -> Experiment:
+    """Like `build_experiment`, but an `Experiment` as the method or the problem is the base."""
+    if not has_experiment(method, problem):
+        return build_experiment(caller, method=method, problem=problem, **settings)
+    if not isinstance(problem, Experiment):
+        experiment = build_experiment(caller, method, problem=problem, **settings)
+    elif not isinstance(method, Experiment):
+        experiment = build_experiment(caller, problem, method=method, **settings)
+    else:
+        raise ValueError(f"{caller}: got two experiments; pass a method as the first argument")
+    say_inherited_rule([experiment], settings)
+    return experiment
+
+
+def keep_settings_of_experiment(function: Callable[P, T]) -> Callable[P, T]:
+    """In a call with an `Experiment`, pass None for each setting that the caller leaves out.
+
+    The function's own defaults, such as `seed=0`, then do not replace those of the experiment.
+    """
+    names = [name for name in inspect.signature(function).parameters if name in EXPERIMENT_FIELDS]
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        given = dict(zip(("method", "problem"), args, strict=False)) | kwargs
+        if has_experiment(given.get("method"), given.get("problem")):
+            kwargs.update({name: None for name in names if name not in given})
+        return function(*args, **kwargs)
+
+    return call
 
 
 def default_parts() -> dict[str, Any]:

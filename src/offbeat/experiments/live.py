@@ -19,7 +19,8 @@ from ..system.interrupts import Deferral, deferred_signals
 from ..util.call_syntax import require_keywords
 from ..util.errors import RunError
 from ..util.notices import say
-from .building import SharedSettings, build_experiment
+from .building import SharedSettings, experiment_of_call, has_experiment
+from .experiment import Experiment
 from .notes import print_failure_and_notes
 from .runs import Run
 from .simulator.default_rate import with_stable_learning_rate
@@ -33,6 +34,15 @@ _ONLY_IN_SIMULATE = {"directory", "checkpoint", "resume", "progress"}
 class LiveSimulation:
     """A simulation that your own loop advances. Iterating over it yields an `Update` for each step.
 
+    Example:
+        import offbeat
+        live = offbeat.LiveSimulation(offbeat.methods.AsyncSGD())
+        for update in live:
+            print(update.worker, update.staleness, update.loss)
+            if update.samples >= 160:
+                break
+        print(live.evaluate(live.parameters)["accuracy"])
+
     A later loop continues where the previous one ended, also after Ctrl-C. The finished run is
     bitwise that of `simulate`, whatever random numbers the loop draws or tensors it writes to, and
     also under `no_grad` or `autocast`. A failure ends the loop, and is printed and kept in the run.
@@ -41,7 +51,7 @@ class LiveSimulation:
     update in hand. The simulation lives in this process, and stores nothing.
 
     Args:
-        method: The training algorithm.
+        method: The training algorithm, or an `Experiment`, as in `simulate`.
         problem: The model, loss and data. Default: `Digits()`.
         settings: Those of `simulate`, with the same defaults, except for `directory`, `checkpoint`,
             `resume` and `progress`.
@@ -53,14 +63,17 @@ class LiveSimulation:
     """
 
     def __init__(
-        self, method: Method, problem: Problem | None = None, **settings: Unpack[SharedSettings]
+        self,
+        method: Method | Experiment,
+        problem: Problem | Experiment | None = None,
+        **settings: Unpack[SharedSettings],
     ) -> None:
         hint = "; use simulate() for that, or save the run with live.result().save(directory)"
         require_keywords("LiveSimulation", _ONLY_IN_SIMULATE & settings.keys(), (), hint)
-        experiment = build_experiment("LiveSimulation", method=method, problem=problem, **settings)
+        experiment = experiment_of_call("LiveSimulation", method, problem, **settings)
         self._dtype = torch.get_default_dtype()
         with plain_modes(self._dtype):
-            if settings.get("optimizer") is None:
+            if settings.get("optimizer") is None and not has_experiment(method, problem):
                 experiment = with_stable_learning_rate(experiment)
             self._simulation = ObservedSimulation(experiment)
         self._evaluations = self._simulation._evaluations
