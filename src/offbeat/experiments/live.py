@@ -76,7 +76,6 @@ class LiveSimulation:
             if settings.get("optimizer") is None and not has_experiment(method, problem):
                 experiment = with_stable_learning_rate(experiment)
             self._simulation = ObservedSimulation(experiment)
-        self._evaluations = self._simulation._evaluations
         self._generators = RunGenerators(experiment.seed, torch.device(experiment.device))
         # Collecting this generator closes it, which ends the simulation's processes and threads.
         self._events = self._simulation.events(pauses=True)
@@ -106,33 +105,33 @@ class LiveSimulation:
         if self._run is not None:
             return self._run.vector.clone()
         with self._inside():
-            return self._evaluations.present_model().clone()
+            return self._simulation.present_model().clone()
 
     @property
     def workers(self) -> list[Tensor]:
         """A copy of the parameters (d,) of each live worker; x / w under push-sum."""
         with self._inside():
-            return self._evaluations.present_state().workers
+            return self._simulation.present_state().workers
 
     @property
     def ranks(self) -> list[int]:
         """The ranks of `workers`, in ascending order."""
         with self._inside():
-            return self._evaluations.present_state().ranks
+            return self._simulation.present_state().ranks
 
     def evaluate(self, vector: Tensor) -> dict[str, float]:
         """Return "loss", "train_loss" and the other metrics of any parameters (d,)."""
         with self._inside():
-            return self._evaluations.tracker.evaluate(vector)
+            return self._simulation.tracker.evaluate(vector)
 
     def model(self, vector: Tensor) -> nn.Module:
         """Return a new module with these parameters (d,), in eval mode."""
         with self._inside():
-            return self._evaluations.tracker.model(vector)
+            return self._simulation.tracker.model(vector)
 
     def named(self, vector: Tensor) -> dict[str, Tensor]:
         """Return views of any vector (d,), such as a gradient, by parameter name."""
-        return self._evaluations.tracker.named(vector)
+        return self._simulation.tracker.named(vector)
 
     def result(self) -> Run:
         """Return the run so far. This does not end the simulation.
@@ -143,7 +142,7 @@ class LiveSimulation:
         if self._run is not None:
             return self._run
         with self._inside():
-            return self._simulation._result.so_far()
+            return self._simulation.run_so_far()
 
     @contextmanager
     def _inside(self, *, advance: bool = False) -> Generator[Deferral]:
@@ -151,7 +150,7 @@ class LiveSimulation:
         with (
             deferred_signals() as signals,
             plain_modes(self._dtype),
-            self._simulation._apply_run_settings(self._generators.active(advance=advance)),
+            self._simulation.activated(self._generators.active(advance=advance)),
         ):
             yield signals
 

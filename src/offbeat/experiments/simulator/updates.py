@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -14,6 +15,9 @@ from ...runtime.engine.causes import Cause
 from ...runtime.engine.clock import SECOND
 from ...runtime.engine.tasks import Task
 from ..experiment import Experiment
+from ..runs import Run
+from ..tracked import TrainingState
+from ..training.tracking import Tracker
 from .simulation import Simulation
 
 
@@ -49,7 +53,10 @@ class Update:
 
 
 class ObservedSimulation(Simulation):
-    """A simulation that queues an `Update` for each step, and computes nothing between events."""
+    """A simulation that queues an `Update` for each step, and computes nothing between events.
+
+    `LiveSimulation` uses `events`, `updates` and the public members below, within `activated`.
+    """
 
     def __init__(self, experiment: Experiment) -> None:
         super().__init__(experiment)
@@ -60,6 +67,25 @@ class ObservedSimulation(Simulation):
         self._unrecorded: tuple[Node, Update] | None = None
         """The latest update, while its node may still call `record` for it."""
 
+    def activated(self, generators: AbstractContextManager[None]) -> AbstractContextManager[None]:
+        """Return a context with the run's settings, and with these generators."""
+        return self._apply_run_settings(generators)
+
+    @property
+    def tracker(self) -> Tracker:
+        """The object that evaluates any parameters, and turns them into a model."""
+        return self._evaluations.tracker
+
+    def present_model(self) -> Tensor:
+        """Return the parameters (d,) that an evaluation would use now."""
+        return self._evaluations.present_model()
+
+    def present_state(self) -> TrainingState:
+        return self._evaluations.present_state()
+
+    def run_so_far(self) -> Run:
+        return self._result.so_far()
+
     def next_update(self) -> Update:
         self._add_recorded()
         return self.updates.popleft()
@@ -67,9 +93,10 @@ class ObservedSimulation(Simulation):
     def resumed(self, task: Task, cause: Cause | None) -> None:
         super().resumed(task, cause)
         self._add_recorded()
-        if (row := self.trace.rows["gradients"].last) is not None:
-            rank, *_, loss = row
-            self._losses[int(rank)] = loss
+
+    def _record_gradient(self, rank: int, began: int, loss: float) -> None:
+        super()._record_gradient(rank, began, loss)
+        self._losses[rank] = loss
 
     def _place(self, rank: int, start: Tensor) -> Node:
         node = super()._place(rank, start)
