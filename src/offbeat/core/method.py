@@ -75,12 +75,12 @@ class Method(ABC):
     Example:
         import dataclasses, offbeat
         @dataclasses.dataclass(frozen=True, kw_only=True)
-        class MyAllReduce(offbeat.Method):
+        class AverageEveryStep(offbeat.Method):
             synchronous = True
             async def step(self, node):
-                gradient = await node.gradient()
-                node.apply(await node.all_reduce(gradient), taken_at=gradient)
-        print(offbeat.simulate(MyAllReduce(), budget=offbeat.Budget(samples=2560)))
+                node.apply(await node.gradient())
+                node.load(await node.all_reduce(node.parameters))
+        print(offbeat.simulate(AverageEveryStep(), budget=offbeat.Budget(samples=2560)))
     """
 
     family: ClassVar[str] = "user"

@@ -59,8 +59,7 @@ def train(form, size, **options):
         batch_size=8,
         validation=0,
     )
-    run = offbeat.simulate(AsyncSGD(), problem, evaluate_every=640, **SETTINGS, **options)
-    return run
+    return offbeat.simulate(AsyncSGD(), problem, evaluate_every=640, **SETTINGS, **options)
 
 
 def loss_in_one_pass(run, form, tokens):

@@ -39,6 +39,7 @@ from .delivery import Post
 from .evaluation_schedule import next_evaluation
 from .fault_schedule import FaultSchedule
 from .gradients import Gradients
+from .lockstep_note import LockstepWatch
 from .loss_checks import checked_loss, loss_checks_for
 
 
@@ -52,6 +53,7 @@ class SimulationState(Protocol):
     post: Post
     gradients: Gradients
     fault_schedule: FaultSchedule
+    lockstep: LockstepWatch
     trace: Trace
     metrics: list[Metrics]
     steps: int
