@@ -21,3 +21,4 @@ from .muon import muon_adamw as muon_adamw
 from .normalized_momentum_lars import NormalizedMomentumLARS as NormalizedMomentumLARS
 from .scaling import linear_scaling as linear_scaling
 from .scaling import square_root_scaling as square_root_scaling
+from .sharing import shareable as shareable

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, replace
 from functools import partial
 
+import cloudpickle
 import pytest
 import torch
 from torch import nn
@@ -14,7 +15,7 @@ from offbeat.experiments.simulator.checkpoints import Checkpointing
 from offbeat.experiments.simulator.equal_workers import has_equal_workers
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AllReduceSGD, RingAllReduceSGD
-from offbeat.optim import LARS
+from offbeat.optim import LARS, shareable, without_decay
 from offbeat.problems import Split, Supervised
 from offbeat.runtime.engine.node_state import read_state
 from offbeat.schedule import Cosine, TorchSchedule
@@ -51,6 +52,10 @@ class Separate(Simulation):
     may_share_model = False
 
 
+def groups(named_parameters, lr=0.01, kind=torch.optim.AdamW):
+    return kind(without_decay(named_parameters), lr=lr)
+
+
 def spread(state):
     return {"spread": sum((worker - state.parameters).norm() for worker in state.workers)}
 
@@ -63,6 +68,9 @@ def spread(state):
         {"optimizer": partial(LARS, lr=1.0), "clip_norm": 0.1, "clip_mean": True},
         {"schedule": TorchSchedule(partial(torch.optim.lr_scheduler.StepLR, step_size=2), "step")},
         {"delay": 2, "delay_std": 1.0},
+        {"optimizer": shareable(groups), "clip_norm": 0.1, "clip_mean": True},
+        {"optimizer": partial(shareable(groups), lr=0.1), "delay": 1},
+        {"optimizer": shareable(partial(groups, kind=torch.optim.RMSprop))},
         {"cluster": Cluster(workers=5, all_reduce="tree", collectives="messages")},
         {"cluster": Cluster(workers=4, backward=0.6, optimizer_seconds=0.001)},
         {"budget": Budget(seconds=0.2)},
@@ -120,10 +128,19 @@ def test_a_live_simulation_reports_each_workers_update():
     torch.testing.assert_close(shared, updates(OwnSGD))
 
 
-@pytest.mark.parametrize("evaluator", ["serial", "pool"])
-def test_a_large_model_resumes_bitwise_from_several_checkpoints(evaluator):
+def test_a_factory_stays_shareable_in_another_process():
+    received = cloudpickle.loads(cloudpickle.dumps(partial(shareable(groups), lr=0.1)))
+    assert has_equal_workers(replace(EXPERIMENT, optimizer=received))
+    assert not has_equal_workers(replace(EXPERIMENT, optimizer=groups))
+
+
+@pytest.mark.parametrize(
+    ("evaluator", "optimizer"), [("serial", shareable(groups)), ("pool", EXPERIMENT.optimizer)]
+)
+def test_a_large_model_resumes_bitwise_from_several_checkpoints(evaluator, optimizer):
     cluster = Cluster(workers=4, access={1: Access(up=1e7, down=1e7)})
     experiment = replace(EXPERIMENT, problem=problem_of(640), evaluator=evaluator, cluster=cluster)
+    experiment = replace(experiment, optimizer=optimizer)
     expected = Separate(experiment).run()
     assert expected.layout.size > 64_000
     run, resumptions = run_with_resumptions(

@@ -24,7 +24,7 @@ from ...util.errors import RunError
 from ...util.notices import say
 from ..experiment import Experiment
 from ..training.experiment_setup import ExperimentSetup
-from .equal_workers import has_equal_workers
+from .equal_workers import has_equal_workers, lacks_only_declaration
 
 NODE_BYTES = 6000
 """A low estimate of a node's Python objects (measured: 7.6 kB)."""
@@ -55,6 +55,8 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
         advice = _ADVICE
         if is_one_of(setup.experiment.method, ("ChocoSGD",)):
             advice += ", or use a sparser topology, since ChocoSGD keeps a model for each neighbor"
+        elif lacks_only_declaration(experiment):
+            advice += ", or see offbeat.optim.shareable, with which the workers share one model"
         raise ValueError(
             f"simulating {len(setup.workers):,} workers with {setup.layout.size:,} parameters each "
             f"needs at least {needed / 1e9:,.2f} GB of memory, but {available / 1e9:,.2f} GB is "
