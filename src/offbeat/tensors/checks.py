@@ -11,6 +11,11 @@ from torch.nn.parameter import is_lazy
 from ..util.errors import RunError
 from .parameters import Layout
 
+_DTYPE_ADVICE = (
+    ", so call model.float() in the factory, or to keep PEFT's adapters in the model's dtype, "
+    "use get_peft_model(..., autocast_adapter_dtype=False)"
+)
+
 
 def require_same_layout(expected: Layout, found: Layout, expected_at: str, found_at: str) -> None:
     """Check that two nodes hold the same model. `expected_at` and `found_at` name the nodes.
@@ -47,9 +52,10 @@ def require_same_dtype_and_device(named: Sequence[tuple[str, nn.Parameter]]) -> 
         for what in ("dtype", "device"):
             ours, theirs = getattr(first, what), getattr(parameter, what)
             if ours != theirs:
+                advice = _DTYPE_ADVICE if what == "dtype" else ""
                 raise ValueError(
                     f"parameters differ in {what}: {first_name} has {ours}, {name} has "
-                    f"{theirs}; all trainable parameters must match"
+                    f"{theirs}; all trainable parameters must match{advice}"
                 )
 
 

@@ -8,9 +8,11 @@ import json
 import os
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any
 
 NOTICE_SECONDS = 10.0
@@ -19,6 +21,8 @@ WARNINGS_VARIABLE = "OFFBEAT_WARNINGS_FILE"
 """Names the file in which `compare --script` collects a job's warnings, as JSON lines."""
 IN_COMMAND = ContextVar("in_command", default=False)
 """Whether a command is running, whose user needs other advice than a caller in Python."""
+POOL_FOLDER = ContextVar[str | None]("pool_folder", default=None)
+"""In a worker of a process pool, the temporary folder that all of its workers share."""
 OPEN_BARS: dict[int, Any] = {}
 """The progress bars that may be on the current line, by their `id`."""
 
@@ -63,7 +67,17 @@ def say(text: str) -> None:
 
 @functools.cache
 def say_once(text: str) -> None:
-    """Like `say`, unless this process has already printed the text through this function."""
+    """Like `say`, unless this process has already printed the text through this function.
+
+    The workers of one pool count as one process.
+    """
+    if (folder := POOL_FOLDER.get()) is not None:
+        try:
+            Path(folder, f"said-{zlib.crc32(ascii(text).encode())}").touch(exist_ok=False)
+        except FileExistsError:
+            return
+        except OSError:  # The disk may be full.
+            pass
     say(text)
 
 

@@ -404,6 +404,11 @@ def test_parameters_that_cannot_be_trained_are_named(make: Callable[[], nn.Modul
         trained(problem(make))
 
 
+def test_mixed_dtypes_name_both_remedies():
+    with pytest.raises(ValueError, match=r"model\.float\(\) .*autocast_adapter_dtype=False"):
+        trained(problem(mixed))
+
+
 class Größe(nn.Linear):
     """Has a non-ASCII name."""
 
