@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
@@ -93,6 +94,17 @@ def test_a_saved_run_with_a_lambda_gives_its_model_but_no_experiment(settings, t
     assert offbeat.analyze(tmp_path, measures=["noise"], samples=64).notes == []
     with pytest.raises(ValueError, match="lambda"):
         _ = loaded.experiment
+
+
+@pytest.mark.parametrize("dtype", [torch.complex64, torch.complex128])
+def test_complex_buffers_are_saved(dtype, tmp_path):
+    values = torch.tensor([[1 + 2j, 3 - 4j, 0]], dtype=dtype)
+    run = simulate(lambda: nn.Linear(2, 2))
+    run.buffers = {"scalar": values[0, 0].clone(), "empty": values[:0], "table": values.T}
+    run.buffers |= {"sparse": values.to_sparse(), "flag": torch.tensor([True])}
+    run.save(tmp_path)
+    torch.testing.assert_close(offbeat.load_run(tmp_path).buffers, run.buffers, rtol=0, atol=0)
+    assert {"weight", "flag"} <= load_file(tmp_path / "model.safetensors").keys()
 
 
 def reusing(part):

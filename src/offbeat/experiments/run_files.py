@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
 from zipfile import BadZipFile
@@ -24,7 +24,7 @@ from zipfile import BadZipFile
 import numpy as np
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file, save, save_file
 from torch import Tensor
 
 from ..core.trace import Trace
@@ -39,6 +39,7 @@ from ..util.replacing import keeping_run, replace_files
 from ..util.version import __version__
 from .description import describe_saved
 from .earlier_gap import RECORDS_PENALTY, earlier_gap
+from .frozen import Frozen
 from .identity.input_record import InputRecord, is_record
 from .metrics import COLUMNS, REQUIRED_COLUMNS, Metrics
 from .outcome import History
@@ -67,9 +68,11 @@ class _Result(History, Protocol):
     def state_dict(self) -> dict[str, Tensor]: ...
 
 
-def write_run(directory: Path, run: _Result, directions: Mapping[str, bool]) -> None:
+def write_run(
+    directory: Path, run: _Result, directions: Mapping[str, bool], frozen: Frozen
+) -> None:
     """Implement `Run.save`. `directions` holds the `higher_is_better` of the run's metrics."""
-    write = partial(_write_files, run=run, directions=directions)
+    write = partial(_write_files, run=run, directions=directions, frozen=frozen)
     if run.description.is_script:
         write(directory)
         return
@@ -85,7 +88,9 @@ def write_run(directory: Path, run: _Result, directions: Mapping[str, bool]) -> 
             shutil.rmtree(draft, ignore_errors=True)
 
 
-def _write_files(directory: Path, run: _Result, directions: Mapping[str, bool]) -> None:
+def _write_files(
+    directory: Path, run: _Result, directions: Mapping[str, bool], frozen: Frozen
+) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     is_script = run.description.is_script
     config = run.description.config | run.resolved
@@ -115,6 +120,8 @@ def _write_files(directory: Path, run: _Result, directions: Mapping[str, bool]) 
         "higher_is_better": directions,
         RECORDS_PENALTY: True,
     }
+    if frozen.left_out:
+        record["left_out"] = frozen.left_out
     # `read_run` detects truncation from "evaluations" (rows) and "bytes" (each file's size).
     if is_script:
         # Disable those checks, because a reader may see the files of the next save.
@@ -170,6 +177,7 @@ def read_run(folder: Path) -> dict[str, Any]:
         outcome["inputs"] = record["inputs"] if is_record(record.get("inputs") or {}) else None
         outcome["_versions"] = {k: str(v) for k, v in dict(record.get("versions") or {}).items()}
         outcome["_saved_directions"] = dict(record.get("higher_is_better", {}))
+        outcome["_frozen"] = Frozen(left_out=dict(record.get("left_out", {})))
     with _reading(folder / "experiment.yaml", sizes) as path:
         description = describe_saved(read_settings(path), record.get("description"))
         experiment = SavedExperiment(path, description)
@@ -272,12 +280,15 @@ def load_parameters(directory: Path, layout: Layout) -> Tensor:
         ValueError: if the file is missing or corrupt.
     """
     with _reading(directory / "model.safetensors") as path:
-        stored = load_file(path)
+        stored = _load_tensors(path)
         return layout.flatten([stored[name] for name in layout.names])
 
 
 def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
-    """Write a safetensors file. A sparse tensor becomes its indices, values and shape."""
+    """Write a safetensors file. A sparse tensor becomes its indices, values and shape.
+
+    A tensor of a dtype that safetensors refuses, such as complex128, becomes its bytes.
+    """
     dense: dict[str, Tensor] = {}
     for name, tensor in tensors.items():
         if tensor.layout == torch.strided:
@@ -286,6 +297,12 @@ def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
             coo = tensor.to_sparse_coo().coalesce()
             dense[f"{name}:indices"], dense[f"{name}:values"] = coo.indices(), coo.values()
             dense[f"{name}:{tensor.layout}"] = torch.tensor(tensor.shape)
+    for name in [name for name in dense if not _can_store(dense[name].dtype)]:
+        tensor = dense.pop(name)
+        elements = tensor.detach().resolve_conj().flatten().contiguous()
+        dense[f"{name}:{tensor.dtype}"] = elements.view(torch.uint8).view(
+            *tensor.shape, tensor.itemsize
+        )
     try:
         save_file({name: tensor.contiguous() for name, tensor in dense.items()}, path)
     except SafetensorError as error:
@@ -294,9 +311,27 @@ def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
         raise
 
 
+@cache
+def _can_store(dtype: torch.dtype) -> bool:
+    """Return whether the installed release of safetensors has this dtype."""
+    try:
+        save({"probe": torch.empty(1, dtype=dtype)})
+    except (KeyError, SafetensorError):
+        return False
+    return True
+
+
 def _load_tensors(path: Path) -> dict[str, Tensor]:
     """Read what `_save_tensors` wrote. Block-sparse tensors are returned in COO layout."""
     tensors = load_file(path)
+    for key in [key for key in tensors if ":torch." in key]:
+        name, _, suffix = key.rpartition(":torch.")
+        dtype = vars(torch).get(suffix)
+        if isinstance(dtype, torch.dtype):
+            data = tensors.pop(key)
+            if data.dtype != torch.uint8 or data.shape[-1:] != (dtype.itemsize,):
+                raise ValueError(f"{name} does not hold the bytes of {dtype} values")
+            tensors[name] = data.clone().view(dtype).squeeze(-1)  # The copy is aligned.
     for key in [key for key in tensors if ":torch.sparse_" in key]:
         name, _, layout = key.rpartition(":torch.")
         indices, values = tensors.pop(f"{name}:indices"), tensors.pop(f"{name}:values")

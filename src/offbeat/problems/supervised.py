@@ -68,6 +68,16 @@ class Supervised(Problem):
     attribute `penalty` that a subclass sets itself is not added to the loss; pass the argument
     instead.
 
+    Example:
+        import offbeat, torch
+        x = torch.randn(200, 4)
+        data = torch.utils.data.TensorDataset(x, x.argmax(1))
+        problem = offbeat.problems.Supervised(
+            model_factory=lambda: torch.nn.Linear(4, 4), train=data, test=data,
+            loss_function=torch.nn.CrossEntropyLoss(), batch_size=8,
+        )
+        offbeat.simulate(offbeat.methods.AsyncSGD(), problem, budget=offbeat.Budget(epochs=2))
+
     Args:
         model_factory: returns a new module, initialized from torch's global generator.
         train: the training data.
@@ -89,6 +99,10 @@ class Supervised(Problem):
         penalty: maps the model to a scalar tensor that is added to the training loss.
         preload: read each dataset into memory once, so that it trains as fast as tensors do. One
             with a random transform or a `collate_fn`, or above 2 GiB, is still read on demand.
+        save_frozen: if False, runs neither hold nor save the frozen parameters that the factory
+            gives identically for two seeds, such as a loaded backbone. `run.model()` and `analyze`
+            take them from the factory, and raise if they have changed. If the factory seeds a
+            frozen layer itself, another processor may draw other bits, and refuse the run.
 
     Raises:
         ValueError: if an argument is out of range or has an unsupported type.
@@ -108,6 +122,7 @@ class Supervised(Problem):
     optimum: Any = field(default=None, metadata=OVERRIDABLE)
     penalty: Penalty | None = field(default=None, metadata=OVERRIDABLE)
     preload: bool = field(default=False, metadata=OVERRIDABLE)
+    save_frozen: bool = field(default=True, metadata=OVERRIDABLE)
 
     __eq__ = have_equal_fields
 
@@ -119,7 +134,7 @@ class Supervised(Problem):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         # `__init__` assigns every field, which a subclass's read-only property would reject.
-        for name in ("optimum", "penalty", "preload"):
+        for name in ("optimum", "penalty", "preload", "save_frozen"):
             if isinstance(own := getattr(cls, name), property):
                 setattr(cls, name, own.setter(lambda self, value: None))
 
@@ -161,6 +176,9 @@ class Supervised(Problem):
         optimum = overridable_argument(self, "optimum")
         if optimum is not None and not isinstance(optimum, Mapping):
             object.__setattr__(self, "optimum", as_finite_tensor("optimum", optimum))
+        save_frozen = overridable_argument(self, "save_frozen")
+        if save_frozen not in (None, True, False):
+            raise ValueError(f"save_frozen is {quoted(save_frozen)}; pass True or False")
         penalty = overridable_argument(self, "penalty")
         if penalty is not None and not callable(penalty):
             raise ValueError(

@@ -72,6 +72,7 @@ class Evaluation:
         notes: list[str],
         batch_size: int | None = None,
     ) -> None:
+        self._left_out = models.frozen.left_out  # Before the weights can change on disk.
         module = models.make()
         if not (experiment.plain or is_compiled(module)):
             pool_without_indices(module)
@@ -287,7 +288,7 @@ class Evaluation:
         return without_single_sample(size, self._problem, sample) if adapts else size
 
     def buffers(self, vector: Tensor, *, is_last: bool = True) -> dict[str, Tensor]:
-        """Return the state_dict entries other than the trainable parameters.
+        """Return the state_dict entries other than the trainable and the left-out parameters.
 
         With `is_last`, the run is ending, so this also frees the batches that it has kept.
         """
@@ -296,8 +297,8 @@ class Evaluation:
         with self._model_with(vector, estimate=not is_estimated) as module:
             if is_last:
                 self._kept.clear()
-            state, trained = module.state_dict(), self._buffer.layout.names
-            return {name: state[name].clone() for name in state if name not in trained}
+            state, omitted = module.state_dict(), {*self._buffer.layout.names, *self._left_out}
+            return {name: state[name].clone() for name in state if name not in omitted}
 
     @contextmanager
     def _seeded_without_grad(self) -> Generator[None]:

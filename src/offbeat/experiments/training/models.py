@@ -6,7 +6,7 @@ import copy
 import warnings
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -19,13 +19,24 @@ from ...tensors.checks import require_same_dtype_and_device
 from ...tensors.conv_pool import fuse_sequentials
 from ...tensors.fused_model import defer, deferrable, stop_deferring, worth_deferring
 from ...tensors.parameters import trained_parameters
+from ...util.fields import overridable_argument
 from ...util.patches import replace
 from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
 from ..config_diff import without_addresses
+from ..frozen import Frozen, frozen_bytes, frozen_checksums
 from ..identity.digest import crc
 from .determinism import seeded
 from .thread_checks import is_compiled
 from .validation import require_trainable
+
+_DROPOUT = (
+    nn.Dropout,
+    nn.Dropout1d,
+    nn.Dropout2d,
+    nn.Dropout3d,
+    nn.AlphaDropout,
+    nn.FeatureAlphaDropout,
+)
 
 
 class Models:
@@ -70,6 +81,7 @@ class Models:
         """The addresses of the user's memory, as after `load_state_dict(assign=True)`."""
         self._reused = {*map(id, pair[0].parameters())} & {*map(id, pair[1].parameters())}
         """The ids of the parameters that the user holds, and puts into every model."""
+        self._frozen_bytes = frozen_bytes(pair[0])
         elsewhere = {p.device.type for p in pair[0].parameters()} - {"cpu", "meta"}
         if elsewhere and device.type == "cpu":
             self.notes.append(
@@ -86,6 +98,19 @@ class Models:
     @property
     def fusion(self) -> tuple[bool, tuple[str, ...]]:
         return self.fuse, tuple(self.deferred)
+
+    @cached_property
+    def frozen(self) -> Frozen:
+        """The frozen parameters that a run leaves out: those that do not depend on the seed."""
+        option = overridable_argument(self._problem, "save_frozen")
+        if option is None or option:
+            return Frozen(optional_bytes=self._frozen_bytes if option else 0)
+        ours = frozen_checksums(self.make(plain=True))
+        with seeded(self._seed ^ 1, self._device):
+            others = frozen_checksums(self._problem.model())
+        return Frozen(
+            left_out={name: ours[name] for name in ours if others.get(name) == ours[name]}
+        )
 
     def make(self, *, plain: bool = False) -> nn.Module:
         """Return a new instance. With `plain`, none of its convolutions are fused."""
@@ -110,17 +135,24 @@ class Models:
         return module
 
     def trained(
-        self, state: Mapping[str, Tensor], *, plain: bool = False, independent: bool = False
+        self,
+        state: Mapping[str, Tensor],
+        frozen: Frozen | None = None,
+        *,
+        plain: bool = False,
+        independent: bool = False,
     ) -> nn.Module:
         """Return a new instance with a run's `state_dict`, in eval mode.
 
+        `frozen` says what `state` lacks. By default, it is a state of this problem and seed.
         With `independent`, it shares no parameter or buffer, so its user may change all of them.
         """
         module = self.make(plain=plain)
         if independent:
             _copy_untrained(module, self._reused)
+        left_out = (frozen or self.frozen).take_from(module)
         try:
-            module.load_state_dict(state)
+            module.load_state_dict({**left_out, **state})
         except RuntimeError as error:
             raise ValueError(
                 "the saved parameters do not fit the problem's model; restore the code that the "
@@ -149,8 +181,15 @@ class Models:
         require_trainable(module)
         switched = [name for name, layer in in_eval.items() if layer.training]
         advice = "to keep a layer in eval mode, override the model's train()"
-        if switched:
-            subject = switched[0] or "the model"
+        # `from_pretrained` returns whole models in eval mode, and their dropout is meant to train.
+        noted = [
+            name
+            for name in switched
+            if getattr(in_eval[name], "track_running_stats", False)
+            or (isinstance(in_eval[name], _DROPOUT) and name.rpartition(".")[0] not in in_eval)
+        ]
+        if noted:
+            subject = "the model" if "" in in_eval else noted[0]
             note = f"model: {subject} was created in eval mode, and train() was called; {advice}"
             if note not in self.notes:
                 self.notes.append(note)
