@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any
 
 import matplotlib as mpl
 from matplotlib import pyplot
@@ -14,18 +14,17 @@ from matplotlib.figure import Figure
 from .charts.colors import Colors, resolve_colors
 from .charts.drawing import draw, draw_on
 from .charts.look import Labels, Look, Scale, relabel_exhibits
-from .charts.model import Chart, Exhibits
+from .charts.model import Chart
 from .charts.style import preferred
 from .experiments.metrics import available_metrics
-from .report.parts import Where, part_of
+from .report.kinds import Kind, check_kind, kind_exhibits
+from .report.parts import Part, Where, part_of
 from .report.plots import timeline_figure
 from .report.ready_made import exhibits_of
-from .report.runs.curves import FINAL_PREFIX, chart_of
+from .report.runs.curves import FINAL_PREFIX, chart_of, recorded_metrics
 from .report.runs.ranking import Ranking, rankings
 from .report.runs.sources import NamedRun, Sources
-from .report.runs.staleness import staleness_chart
-from .report.runs.tuning import reject_other_axes, tuning_chart
-from .report.sweep import shortened_names
+from .report.sweep import is_sweep, shortened_names
 from .util.notices import join_names
 from .util.numeric import as_list
 
@@ -37,7 +36,7 @@ def plot(
     results: Sources | Measured,
     metrics: str | Sequence[str] | None = None,
     *,
-    kind: Literal["heatmap", "staleness", "timeline", "tuning"] | None = None,
+    kind: Kind | None = None,
     where: Where | None = None,
     x: str | None = None,
     y: str | None = None,
@@ -50,11 +49,21 @@ def plot(
     colors: Colors | None = None,
     size: tuple[float, float] | None = None,
     target: float | str | None = None,
+    legend: bool = True,
     ax: Axes | None = None,
 ) -> Figure:
     """Plot results for a paper. Runs that differ only in their seed become a mean with a band.
 
     Entries of Matplotlib's `rcParams` that differ from their defaults override the figure's style.
+
+    Example:
+        import offbeat
+        from offbeat.methods import AllReduceSGD, AsyncSGD
+
+        budget = offbeat.Budget(samples=2000)
+        runs = [offbeat.simulate(each, budget=budget) for each in (AllReduceSGD(), AsyncSGD())]
+        figure = offbeat.plot(runs, "loss", x="epoch")
+        figure.savefig("loss.pdf")
 
     Args:
         results: a run, comparison, sweep, study or analysis, or its directory; several runs, in a
@@ -65,19 +74,20 @@ def plot(
             A study or an analysis takes the name of one of its figures.
         kind: "heatmap" draws a sweep over its first two numeric settings, with a panel for each
             value of any others. "timeline" draws when each node computes, waits and sends, for the
-            first seed of each series. It takes only `where`, `title`, `labels` and `size`.
+            first seed of each series. It takes only `where`, `title`, `labels`, `size` and
+            `legend`.
             "tuning" draws the score of a comparison's trials against the learning rate, and marks
             the selected one. "staleness" draws the distribution of `Run.staleness`, by worker for
             one run of up to 32, and otherwise by series. So does `metrics="staleness"`, unless the
             runs have recorded a metric of that name.
         where: the part of a sweep or comparison to draw, such as `{"delay": [0, 4]}`. A key is
             "method", or a swept or varied setting. A setting with one value left is no longer an
-            axis or a panel.
+            axis or a panel. Speedups and targets remain those of all rows of the drawn problems.
         x: the horizontal axis of runs: "seconds", "samples", "epoch", "steps", "bytes" or another
             metric. Defaults to seconds, or to epochs if simulated times ignore the batch size.
             A sweep shows its final values, and `x` may name a swept setting. With any other `x`
             or a `target`, it shows its curves. For a comparison, a varied setting gives the final
-            values against that setting.
+            values against that setting. A figure of final values takes no metric as `x`.
         y: a swept setting for the vertical axis, which makes the figure a heat map.
         xscale: "linear" or "log". By default, it is linear unless run lengths differ tenfold.
         yscale: "linear" or "log". By default, it is linear unless a loss-like metric spans a
@@ -91,6 +101,7 @@ def plot(
         size: the width and height in inches. Defaults to one column of a paper, or to two columns
             if there are several panels. That default grows with `font.size`.
         target: a target to mark, such as 0.9 or "loss=0.3". Defaults to a comparison's own.
+        legend: whether to draw the legend.
         ax: existing axes to draw all the metrics on. They keep their size and fonts.
 
     Raises:
@@ -98,37 +109,33 @@ def plot(
     """
     if ax is not None and not hasattr(ax, "plot"):
         raise ValueError(f"ax is of type {type(ax).__name__}; pass one Axes, such as axes[0]")
-    if kind not in (None, "heatmap", "staleness", "timeline", "tuning"):
-        raise ValueError(
-            f"kind is {kind!r:.200}; choose heatmap, staleness, timeline or tuning, or leave it out"
-        )
+    if legend not in (True, False):
+        raise ValueError(f"legend is {legend!r:.200}; pass True or False")
     metrics, labels, size = map(as_list, (metrics, labels, size))
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
+    check_kind(kind, metrics=metrics, x=x, y=y, target=target, colors=colors, ax=ax, **vars(look))
     names = metrics.split("+") if isinstance(metrics, str) else metrics
     title = "" if title is None else str(title)
-    if where is not None and where != {}:
-        results = part_of(results, where, axes=(x, y))
+    part = part_of(results, where, axes=(x, y))
     if kind == "timeline":
-        unused = (metrics, x, y, xscale, yscale, xlabel, ylabel, colors, target, ax)
-        if any(argument is not None for argument in unused):
-            raise ValueError(
-                "a timeline takes only labels and size, where and title; remove the other arguments"
-            )
-        (ranking,) = rankings(cast("Sources", results), labels=labels, joined=True)
+        (ranking,) = rankings(part.results, labels=labels, joined=True)
         first_runs = {name: runs[0] for name, runs in ranking.groups.items()}
-        return _shown_once(timeline_figure(first_runs, _new_figure(), title, size))
-    labeled_chart = partial(_chart, results, names, kind, x, y, target, overlay=ax is not None)
+        return _shown_once(timeline_figure(first_runs, _new_figure(), title, size, legend=legend))
+    labeled_chart = partial(_chart, part, names, kind, x, y, target, overlay=ax is not None)
     chart = look.apply(labeled_chart(labels))
     # The keys of `colors` may also be the names that `labels` replaces.
     original = labeled_chart(None) if labels and isinstance(colors, Mapping) else chart
     by_name = {} if colors is None else resolve_colors(chart, colors, original)
     if ax is not None:
         if len(chart.panels) > 1:
-            raise ValueError(f"this figure has {len(chart.panels)} panels; call plot without ax")
-        draw_on(ax, chart, title, by_name)
+            raise ValueError(
+                f"this figure has {len(chart.panels)} panels; call plot without ax, or select one "
+                "panel with where and a single metric"
+            )
+        draw_on(ax, chart, title, by_name, legend=legend)
         root: Any = ax.figure.figure  # `ax.figure` may be a subfigure.
         return root
-    return _shown_once(draw(chart, _new_figure(), title, by_name))
+    return _shown_once(draw(chart, _new_figure(), title, by_name, legend=legend))
 
 
 def _new_figure() -> Figure:
@@ -143,9 +150,9 @@ def _shown_once(figure: Figure) -> Figure:
 
 
 def _chart(
-    results: Any,
+    part: Part,
     metrics: Sequence[str] | None,
-    kind: Literal["heatmap", "staleness", "tuning"] | None,
+    kind: Kind | None,
     x: str | None,
     y: str | None,
     target: float | str | None,
@@ -154,23 +161,23 @@ def _chart(
     overlay: bool,
 ) -> Chart:
     """Return the chart to draw: a ready-made one if the results have any, or else run curves."""
-    if kind == "tuning":
-        reject_other_axes(metrics=metrics, x=x, y=y, target=target)
-        return tuning_chart(_only_ranking(results, None, labels), overlay=overlay)
-    if kind == "staleness":
-        if any(argument is not None for argument in (metrics, x, y, target)):
-            raise ValueError(
-                "a figure of staleness has fixed axes; remove metrics, x, y and target"
-            )
-        groups = _only_ranking(results, None, None).groups
-        exhibits = Exhibits({kind: staleness_chart(groups)}, {})
-        return relabel_exhibits(exhibits, labels).charts[kind]
+    results = part.results
+
+    def rank(names: Labels | None) -> list[Ranking]:
+        return [_only_ranking(Part(results), None, names)]
+
+    if of_kind := kind_exhibits(kind, rank, labels, overlay=overlay):
+        return next(iter(of_kind.charts.values()))
     figure_names = ["+".join(metrics)] if metrics else None
-    exhibits = exhibits_of(results, figure_names, kind, {"x": x, "target": target}, y)
+    of_sweep = kind if kind == "heatmap" else None
+    exhibits = exhibits_of(results, figure_names, of_sweep, {"x": x, "target": target}, y)
     if exhibits is None:
-        if figure_names == ["staleness"] and not _has_metric(results, "staleness"):
-            return _chart(results, None, "staleness", x, y, target, labels, overlay=overlay)
-        ranking = _only_ranking(results, target, labels)
+        if figure_names == ["staleness"] and "staleness" not in recorded_metrics(*rank(None)):
+            check_kind("staleness", x=x, target=target)
+            return _chart(part, None, "staleness", x, y, target, labels, overlay=overlay)
+        if target is None and is_sweep(results):  # Its curves do not depend on the other cells.
+            part = Part(results)
+        ranking = _only_ranking(part, target, labels)
         names = _shared_metrics(ranking, metrics)
         # "lr" is also a column of the table, which has the learning rate before the schedule.
         tracks_rate = any(
@@ -183,14 +190,9 @@ def _chart(
     return next(iter(relabel_exhibits(exhibits, labels, shortened_names(results)).charts.values()))
 
 
-def _has_metric(results: Any, name: str) -> bool:
-    runs = _only_ranking(results, None, None).table.runs
-    return name in available_metrics(row for run in runs for row in run.metrics)
-
-
-def _only_ranking(results: Any, target: float | str | None, labels: Labels | None) -> Ranking:
+def _only_ranking(part: Part, target: float | str | None, labels: Labels | None) -> Ranking:
     """Return one ranking of all runs, also if their problems differ."""
-    (ranking,) = rankings(results, target, labels=labels, joined=True)
+    (ranking,) = part.rankings(target, labels=labels, joined=True)
     if len(splits := {run.description.evaluate_on for run in ranking.table.runs}) > 1:
         raise ValueError(
             f"these runs were evaluated on different splits ({', '.join(sorted(splits))}); plot "

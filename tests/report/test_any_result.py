@@ -216,7 +216,7 @@ def test_the_final_figure_has_every_row_against_either_varied_setting():
     by_workers = ["AllReduceSGD", "LocalSGD, local steps 1", "LocalSGD, local steps 2"]
     for x, axis, names in [
         (None, "workers", by_workers),
-        ("epoch", "workers", by_workers),
+        ("cluster.workers", "workers", by_workers),
         ("method.local_steps", "local steps", ["LocalSGD, workers 2", "LocalSGD, workers 4"]),
     ]:
         chart = chart_of(ranking, ["final-loss"], x)

@@ -9,6 +9,7 @@ from matplotlib import pyplot
 import offbeat
 from offbeat import Budget, Cluster
 from offbeat.methods import AsyncSGD, FedBuff, SyncSGD
+from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.staleness import staleness_chart
 from offbeat.testing.experiments import Quadratic, simulated, small_experiment
 
@@ -30,7 +31,7 @@ def shares(values):
 
 
 def drawn(groups):
-    (panel,) = staleness_chart(groups).panels
+    (panel,) = staleness_chart(*rankings(groups)).panels
     return {s.name: {m.x: m.mean for m in s.marks if m.mean} for s in panel.series}
 
 

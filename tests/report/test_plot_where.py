@@ -3,6 +3,7 @@
 import shutil
 from dataclasses import replace
 from functools import partial
+from typing import get_args
 
 import numpy as np
 import pytest
@@ -12,8 +13,10 @@ from matplotlib.figure import Figure
 from torch import nn
 
 import offbeat
-from offbeat.methods import ADPSGD, SGD, AsyncSGD, LocalSGD
+from offbeat.cli import main
+from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import Split, Supervised
+from offbeat.report.kinds import KINDS, Kind
 from offbeat.report.runs.ranking import rankings
 from tests.support.sweeps import made_up_sweep
 
@@ -204,3 +207,113 @@ def test_problems_are_named_and_need_the_same_metric_and_split():
 def test_the_caption_of_a_sweep_over_models_names_none_as_the_problem():
     rows = offbeat.run_sweep(AsyncSGD(), problem(), {"problem.model_factory": [mlp, wide]}, **BRIEF)
     assert rows.setup.startswith("Method: AsyncSGD. Cluster: ")
+
+
+@pytest.fixture(scope="module")
+def raced(tmp_path_factory):
+    """No row reaches the default target, so the results decide it."""
+    folder = tmp_path_factory.mktemp("raced")
+    methods = {"async": AsyncSGD(), "local": LocalSGD(), "all-reduce": AllReduceSGD()}
+    shared = {"cluster": offbeat.Cluster(workers=4, slow={0: 3.0}), "tune": "none"}
+    shared["budget"] = offbeat.Budget(samples=1280)
+    return offbeat.compare_methods(methods, directory=folder, **shared), folder
+
+
+def latex_rows(text):
+    return [line.split() for line in text.splitlines() if " & " in line]
+
+
+def heights(figure):
+    (axes,) = figure.axes
+    names = [text.get_text() for text in axes.get_xticklabels()]
+    values = [bar.get_height() for bar in axes.patches] or axes.lines[0].get_ydata()
+    return axes.get_ylabel(), dict(zip(names, values, strict=True))
+
+
+@pytest.mark.parametrize("source", [0, 1], ids=["result", "directory"])
+@pytest.mark.parametrize("column", ["speedup", "seconds_to_target", "at"])
+def test_where_changes_no_value_of_a_comparison(raced, column, source):
+    label, whole = heights(offbeat.plot(raced[source], column))
+    for name, value in whole.items():
+        part = offbeat.plot(raced[source], column, where={"method": name})
+        assert heights(part) == (label, {name: value})
+
+
+def test_where_keeps_the_automatic_target_of_a_sweep(sweep):
+    def target(**options):
+        figure = offbeat.plot(sweep[0], "seconds_to_target", target="loss", **options)
+        return figure.axes[0].get_ylabel().split()
+
+    assert target(where={"optimizer.lr": 1 / 3, "delay": 0}) == target()
+
+
+def test_a_problem_is_selected_before_ranking():
+    regression = problem(partial(mlp, outputs=4), X, nn.MSELoss())
+    problems = {"accuracy": problem(), "loss": regression}
+    both = offbeat.compare_runs(
+        {name: offbeat.simulate(AsyncSGD(), each, **BRIEF) for name, each in problems.items()}
+    )
+    for name in problems:
+        assert name in offbeat.plot(both, where={"method": name}).axes[0].get_ylabel()
+
+
+def test_an_export_of_a_part_has_the_cells_of_the_whole(raced, tmp_path):
+    def table(**options):
+        offbeat.export_results(raced[1], "latex", tmp_path, columns=["speedup"], **options)
+        return (tmp_path / "results.tex").read_text(encoding="utf-8")
+
+    for baseline in (None, "local"):
+        part = table(baseline=baseline, where={"method": "async"})
+        assert latex_rows(part)[1:] == latex_rows(table(baseline=baseline))[1:2]
+        assert f"Speedups refer to {baseline or 'all-reduce'}." in part
+
+
+def test_the_command_takes_where(sweep, tmp_path):
+    options = ["export", str(sweep[1]), "--format", "latex", "--out", str(tmp_path)]
+    assert main([*options, "--where", "delay=0,2", "--where", "optimizer.momentum=0.5"]) == 0
+    rows = latex_rows((tmp_path / "sweep.tex").read_text(encoding="utf-8"))
+    assert [row[0] for row in rows[1:]] == ["0", "2"]
+    assert main([*options, "--where", "delay"]) == 2
+
+
+@pytest.mark.parametrize("x", ["bytes", "nonsense"])
+def test_final_values_refuse_an_axis_that_they_cannot_use(comparison, raced, x):
+    with pytest.raises(ValueError, match=r"choose from cluster\.workers, method\.local_steps,"):
+        offbeat.plot(comparison[0], "final-loss", x=x)
+    with pytest.raises(ValueError, match="choose from method, or leave it out"):
+        offbeat.plot(raced[0], "speedup", x=x)
+
+
+def test_curves_list_the_varied_settings_among_the_axes(comparison):
+    with pytest.raises(ValueError, match=r"choose from seconds, .*, cluster\.workers"):
+        offbeat.plot(comparison[0], "loss", x="workers")
+
+
+def test_an_export_applies_x_to_the_figures_that_can_use_it(raced, tmp_path):
+    export = partial(offbeat.export_results, raced[0], "svg", tmp_path)
+    paths = export(metrics=["loss", "speedup"], x="epoch")
+    assert ["epoch" in path.read_text(encoding="utf-8") for path in paths] == [True, False]
+    with pytest.raises(ValueError, match="x is 'nonsense'"):
+        export(metrics=["speedup"], x="nonsense")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_kind_is_plotted_and_exported(sweep, comparison, tmp_path, kind):
+    assert [*KINDS] == [*get_args(Kind)]
+    folder = sweep[1] if kind == "heatmap" else comparison[1]
+    where = {"delay": 0} if kind == "heatmap" else {"method": "server"}
+    assert offbeat.plot(folder, kind=kind, where=where, legend=False).legends == []
+    paths = offbeat.export_results(folder, "svg", tmp_path, kind=kind, where=where)
+    assert all(kind in path.name for path in paths)
+    assert "LocalSGD" not in paths[0].read_text(encoding="utf-8")
+
+
+def test_own_axes_can_have_no_legend_and_need_one_panel(sweep):
+    axes = Figure().subplots()
+    offbeat.plot(sweep[0], where={"optimizer.momentum": 0}, ax=axes, legend=False)
+    assert axes.lines
+    assert axes.get_legend() is None
+    with pytest.raises(ValueError, match=r"2 panels; call plot without ax, or select one .* where"):
+        offbeat.plot(sweep[0], ax=axes)
+    with pytest.raises(ValueError, match="legend is 'best'; pass True or False"):
+        offbeat.plot(sweep[0], legend="best")

@@ -42,9 +42,14 @@ Handles = dict[str, Any]
 
 
 def draw(
-    chart: Chart, figure: Figure | None = None, title: str = "", colors: Mapping[str, str] = {}
+    chart: Chart,
+    figure: Figure | None = None,
+    title: str = "",
+    colors: Mapping[str, str] = {},
+    *,
+    legend: bool = True,
 ) -> Figure:
-    """Return a figure with one pair of axes per panel and a common legend.
+    """Return a figure with one pair of axes per panel, and by default a common legend.
 
     Args:
         figure: an empty figure of `offbeat.plot`, which follows the user's `rcParams`.
@@ -52,7 +57,7 @@ def draw(
     """
     panels, columns = _arrange_panels(chart)
     rows = math.ceil(len(panels) / columns)
-    legend: Handles = {}
+    handles: Handles = {}
     symbols: Handles = {}
     first_axes: dict[tuple[str, str], Axes] = {}
     with paper_style(follows_user=figure is not None) as scale:
@@ -83,7 +88,7 @@ def draw(
                     if panel.has_log_y:
                         _set_log_ticks(bar.ax.yaxis, *bar.ax.get_ylim())
                 continue
-            legend |= _draw_panel(axes, chart, panel, symbols, colors)
+            handles |= _draw_panel(axes, chart, panel, symbols, colors)
             _set_scales(axes, chart, panel, tick_chars)
             # Share the vertical scale with the first panel of the same quantity and group.
             shared = first_axes.setdefault((panel.y, panel.group), axes)
@@ -96,7 +101,7 @@ def draw(
                     _set_log_ticks(axes.yaxis, *axes.get_ylim())
             if limits := panel.limits or chart.limits:
                 axes.set_ylim(*limits)
-        legend_lines = _add_legend(figure, legend | symbols, width)
+        legend_lines = _add_legend(figure, handles | symbols, width) if legend else 0
         slanted = any(text.get_rotation() for text in figure.axes[0].get_xticklabels()[:1])
         # Add height for the legend and for slanted tick labels, unless the user chose the size.
         extra = 0.16 * legend_lines * text_scale("legend.fontsize")
@@ -105,7 +110,14 @@ def draw(
     return figure
 
 
-def draw_on(axes: Axes, chart: Chart, title: str = "", colors: Mapping[str, str] = {}) -> None:
+def draw_on(
+    axes: Axes,
+    chart: Chart,
+    title: str = "",
+    colors: Mapping[str, str] = {},
+    *,
+    legend: bool = True,
+) -> None:
     """Add a one-panel chart to existing axes, keeping their fonts and using unused styles."""
     (panel,) = chart.panels
     symbols: Handles = {}
@@ -121,7 +133,7 @@ def draw_on(axes: Axes, chart: Chart, title: str = "", colors: Mapping[str, str]
         if limits := panel.limits or chart.limits:
             axes.set_ylim(*limits)
     handles, names = axes.get_legend_handles_labels()
-    if names or symbols:
+    if legend and (names or symbols):
         axes.legend([*handles, *symbols.values()], [*names, *symbols])
     _set_labels(axes, chart, panel, x_chars=80, y_chars=60)
 

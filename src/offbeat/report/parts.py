@@ -1,19 +1,25 @@
-"""Select the part of a sweep or comparison that the `where` of `offbeat.plot` names."""
+"""Select the part of a sweep or comparison that the `where` of a figure or export names."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from ..charts.look import Labels
 from ..compare import Comparison, Entry, compare_runs
 from ..compare.ranking.results import Unfinished
+from ..compare.ranking.table import TablePart
+from ..compare.rows.settings import BATCH_SIZE
 from ..compare.storage.csv_tables import listed_runs
 from ..compare.storage.unfinished import unfinished_notes
-from ..experiments.naming import without_replaced
+from ..experiments.config_diff import is_within
+from ..experiments.identity.origins import origin_of
+from ..experiments.naming import problem_key, without_replaced
+from ..experiments.runs import Run
 from ..experiments.saved import held_experiment
 from ..grid.cell_names import COMPARISON_MANIFEST, MANIFEST
 from ..grid.value_names import possible_names
@@ -21,6 +27,7 @@ from ..sweep import Rows
 from ..sweep.results import SEED, swept_values
 from ..util.arguments import quoted
 from ..util.notices import join_names
+from .runs.ranking import Ranking, rankings
 from .sweep import load_sweep
 
 Where = Mapping[str, object]
@@ -29,22 +36,74 @@ _MARKERS = (MANIFEST, COMPARISON_MANIFEST, "comparison.csv", "summary.csv")
 """A directory with one of these files holds a sweep or comparison."""
 
 
-def part_of(results: Any, where: Any, axes: Collection[str | None]) -> Rows | Comparison:
+@dataclass(frozen=True)
+class Part:
+    """The results to show. If `where` selected them, `whole` has all rows of their problems."""
+
+    results: Any
+    whole: Rows | Comparison | None = None
+
+    def rankings(
+        self,
+        target: float | str | None = None,
+        baseline: str | None = None,
+        labels: Labels | None = None,
+        *,
+        joined: bool = False,
+    ) -> list[Ranking]:
+        """Like `rankings`, but the whole decides the target and the baseline."""
+        if self.whole is None:
+            return rankings(self.results, target, baseline, labels, joined=joined)
+        wholes = rankings(self.whole, target, baseline, joined=joined)
+        places = {
+            self._key(run): (whole, entry)
+            for whole in wholes
+            for entry in whole.table.entries
+            for run in entry.runs
+        }
+        found: list[Ranking] = []
+        for part in rankings(self.results, labels=labels, joined=joined):
+            whole, _ = places[self._key(part.table.runs[0])]
+            rows = {name: places[self._key(runs[0])][1] for name, runs in part.groups.items()}
+            table = TablePart(part.table, whole.table, rows)
+            found.append(replace(part, table=table, target=whole.target, is_chosen=whole.is_chosen))
+        return found
+
+    def _key(self, run: Run) -> object:
+        """Identify a run. A sweep loads new objects every time."""
+        if isinstance(self.whole, Comparison):
+            return run
+        return origin_of(run).position, repr(run.description.config)
+
+
+def part_of(results: Any, where: Any, axes: Collection[str | None]) -> Part:
     """Return the rows that match, or raise ValueError.
 
     A setting with one value left no longer counts as varied, unless it is one of the `axes`.
     """
+    if where is None or where == {}:
+        return Part(results)
     if not isinstance(where, Mapping):
         raise ValueError(f'where is {quoted(where)}; pass a dict, such as {{"delay": [0, 4]}}')
     whole = _load(results)
     if isinstance(whole, Comparison):
-        return _part_of_comparison(whole, where, axes)
+        part = _part_of_comparison(whole, where, axes)
+        problems = {problem_key(run) for entry in part.entries for run in entry.runs}
+        entries = [e for e in whole.entries if e.runs and problem_key(e.runs[0]) in problems]
+        return Part(part, replace(whole, entries=entries, experiment=held_experiment(whole)))
     swept = swept_values(whole)
     present = {"method": [whole._method]} if whole._method else {}
     present |= {name: swept[name] for name in swept if name not in whole._selection.tuned}
     chosen = _choose(where, present, swept)
     fixed = [name for name in chosen if len(chosen[name]) == 1 and name not in axes]
-    return whole._part(chosen, fixed)
+    of_problem = {name: texts for name, texts in chosen.items() if _selects_problem(name)}
+    return Part(whole._part(chosen, fixed), whole._part(of_problem, ()))
+
+
+def _selects_problem(name: str) -> bool:
+    """Return whether a setting is one of those in `problem_key`."""
+    is_of_problem = is_within(name, "problem") and name != BATCH_SIZE
+    return is_of_problem or name in ("evaluate_on", "data_version")
 
 
 def _load(results: Any) -> Rows | Comparison:

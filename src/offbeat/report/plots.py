@@ -73,6 +73,8 @@ def timeline_figure(
     figure: Figure | None = None,
     title: str = "",
     size: tuple[float, float] | None = None,
+    *,
+    legend: bool = True,
 ) -> Figure:
     """Return a figure with the timeline of each run. A given `figure` follows `rcParams`."""
     columns = min(2 if len(runs) <= 6 else 3, len(runs))
@@ -95,15 +97,13 @@ def timeline_figure(
             axes.set_xlabel(f"{'simulated' if run.mode == 'simulated' else 'wall-clock'} time (ms)")
         for axes in panels.flat[len(runs) :]:
             axes.set_axis_off()
-        figure.legend(
-            handles=[
+        if legend:
+            handles = [
                 Patch(color=COMPUTING, label="computing a gradient"),
                 Patch(color=WAITING, label="waiting"),
                 Line2D([], [], color=TRANSFERRING, lw=2.5, label="sending"),
-            ],
-            loc="outside lower center",
-            ncols=3,
-        )
+            ]
+            figure.legend(handles=handles, loc="outside lower center", ncols=3)
         return figure
 
 

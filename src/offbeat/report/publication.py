@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, cast, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 from matplotlib.figure import Figure
 
@@ -25,12 +25,14 @@ from ..sweep import Rows
 from ..util.files import write_text
 from ..util.labels import file_name
 from ..util.notices import without_advice
+from .kinds import Kind, check_kind, kind_exhibits
+from .parts import Part, Where, part_of
 from .plots import timeline_figure
 from .ready_made import exhibits_of
-from .runs.curves import chart_of, default_figures, final_exhibits, is_final
+from .runs.curves import chart_of, default_figures, final_exhibits, is_final, recorded_metrics
 from .runs.ranking import Ranking, rankings
 from .runs.sources import Sources
-from .runs.tuning import has_trials, reject_other_axes, tuning_chart
+from .runs.tuning import has_trials, tuning_chart
 from .sweep import is_sweep, shortened_names
 
 if TYPE_CHECKING:
@@ -48,7 +50,8 @@ def export_results(
     out: Path | str,
     *,
     metrics: Sequence[str] | None = None,
-    kind: Literal["heatmap", "tuning"] | None = None,
+    kind: Kind | None = None,
+    where: Where | None = None,
     x: str | None = None,
     y: str | None = None,
     xscale: Scale | None = None,
@@ -65,6 +68,7 @@ def export_results(
 
     The results are read as data; none of the code that they name is imported. The arguments from
     `kind` to `size` are those of `offbeat.plot`, and the last two those of `offbeat.write_report`.
+    `x` applies to those figures that can use it.
 
     Args:
         directory: a run, comparison, sweep, study or analysis, or its directory; several runs, in a
@@ -85,25 +89,33 @@ def export_results(
     results, out = directory, Path(out)
     if isinstance(results, list | tuple) and len(results) == 1 and not isinstance(results, Rows):
         results = results[0]  # It may be the directory of a study or an analysis.
-    _check_choices(format, kind)
+    if format not in get_args(Format):
+        raise ValueError(f"format is {format!r:.200}; choose from {', '.join(get_args(Format))}")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
     metrics, columns = _as_list(metrics), _as_list(columns)
+    for_runs = {"x": x, "target": target, "baseline": baseline}
+    check_kind(kind, metrics=metrics, y=y, columns=columns, **for_runs, **vars(look))
+    part = part_of(results, where, axes=(x, y))
+    of_sweep = kind if kind == "heatmap" else None
     tuning: dict[str, Chart] = {}
     timelines: dict[str, Figure] = {}
-    for_runs = {"x": x, "target": target, "baseline": baseline}
-    if kind == "tuning":
-        reject_other_axes(metrics=metrics, y=y, columns=columns, **for_runs)
-        by_problem = rankings(cast("Sources", results), labels=labels)
-        exhibits = Exhibits(_tuning_charts(by_problem, is_required=True), {}, "Tuning")
-    elif exhibits := exhibits_of(results, metrics, kind, for_runs, y):
-        exhibits = _restyle(exhibits, labels, columns, shortened_names(results))
-        if format == "document" and is_sweep(results) and not (labels or metrics):
-            exhibits = _with_ranking(exhibits, cast("Sources", results))
+    if kind == "timeline":
+        exhibits = Exhibits({}, {}, "Timeline")
+        (ranking,) = rankings(part.results, labels=labels, joined=True)
+        first_runs = {name: runs[0] for name, runs in ranking.groups.items()}
+        if format != "latex":
+            timelines = {"timeline": timeline_figure(first_runs, size=size)}
+    elif of_kind := kind_exhibits(kind, lambda new: rankings(part.results, labels=new), labels):
+        exhibits = of_kind
+    elif exhibits := exhibits_of(part.results, metrics, of_sweep, for_runs, y):
+        exhibits = _restyle(exhibits, labels, columns, shortened_names(part.results))
+        if format == "document" and is_sweep(part.results) and not (labels or metrics):
+            exhibits = _with_ranking(exhibits, part)
     else:
-        by_problem = rankings(cast("Sources", results), target, baseline, labels)
+        by_problem = part.rankings(target, baseline, labels)
         exhibits = _run_exhibits(by_problem, metrics, x, columns)
         if not metrics:
-            tuning = _tuning_charts(by_problem, is_required=False)
+            tuning = _tuning_charts(by_problem)
             timelines = {} if format == "latex" else _timelines(by_problem)
     charts = _charts(exhibits, look, tuning)
     exhibits = replace(exhibits, charts={} if format == "latex" else charts)
@@ -115,17 +127,10 @@ def _as_list(names: Sequence[str] | None) -> Sequence[str] | None:
     return [names] if isinstance(names, str) else names
 
 
-def _check_choices(format: str, kind: str | None) -> None:
-    if format not in get_args(Format):
-        raise ValueError(f"format is {format!r:.200}; choose from {', '.join(get_args(Format))}")
-    if kind not in (None, "heatmap", "tuning"):
-        raise ValueError(f"kind is {kind!r:.200}; choose heatmap or tuning, or leave it out")
-
-
-def _with_ranking(exhibits: Exhibits, sweep: Sources) -> Exhibits:
+def _with_ranking(exhibits: Exhibits, sweep: Part) -> Exhibits:
     """Start the text of a sweep's exhibits with the ranking of its runs."""
     with suppress(ValueError):  # A light sweep has no runs to rank.
-        answers = [ranking.findings for ranking in rankings(sweep)]
+        answers = [ranking.findings for ranking in sweep.rankings()]
         return replace(exhibits, answer="\n".join([*answers, exhibits.answer]))
     return exhibits
 
@@ -199,12 +204,12 @@ def _restyle(
     return relabel_exhibits(replace(exhibits, tables=tables), labels, aliases)
 
 
-def _tuning_charts(by_problem: Sequence[Ranking], *, is_required: bool) -> dict[str, Chart]:
-    """Return the tuning figure of each problem that has trials. With `is_required`, each must."""
+def _tuning_charts(by_problem: Sequence[Ranking]) -> dict[str, Chart]:
+    """Return the tuning figure of each problem that has trials."""
     return {
         f"tuning-{k}" if len(by_problem) > 1 else "tuning": tuning_chart(ranking)
         for k, ranking in enumerate(by_problem, 1)
-        if is_required or has_trials(ranking)
+        if has_trials(ranking)
     }
 
 
@@ -221,9 +226,9 @@ def _run_exhibits(
         suffix = f"-{k}" if len(by_problem) > 1 else ""
         requested = [text.split("+") for text in metrics or ()]
         for names in requested or default_figures(ranking):
-            # A varied setting is the axis of the final values, and leaves the curves as they are.
+            # A varied setting is only an axis of final values, and a metric only one of curves.
             is_curve = not all(is_final(ranking, name) for name in names)
-            axis = None if is_curve and x in ranking.varied else x
+            axis = None if x in (ranking.varied if is_curve else recorded_metrics(ranking)) else x
             charts["-".join(names) + suffix] = chart_of(ranking, names, axis)
         notes = [CHOSEN_TARGET_NOTE] if ranking.is_chosen else []
         table = ranking.table.table(columns, notes)

@@ -9,10 +9,11 @@ from typing import Any, Literal
 
 from ...experiments.runs import load_run
 from ...report.export import write_csv_tables, write_perfetto
+from ...report.kinds import KINDS, Kind
 from ...system.shell import in_folder
 from ..errors import UsageError, one_line, writing
 from ..output import console
-from ..parsers import add_names, command_parser, parse_command
+from ..parsers import add_names, command_parser, parse_command, split_name_and_values
 
 _OTHER_FORMATS = "--format pdf, svg, png, latex or document"
 _FIGURE_OPTIONS: dict[str, tuple[Any, str]] = {
@@ -22,9 +23,13 @@ _FIGURE_OPTIONS: dict[str, tuple[Any, str]] = {
         "study or an analysis, the names of its figures.",
     ),
     "kind": (
-        Literal["heatmap", "tuning"],
-        "heatmap draws a sweep over two numeric settings. tuning draws only the scores of a "
-        "comparison's trials against the learning rate.",
+        Kind,
+        " ".join(f"{name} draws {kind.summary}." for name, kind in KINDS.items()),
+    ),
+    "where": (
+        str,
+        "Part of a sweep or comparison to show, such as delay=0,4 or method=AsyncSGD. Repeat it "
+        "for several settings.",
     ),
     "x": (str, "Horizontal axis: seconds, samples, epoch, steps, bytes or a setting that varies."),
     "y": (str, "Swept setting on the vertical axis of a heat map."),
@@ -67,7 +72,7 @@ def export(options: Sequence[str]) -> int:
         "csv, and otherwise DIR/export.",
     )
     for name, (option_type, help_text) in _FIGURE_OPTIONS.items():
-        repeatable: Any = {"action": "append"} if name == "labels" else {}
+        repeatable: Any = {"action": "append"} if name in ("labels", "where") else {}
         parser.add_argument(f"--{name}", type=option_type, help=help_text, **repeatable)
     parsed = parse_command(parser, options)
     if not parsed.directories:
@@ -108,6 +113,8 @@ def _export_results(directories: list[str], kind: Any, out: Path, values: dict[s
         values[name] = [part.strip() for part in values[name].split(",")]
     if len(values.get("labels", ())) == 1:  # Repeated `--labels` may contain commas.
         values["labels"] = [part.strip() for part in values["labels"][0].split(",")]
+    if "where" in values:
+        values["where"] = _parse_where(values["where"])
     if "size" in values:
         if not (size := re.fullmatch(r"(\d*\.?\d+)[x,](\d*\.?\d+)", values["size"])):
             raise UsageError(f"--size {values['size']}: expected inches, such as 3.3x2.5")
@@ -118,3 +125,11 @@ def _export_results(directories: list[str], kind: Any, out: Path, values: dict[s
     if kind == "document":
         print(f"compile it with: {in_folder(out, 'pdflatex main.tex')}")
     return 0
+
+
+def _parse_where(options: Sequence[str]) -> dict[str, list[str]]:
+    where: dict[str, list[str]] = {}
+    for option in options:
+        name, values = split_name_and_values("--where", option)
+        where.setdefault(name, []).extend(values)
+    return where

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from ...charts.model import EMPTY_CELL, Table
@@ -461,20 +461,20 @@ class ResultsTable:
             summary = self.summary(entry, "samples_to_target")
             return _BLANK if math.isnan(summary.mean) else (summary.text(",.0f"), summary.mean)
 
-        def speedup(entry: Entry) -> Cell:
-            rows = [entry, *filter(entry.is_timed_like, self.baselines_of(entry))]
-            mean, *others = (self.summary(row, "seconds_to_target").mean for row in rows)
-            base = min(filter(math.isfinite, others), default=0)
-            is_defined = base > 0 and mean > 0
-            return (f"{base / mean:.2f}\u00d7", base / mean) if is_defined else _BLANK
-
         unit = metric_label("samples", self.split)
         return {
             "seconds_to_target": duration("seconds"),
             "epochs_to_target": duration("epochs"),
             "samples_to_target": self._column(f"{unit} to {threshold}", samples),
-            "speedup": self._column("speedup", speedup),
+            "speedup": self._column("speedup", self._speedup),
         }
+
+    def _speedup(self, entry: Entry) -> Cell:
+        rows = [entry, *filter(entry.is_timed_like, self.baselines_of(entry))]
+        mean, *others = (self.summary(row, "seconds_to_target").mean for row in rows)
+        base = min(filter(math.isfinite, others), default=0)
+        is_defined = base > 0 and mean > 0
+        return (f"{base / mean:.2f}\u00d7", base / mean) if is_defined else _BLANK
 
     def _common_time_column(self) -> dict[str, Column]:
         """Return the column "at": the main metric after `self.seconds`, if that is set."""
@@ -491,6 +491,39 @@ class ResultsTable:
                 cells[k] = (text + "†", value)
         title = f"{metric_label(self.measure)} at {_format_seconds(seconds)} s"
         return {"at": Column(title, cells)}
+
+
+class TablePart(ResultsTable):
+    """The rows of `part`, with the target, the common time and the speedups of `whole`.
+
+    `rows` has the entry of `whole` for the label of each entry with runs.
+    """
+
+    def __init__(self, part: ResultsTable, whole: ResultsTable, rows: Mapping[str, Entry]) -> None:
+        like = whole.entries[0]
+        super().__init__(
+            [
+                replace(e, target=like.target, metric=like.metric, mode=like.mode)
+                for e in part.entries
+            ],
+            whole.measure,
+            part.split,
+            whole.goal,
+            whole.seconds,
+            unfinished=part.unfinished,
+            requested=whole._requested,
+            methods=part.methods,
+        )
+        self._whole, self._rows = whole, rows
+        self.has_target = whole.has_target
+        self.is_target_reached = self.has_target and any(entry.reached for entry in self.entries)
+
+    @property
+    def speedup_note(self) -> str:
+        return self._whole.speedup_note
+
+    def _speedup(self, entry: Entry) -> Cell:
+        return self._whole._speedup(self._rows[entry.label])
 
 
 def format_duration(duration: Summary, shortest: float) -> str:

@@ -63,6 +63,11 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = (), x: str | None 
     return Exhibits(charts, tables)
 
 
+def recorded_metrics(ranking: Ranking) -> list[str]:
+    """Return the metrics that a curve can have on either axis."""
+    return available_metrics(row for run in ranking.table.runs for row in run.metrics)
+
+
 def is_final(ranking: Ranking, name: str) -> bool:
     """Return whether a name selects final values, as "final-loss" does, and not a curve."""
     recorded = available_metrics(row for run in ranking.table.runs for row in run.metrics[-1:])
@@ -88,7 +93,15 @@ def _final_chart(ranking: Ranking, names: Sequence[str], x: str | None) -> Chart
         )
     rows = _final_rows(ranking, titles)
     bars = Rows(replace(row, values={"": row.cell}) for row in rows)
-    sweep = _to_draw(ranking, rows, _as_grid(ranking, rows), x) or _with_caption(bars, ranking)
+    grid = _as_grid(ranking, rows)
+    default_axis = grid.axis if grid else None
+    choices = sorted({*ranking.varied, default_axis or "method"})
+    if x and x not in choices:
+        raise ValueError(
+            f"x is {x!r:.200}, but this figure shows final values; choose from "
+            f"{', '.join(choices)}, or leave it out"
+        )
+    sweep = _to_draw(ranking, rows, grid, x) or _with_caption(bars, ranking)
     return _sweep_chart(ranking, sweep, rows, [titles.get(name, name) for name in names])
 
 
@@ -221,6 +234,8 @@ def chart_of(
     if are_final or x in ranking.varied or (metrics == ["seconds"] and not x):
         return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x)
     table, target, groups = ranking.table, ranking.target, ranking.groups
+    if x and ranking.varied and x not in recorded_metrics(ranking):
+        raise not_recorded(x, [*recorded_metrics(ranking), *sorted(ranking.varied)])
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {target.metric: target.value} if table.has_target and not ranking.is_chosen else {}
     has_validation = any("validation_" in name for name in metrics)

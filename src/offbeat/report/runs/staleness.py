@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from ...charts.model import Chart, Mark, Panel, Series
 from ...core.senders import NO_WORKER
 from ...experiments.runs import Run
+from .ranking import Ranking
 
 Values = NDArray[np.int64]
 MAX_MARKED_VALUES = 30
@@ -18,13 +19,13 @@ MAX_WORKERS = 32
 """The lines of more workers could not be told apart, so they become one."""
 
 
-def staleness_chart(groups: Mapping[str, Sequence[Run]]) -> Chart:
+def staleness_chart(ranking: Ranking) -> Chart:
     """Return the share of each value of `Run.staleness`: by worker for one run, or else by group.
 
     Raises:
         ValueError: if no run has recorded a step.
     """
-    runs = [run for seeds in groups.values() for run in seeds]
+    runs, groups = ranking.table.runs, ranking.groups
     by_name = {name: [run.staleness for run in seeds] for name, seeds in groups.items()}
     if len(runs) == 1 and runs[0].description.workers <= MAX_WORKERS:
         by_name = _by_worker(runs[0]) or by_name
@@ -36,7 +37,14 @@ def staleness_chart(groups: Mapping[str, Sequence[Run]]) -> Chart:
         )
     panel = Panel(y="share of applied gradients", series=series, percent=True)
     kind = "line" if len(panel.positions) <= MAX_MARKED_VALUES else "curve"
-    return Chart(kind=kind, x="staleness (steps)", panels=[panel], discrete=True)
+    return Chart(
+        kind=kind,
+        x="staleness (steps)",
+        panels=[panel],
+        discrete=True,
+        title="Distribution of staleness",
+        caption=f"{ranking.table.setup} {ranking.table.seeds_note}".strip(),
+    )
 
 
 def _by_worker(run: Run) -> dict[str, list[Values]]:

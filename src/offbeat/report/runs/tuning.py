@@ -48,17 +48,7 @@ def has_trials(ranking: Ranking) -> bool:
     return any(entry.trials for entry in ranking.table.entries)
 
 
-def reject_other_axes(**arguments: object) -> None:
-    """Raise ValueError for an argument that is not None, since the figure's axes are fixed."""
-    for name, value in arguments.items():
-        if value is not None:
-            raise ValueError(
-                f"{name} is {value!r:.200}, but the tuning figure shows the score that selected, "
-                f"against the learning rate; remove {name}"
-            )
-
-
-def tuning_chart(ranking: Ranking, *, overlay: bool = False) -> Chart:
+def tuning_chart(ranking: Ranking, overlay: bool = False) -> Chart:
     """Return a line for each row, or if other settings were tuned too, a panel for each row.
 
     Unless `overlay`, each optimizer has its own panel, since their learning rates differ in scale.
