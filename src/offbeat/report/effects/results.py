@@ -53,6 +53,15 @@ def effect(
     It trains nothing. Every other varied setting is a condition with its own rows. Tuned settings
     are not. Seconds and the metrics `*_to_target` get ratios, and all others differences.
 
+    Example:
+        import offbeat
+        from offbeat.methods import SGD
+
+        over = {"delay": [0, 8], "seed": [0, 1, 2]}
+        cluster, budget = offbeat.Cluster(workers=1), offbeat.Budget(samples=1000)
+        sweep = offbeat.run_sweep(SGD(), over=over, cluster=cluster, budget=budget)
+        print(offbeat.effect(sweep, "delay", on="loss"))
+
     Args:
         results: a sweep, comparison or analysis, or its directory.
         of: a setting that varies, such as "delay" or "optimizer.momentum", or "method".
