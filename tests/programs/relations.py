@@ -1,0 +1,236 @@
+"""What must hold for every program. Each relation takes a program, its run and an empty folder."""
+
+import dataclasses
+import random
+import signal
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LambdaLR
+
+import offbeat
+from offbeat.methods import METHODS, SGD, SyncSGD
+from offbeat.problems import IID, shard
+from offbeat.schedule import TorchSchedule
+
+from . import calls, models
+from .calls import Rebuildable, arguments, callers_state, simulate
+from .comparisons import assert_close, assert_close_runs, assert_same, epsilon
+from .traits import OPTIMIZERS, SCHEDULES, STEP_LR, TRAITS
+
+
+def plain(program, run, folder):
+    """Fast paths change only the rounding."""
+    assert_close_runs(program, run, simulate(program, plain=True, evaluator="serial"))
+
+
+def live(program, run, folder):
+    """A loop over a live simulation ends with the same run, whatever it does."""
+    simulation = offbeat.LiveSimulation(**arguments(program))
+    with callers_state(program):
+        for step, _ in enumerate(simulation):
+            torch.rand(1)
+            if step == 2:
+                simulation.evaluate(simulation.parameters)
+                simulation.result()
+    assert_same(run, simulation.result())
+
+
+def resumed(program, run, folder):
+    """A run that is interrupted and resumed is the same."""
+    rows = []
+
+    def interrupt(row):
+        rows.append(row)
+        if len(rows) == 2:
+            signal.raise_signal(signal.SIGINT)
+
+    # A background job ignores Ctrl-C, and would then test nothing.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    with suppress(KeyboardInterrupt):
+        simulate(program, directory=folder, checkpoint=1000, progress=interrupt)
+    assert_same(run, simulate(program, directory=folder, checkpoint=1000, resume=True))
+
+
+def swept(program, run, folder):
+    """A cell of a sweep, which may be a replica, differs only in rounding."""
+    assert_close_runs(program, run, calls.sweep(program, folder))
+
+
+def observed(program, run, folder):
+    """Evaluations and tracking do not affect training."""
+    if program.budget == "train_loss":
+        return  # The evaluations decide where it stops.
+    tracking = program.but(track="own" if program.track == "workers" else "workers")
+    other = simulate(tracking, evaluate_every=29, progress=lambda row: None)
+    columns = ["samples", "steps", "seconds", "bytes", "loss", "accuracy", "train_loss"]
+    assert_same(run, other, slice(-1, None), columns)
+
+
+def saved(program, run, folder):
+    """A saved run loads whole, and its saved settings repeat it."""
+    run.save(folder / "tensors")
+    assert_same(run, offbeat.load_run(folder / "tensors"))
+    run = simulate(program, problem=Rebuildable.of(program), directory=folder / "class")
+    loaded = offbeat.load_run(folder / "class")
+    assert_same(run, loaded)
+    inputs, _ = models.tensors(program, "test")
+    assert torch.equal(run.model()(inputs), loaded.model()(inputs)), "model: differs"
+    assert_same(run, offbeat.simulate(loaded.experiment))
+
+
+def reported(program, run, folder):
+    """The last row has the loss and accuracy that plain PyTorch finds for the final model."""
+    (inputs, targets), last = models.tensors(program, "test"), run.metrics[-1]
+    with torch.no_grad():
+        outputs = run.model()(inputs)
+    loss = float(models.loss_of(program)(outputs, targets))
+    tolerance = 3 * epsilon(program) if program.dtype == "bfloat16" else 1e-5
+    assert abs(loss - last.loss) <= tolerance * max(1, loss), f"loss: {last.loss}, not {loss}"
+    if outputs.ndim == 2 and targets.ndim == 1 and program.dtype != "bfloat16":
+        accuracy = float((outputs.argmax(1) == targets)[targets >= 0].double().mean())
+        assert abs(accuracy - last.accuracy) < 1e-6, f"accuracy: {last.accuracy}, not {accuracy}"
+
+
+def like_a_loop(program, run, folder):
+    """Synchronous SGD equals a plain loop over the workers' batches.
+
+    Every gradient covers a whole shard, so that the order of the samples does not matter.
+    """
+    program = program.but(
+        model=program.model.replace("dropout", "mlp"),
+        weights=5,
+        size=8 * program.workers,
+        batch=8,
+        validation=0,
+        augment=False,
+        partition="iid",
+        delay=0,
+        budget="samples",
+    )
+    method = SyncSGD(servers=2) if "two" in program.like_a_loop else METHODS[program.like_a_loop]()
+    run = simulate(program, method=method if program.workers > 1 else SGD())
+    assert run.error is None, f"error: {run.error}"
+    model = _train_in_a_loop(program, steps=run.metrics[-1].samples // program.size)
+    vector = torch.cat([model.get_parameter(name).detach().flatten() for name in run.parameters])
+    assert_close(program, run, vector)
+
+
+def _train_in_a_loop(program, steps):
+    factory, _ = models.make_factory(
+        program.but(model=program.model.replace("sparse", "embedding"))
+    )
+    model, loss_function = factory().train(), models.loss_of(program)
+    inputs, targets = models.tensors(program, "train")
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    made = OPTIMIZERS[program.optimizer](trained)
+    optimizers = made if isinstance(made, list) else [made]
+    schedulers = [_scheduler(program)(optimizer) for optimizer in optimizers]
+    for _ in range(steps):
+        gradients = []
+        for rows in shard(IID(), targets, program.workers, program.seed):
+            model.zero_grad()
+            loss = loss_function(model(inputs[rows]), targets[rows])
+            (loss + models.ridge(model) if program.penalty else loss).backward()
+            if program.clip == "each":
+                nn.utils.clip_grad_norm_(trained, 0.3)
+            gradients.append([parameter.grad for parameter in trained])
+        for parameter, *parts in zip(trained, *gradients, strict=True):
+            parameter.grad = None if parts[0] is None else torch.stack(parts).mean(0)
+        if program.clip == "mean":
+            nn.utils.clip_grad_norm_(trained, 0.3)
+        for each in optimizers + schedulers:
+            each.step()
+    return model
+
+
+def _scheduler(program):
+    """Return the PyTorch scheduler of the program's schedule, if an epoch is one step."""
+    schedule = SCHEDULES[program.schedule]
+    if isinstance(schedule, TorchSchedule):
+        return STEP_LR
+    factor = schedule.in_samples(program.size, None).factor
+    return partial(LambdaLR, lr_lambda=lambda step: factor(step * program.size))
+
+
+def isolated(program, run, folder):
+    """The caller's state does not reach a run, and neither the run nor its model changes it."""
+    factory, kept = models.make_factory(program)
+
+    def state():
+        return {
+            "torch generator": torch.get_rng_state().tolist(),
+            "NumPy generator": repr(np.random.get_state()[1:3]),
+            "Python generator": random.getstate(),
+            "autograd": (torch.is_grad_enabled(), torch.is_inference_mode_enabled()),
+            "dtypes": (torch.is_autocast_enabled("cpu"), torch.get_default_dtype()),
+            "threads": torch.get_num_threads(),
+            "denormals": float(torch.tensor(1e-40, dtype=torch.float32) * 1) > 0,
+            "module": kept and [value.tolist() for value in kept.state_dict().values()],
+        }
+
+    settings = arguments(program, problem=calls.problem_of(program, factory))
+    for draw in (partial(torch.rand, 3), np.random.rand, random.random):
+        draw()
+    with callers_state(program):
+        before = state()
+        other = offbeat.simulate(**settings)
+        after = state()
+    assert_same(run, other)
+    for parameter in other.model().parameters():  # As when merging an adapter.
+        parameter.detach().add_(1)
+    after["module"] = state()["module"]
+    for name, value in before.items():
+        assert after[name] == value, f"caller's {name}: changed"
+
+
+def spelled(program, run, folder):
+    """A typo in a choice is refused, with the right spelling."""
+    method = calls.method_of(program)
+    for name, typo in calls.typos(program).items():
+        message = "no error"
+        try:
+            simulate(program, method=dataclasses.replace(method, **{name: typo}))
+        except ValueError as error:
+            message = str(error)
+        assert getattr(method, name) in message, f"typo: {name}={typo!r} gave {message}"
+
+
+def changed(program, run, folder):
+    """After a change of one trait, a used directory is refused or gives the new result."""
+    generator = random.Random(program.number)
+    name = generator.choice([name for name in TRAITS if name != "caller"])
+    value = generator.choice([value for value in TRAITS[name] if value != vars(program)[name]])
+    other = program.but(**{name: value})
+
+    def resume(program, directory):
+        return simulate(program, directory=directory, resume=True)
+
+    call = calls.sweep if program.number % 2 else resume
+    call(program, folder / "used")
+    try:
+        second = call(other, folder / "used")
+    except ValueError:
+        return
+    try:
+        assert_same(call(other, folder / "new"), second)
+    except AssertionError as error:
+        raise AssertionError(f"reused after a change of {name}: to {value}; {error}") from None
+
+
+def real(program, run, folder):
+    """A real run succeeds, and replays bitwise."""
+    program = program.but(workers=min(2, program.workers), budget="samples")
+    settings = arguments(program, problem=Rebuildable.of(program))
+    run = offbeat.run(**settings, directory=folder)
+    assert run.error is None, f"real run failed: {run.error}"
+    assert torch.equal(run.vector, offbeat.replay(folder).vector), "replay: differs"
+
+
+IN_EVERY_TEST_RUN = (saved, reported, like_a_loop, isolated, spelled)
+ALL = (plain, live, resumed, swept, observed, *IN_EVERY_TEST_RUN, changed, real)
+MAY_BE_REFUSED = (like_a_loop, real)
+"""The relations that change the program, so that offbeat may refuse it."""
