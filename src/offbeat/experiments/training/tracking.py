@@ -138,10 +138,11 @@ class Tracker:
         vector = self._whole(vector, "evaluate").detach().to(self._setup.initial)
         return self._setup.evaluation.columns(vector, check=False)
 
-    def model(self, vector: Tensor) -> nn.Module:
+    def model(self, vector: Tensor, *, independent: bool = False) -> nn.Module:
         vector = self._whole(vector, "model").detach().to(self._setup.initial)
         buffers = self._setup.evaluation.buffers(vector, is_last=False)
-        return self._setup.models.trained(self.named(vector) | buffers, plain=True)
+        state = self.named(vector) | buffers
+        return self._setup.models.trained(state, plain=True, independent=independent)
 
     def named(self, vector: Tensor) -> dict[str, Tensor]:
         layout = self._setup.layout
