@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import subprocess
@@ -14,7 +15,13 @@ import pytest
 
 from offbeat.experiments.runs import load_run
 from offbeat.experiments.training.checkpoint import latest_checkpoint
-from offbeat.system.interrupts import interrupted_by_sigterm, set_sigterm_callback
+from offbeat.system import interrupts
+from offbeat.system.interrupts import (
+    deferred_signals,
+    interrupted_by_sigterm,
+    set_sigterm_callback,
+    signal_handler,
+)
 from tests.support.commands import Command
 from tests.support.hosts import wait_until
 
@@ -145,3 +152,34 @@ def test_first_sigterm_raises_or_runs_the_callback_and_later_ones_are_ignored():
         signal.raise_signal(signal.SIGTERM)
     assert heard == ["heeded"]
     assert signal.getsignal(signal.SIGTERM) == before
+
+
+def test_ctrl_c_at_any_line_of_a_deferring_block_raises_and_leaves_no_handler():
+    def press_at(position):
+        """Run an empty block, and press Ctrl-C at one of its lines. Return whether it has it."""
+        lines = itertools.count()
+
+        def trace(frame, event, _):
+            if event == "line" and next(lines) == position:
+                signal.raise_signal(signal.SIGINT)
+            return trace if frame.f_code.co_filename == interrupts.__file__ else None
+
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            with deferred_signals():
+                pass
+        except KeyboardInterrupt:
+            return True
+        finally:
+            sys.settrace(previous)
+        assert next(lines) <= position, "the press was lost"
+        return False
+
+    before = signal.getsignal(signal.SIGTERM)
+    with signal_handler(signal.SIGINT, signal.default_int_handler):
+        for position in itertools.takewhile(press_at, itertools.count()):
+            assert signal.getsignal(signal.SIGINT) is signal.default_int_handler, position
+            assert signal.getsignal(signal.SIGTERM) == before, position
+            assert not interrupts._deferrals, position
+    assert position > 20
