@@ -7,7 +7,7 @@ import torch
 
 import offbeat
 from offbeat import Cluster
-from offbeat.cluster import Access
+from offbeat.cluster import Access, Outage
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AsyncSGD, FedAvg
 from offbeat.methods.async_sgd import Pull, Push
@@ -85,6 +85,18 @@ def test_a_worker_that_is_never_answered_gets_a_note():
     (note,) = wait_notes(Forgetful(forgotten=(0, 1, 2, 3, 4)))
     assert note.count("has waited") == 3
     assert "like 2 more" in note
+
+
+@pytest.mark.parametrize("isolated", [(1,), (0, 2, 3, 4, 5, 6, 7, 8)])
+def test_only_a_worker_that_an_outage_cuts_off_is_spared(isolated):
+    def cluster(until):
+        return Cluster(workers=8, outages=(Outage(isolated=isolated, at=0.02, until=until),))
+
+    assert not wait_notes(Forgetful(), cluster=cluster(9))
+    (note,) = wait_notes(Forgetful(forgotten=(3,)), cluster=cluster(9))
+    assert note.startswith("worker 3 ")
+    assert note.count("has waited") == 1
+    assert wait_notes(Forgetful(forgotten=(1,)), cluster=cluster(0.03))
 
 
 def test_short_and_intended_waits_get_no_note():

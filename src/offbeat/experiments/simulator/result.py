@@ -136,6 +136,7 @@ class Result:
             and (since := simulation._waiting_since.get(node.rank, end)) <= end / 2
             for task in simulation.scheduler.tasks[node.rank]
             if task.id == 0 and isinstance(task.waiting, Receive)
+            if not self._may_be_cut_off(node.rank, task.waiting.source)
         ]
         completed = simulation.trace.gradients["end_ns"] if waits else None
         if completed is None or (completed > end / 2).sum() < MIN_GRADIENTS_OF_OTHERS:
@@ -146,6 +147,15 @@ class Result:
             f"{listed}, while the others trained until {end / SECOND:.3g} s; unless a link is "
             "that slow, check that the method sends this message"
         ]
+
+    def _may_be_cut_off(self, rank: int, source: int | None) -> bool:
+        """Return whether an outage in the last half parts a worker from `source`, or any node."""
+        end = self._simulation.last_gradient / SECOND
+        return any(
+            source is None or (rank in outage.isolated) != (source in outage.isolated)
+            for outage in self._simulation.experiment.cluster.outages
+            if outage.at < end and outage.until > end / 2
+        )
 
     def _late_fault_notes(self) -> list[str]:
         end, faults = self._simulation.last_gradient, self._simulation.experiment.cluster.faults
