@@ -195,13 +195,13 @@ def test_functions_are_serialized_by_name(file: Path):
     lost = {"nameless", "weights", "shades"}
     assert not lost & {*written}, "which the class has by default"
     changed = to_config(dataclasses.replace(problem, weights=torch.zeros(2)))["init_args"]
-    assert changed["weights"] == "tensor([0., 0.])"
+    assert changed["weights"] == [0.0, 0.0]
     assert to_config([torch.relu, torch.nn.Linear]) == [
         "torch.relu",
         "torch.nn.modules.linear.Linear",
     ]
     bound = functools.partial(F.leaky_relu, torch.ones(()), inplace=True)
-    assert to_config(bound)["init_args"] == {"input": "tensor(1.)", "inplace": True}
+    assert to_config(bound)["init_args"] == {"input": 1.0, "inplace": True}
 
 
 def test_numpy_scalars_are_saved_as_plain_numbers(tmp_path: Path):

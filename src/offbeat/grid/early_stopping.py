@@ -175,7 +175,7 @@ class EarlyStopping:
 
 def _folder_name(task: Task[Any], experiment: Experiment) -> str:
     """Return the folder name of a screening run, which changes with its settings or files."""
-    config = to_config(experiment)
+    config = to_config(experiment, print_numbers=True)
     sources = [file.read_bytes() for file in files_of(config)]
     identity = task.folder and task.folder.name, without_folders(config), sources
     return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
