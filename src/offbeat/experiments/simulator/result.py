@@ -16,7 +16,7 @@ from ...runtime.engine.clock import SECOND, nanoseconds
 from ..identity.input_record import record_code
 from ..runs import Metrics, Run
 from ..stops import Stop
-from ..training.divergence import rising_loss_notes
+from ..training.divergence import nan_loss_notes, rising_loss_notes
 from ..training.schedulers import schedule_length_notes
 from ..training.setting_notes import setting_notes
 from .evaluation_schedule import schedule_notes
@@ -76,11 +76,12 @@ class Result:
             vector=model.clone(),
             layout=setup.layout,
             buffers=buffers,
+            _frozen=setup.models.frozen,
             seconds=simulation.last_gradient / SECOND,
             stop=stop or "finished",
             error=error,
             traceback=self.traceback,
-            notes=self.notes(stop, rows),
+            notes=self.notes(stop, rows) + nan_loss_notes(trace, error),
             resolved={"evaluator": simulation.gradients.evaluator},
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
@@ -106,6 +107,7 @@ class Result:
         if has_continued and stop != "interrupted":
             notes += self._late_fault_notes()
         notes += self._overlap.notes
+        notes += simulation.lockstep.notes
         notes += schedule_notes(experiment, simulation.evaluation, rows, tracked)
         notes += schedule_length_notes(setup.schedule, rows[-1].samples if rows else 0)
         links = "unequal" if has_unequal_links(experiment.cluster) else "equal"
