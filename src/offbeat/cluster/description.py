@@ -68,6 +68,14 @@ class Cluster:
 
     Times, bandwidths and sizes also accept units, as in "50ms", "10Gbit/s", "25MiB" and "1.3B".
 
+    Example:
+        import offbeat
+        # Worker 0 takes four times as long for a gradient as the others.
+        cluster = offbeat.Cluster(workers=8, slow={0: 4.0}, latency="1ms", bandwidth="10Gbit/s")
+        for method in (offbeat.methods.AllReduceSGD(), offbeat.methods.AsyncSGD()):
+            run = offbeat.simulate(method, cluster=cluster, budget=offbeat.Budget(epochs=1))
+            print(run.seconds, run.metrics[-1].accuracy)
+
     Args:
         workers: number of workers, including those that join late. Servers are additional nodes
             unless colocated.
