@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import sys
 from collections import deque
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
+from ..system.allocator import HUGE_FROM_BYTES
+
 METADATA_KEY = "offbeat"
 """Key of the metadata that holds the JSON text."""
-NATIVE_DTYPES = (
-    *(torch.float64, torch.float32, torch.float16, torch.bfloat16),
-    *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
-)
-"""Dtypes that safetensors stores directly."""
+NATIVE_DTYPES = {
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+    torch.int64: "I64",
+    torch.int32: "I32",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
+}
+"""Dtypes that safetensors stores directly, with their names in its header."""
 RAW_BYTE_DTYPES = {
     name: cast(torch.dtype, getattr(torch, name))
     for name in (
@@ -30,6 +41,11 @@ ARRAY_DTYPE_PATTERN = re.compile(r"[<>|][biufcSUmM]\d+(\[\w+\])?")
 """Matches the `numpy.dtype.str` of supported arrays. Object arrays are excluded."""
 _BUILT_IN = (int, float, str, bytes, tuple, list, dict, set, frozenset, deque, BaseException)
 """Base classes from which a dataclass could inherit contents other than its fields."""
+
+
+def is_copied_once(nbytes: int) -> bool:
+    """Return whether a message of this size is written and read by `single_copy`."""
+    return nbytes >= HUGE_FROM_BYTES and sys.byteorder == "little"
 
 
 class EncodingError(ValueError):

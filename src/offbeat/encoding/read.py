@@ -26,10 +26,12 @@ from .form import (
     METADATA_KEY,
     RAW_BYTE_DTYPES,
     EncodingError,
+    is_copied_once,
     is_named_tuple,
     is_plain_dataclass,
     type_name,
 )
+from .single_copy import unpack
 
 _TENSOR_TAGS = ("bytes", "tensor", "array", "scalar")
 """The tags of values whose contents are stored in a tensor instead of the JSON tree."""
@@ -54,6 +56,11 @@ def decode(
     return _decode(bytes(data), types, device, None)
 
 
+def decode_message(data: memoryview, device: str | torch.device | None = None) -> Any:
+    """Like `decode` for a received, writable frame, but copy a large value only once."""
+    return _decode(data if is_copied_once(data.nbytes) else bytes(data), (), device, None)
+
+
 def decode_apart(data: bytes, device: str | torch.device | None) -> tuple[Any, list[Tensor]]:
     """Return the value, and the empty tensors in it into which to copy those of `encode_apart`."""
     apart: dict[int, tuple[Tensor, list[int]]] = {}
@@ -62,13 +69,13 @@ def decode_apart(data: bytes, device: str | torch.device | None) -> tuple[Any, l
 
 
 def _decode(
-    data: bytes,
+    data: bytes | memoryview,
     types: Iterable[type],
     device: str | torch.device | None,
     apart: dict[int, tuple[Tensor, list[int]]] | None,
 ) -> Any:
     try:
-        tensors = load(data)
+        tensors = unpack(data) if isinstance(data, memoryview) else load(data)
         text = _metadata(data)[METADATA_KEY]
         decoder = _Decoder(tensors, types, device, apart)
         value = decoder.value(json.loads(text))
@@ -189,10 +196,11 @@ class _Decoder:
             if dtype is not None and shape is not None:
                 raw = self._stored_tensor(name, torch.uint8)
                 tensor = raw.view(RAW_BYTE_DTYPES[dtype]).reshape(shape)
-            # Copy to get PyTorch's usual alignment, which affects how matrix products round.
+            # Copy to get PyTorch's usual alignment, which affects how matrix products round. Only
+            # memory that PyTorch has allocated is resizable.
             if order is not None:
                 tensor = torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype).copy_(tensor)
-            elif tensor.is_floating_point():
+            elif tensor.is_floating_point() and not tensor.untyped_storage().resizable():
                 tensor = tensor.clone()
             tensor = self._decoded[name, device] = tensor.to(self._target_device(device))
         return tensor

@@ -31,10 +31,12 @@ from .form import (
     NATIVE_DTYPES,
     RAW_BYTE_DTYPES,
     EncodingError,
+    is_copied_once,
     is_named_tuple,
     is_plain_dataclass,
     type_name,
 )
+from .single_copy import pack
 
 SPOOLED = 16 << 20
 """The size in bytes from which `encode_spooled` uses a file."""
@@ -84,6 +86,13 @@ def encode_spooled(value: Any, replace: Callable[[Any], Any] = lambda value: val
             with path.open("rb") as file:
                 return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
     return save(tensors, metadata)
+
+
+def encode_message(value: Any) -> Content:
+    """Like `encode`, but copy a large value only once, to memory that is freed after sending."""
+    tensors, metadata = _file_contents(value, _Encoder(lambda value: value))
+    nbytes = sum(tensor.nbytes for tensor in tensors.values())
+    return pack(tensors, metadata) if is_copied_once(nbytes) else save(tensors, metadata)
 
 
 def _file_contents(value: Any, encoder: _Encoder) -> tuple[dict[str, Tensor], dict[str, str]]:

@@ -3,14 +3,26 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
 from ...core.node import Node
 
 S = TypeVar("S")
+
+
+class _SharedTensors(TorchFunctionMode):
+    """Makes `deepcopy` copy everything but tensors."""
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        return args[0] if func is Tensor.__deepcopy__ else func(*args, **(kwargs or {}))
 
 
 @dataclass(eq=False)
@@ -23,10 +35,12 @@ class Snapshot:
     states: dict[type, Any]
 
     @classmethod
-    def of(cls, node: Node) -> Snapshot:
-        states = copy.deepcopy(node.states)
+    def of(cls, node: Node, *, clone: bool = True) -> Snapshot:
+        """Without `clone`, the snapshot may share the node's memory, and change along with it."""
+        with nullcontext() if clone else _SharedTensors():
+            states = copy.deepcopy(node.states)  # This also replaces background tasks by None.
         # Parameters are transferred to the evaluating device through the CPU.
-        parameters = node.parameters.clone().cpu()
+        parameters = node.parameters.to("cpu", copy=clone)
         return cls(node.rank, node.is_server, parameters, states)
 
     def state(self, state_type: type[S]) -> S:

@@ -11,13 +11,15 @@ import queue
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Self
 
-from ....encoding import EncodingError, decode, encode
+from ....encoding import EncodingError
+from ....encoding.read import decode_message
+from ....encoding.write import encode_message
 from ....system.signals import DeferredSignals
 from ....transport.transport import Transport
 from ....transport.wire.tls import TLS
 
 ALL_PEERS = range(1 << 32)
-"""Every process ID. Passed as `terse`, so that no peer gets a shared-memory queue."""
+"""Every process ID. Passed as `terse`, so that no peer gets a queue or keeps a large buffer."""
 LARGE_BYTES = 1 << 16
 """Larger messages are decoded in `receive`, to keep the transport thread responsive."""
 
@@ -90,7 +92,7 @@ class ControlChannel:
     def send(self, host: int, message: object) -> None:
         """Send a message, or drop it if the peer is not connected. `receive` reports lost peers."""
         with contextlib.suppress(ValueError):
-            self._open_transport.send(host, encode(message))
+            self._open_transport.send(host, encode_message(message))
 
     def disconnect(self, host: int) -> None:
         """Drop a connection, so that another process can connect under the same number."""
@@ -121,7 +123,8 @@ class ControlChannel:
             host, message = self._inbox.get(timeout=timeout)
             while True:
                 if isinstance(message, memoryview):
-                    yield from ((host, decoded) for decoded in self._decode(host, message))
+                    message = self._decode(host, message)  # This frees the encoded message.
+                    yield from ((host, decoded) for decoded in message)
                 else:
                     yield host, message
                 host, message = self._inbox.get_nowait()
@@ -148,7 +151,7 @@ class ControlChannel:
     def _decode(self, host: int, content: memoryview) -> list[Any]:
         """Return a list with the decoded message, or an empty list if it is invalid."""
         try:
-            return [decode(content, device="cpu")]
+            return [decode_message(content, device="cpu")]
         except EncodingError as error:
             self._note(f"invalid control message from process {host}: {error}")
             return []
