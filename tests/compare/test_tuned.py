@@ -75,7 +75,7 @@ def test_the_optimizer_can_be_a_function(capsys):
     one["optimizer"] = lambda params, lr: torch.optim.SGD(params, lr)
     for source in (earlier, "earlier"):
         compare(**one, tuned=source)
-        assert "selected: a lambda of the optimizer was changed\n" in capsys.readouterr().err
+        assert "other code: a lambda of the optimizer was changed;" in capsys.readouterr().err
 
 
 def test_a_notice_lists_each_change_on_which_the_selection_depends(capsys):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
@@ -12,10 +13,12 @@ from typing import Any, NamedTuple
 
 from ..experiments.config_diff import is_within, settings
 from ..experiments.description import config_name
-from ..experiments.identity.input_record import InputRecord, code_change, record_code
+from ..experiments.identity.input_record import InputRecord, edits_since
 from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
+from ..experiments.runs import load_run
 from ..experiments.serialization import to_config
+from ..grid.cell_names import final_folder, final_seeds
 from ..grid.manifest import config_changes
 from ..textio import yaml12
 from ..util.labels import label
@@ -23,7 +26,7 @@ from ..util.notices import join_names, say
 from ..util.userfile import import_references
 from .ranking.results import Comparison
 from .rows.provenance import Values
-from .rows.settings import Candidate, has_setting
+from .rows.settings import Candidate, has_setting, replace_nested
 from .saved import compare_runs
 from .storage.directory import has_comparison, saved_manifest
 from .storage.growth import TUNED_KEY
@@ -59,6 +62,11 @@ def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[s
         say(
             f"tuned passes on only the values that it selected: {'; '.join(dict.fromkeys(changes))}"
         )
+    if edits := [text for name, row in selected.items() for text in _edits(row, matches[name])]:
+        say(
+            f"tuned keeps the values that it selected for other code: "
+            f"{'; '.join(dict.fromkeys(edits))}; remove tuned to tune again"
+        )
     return selected
 
 
@@ -70,7 +78,12 @@ def _read(tuned: object) -> list[_EarlierRow]:
         if TUNED_KEY in manifest:  # It has the values even if no run has finished.
             shared = {"problem": manifest["experiment"]["problem"]}
             return [
-                _EarlierRow(row["name"], *row["selection"], experiment=shared | row["experiment"])
+                _EarlierRow(
+                    row["name"],
+                    *row["selection"],
+                    experiment=shared | row["experiment"],
+                    inputs=_saved_inputs(directory, row["name"]),
+                )
                 for row in manifest["rows"]
             ]
         tuned = compare_runs(directory, varying=["seed"])
@@ -90,6 +103,13 @@ def _read(tuned: object) -> list[_EarlierRow]:
         for entry in tuned.entries
         if entry.runs and entry._is_tuned
     ]
+
+
+def _saved_inputs(directory: Path, name: str) -> InputRecord | None:
+    for seed in final_seeds(directory, name):
+        with suppress(ValueError):  # The run is damaged.
+            return load_run(final_folder(directory, name, seed)).inputs
+    return None
 
 
 def _match(name: str, row: Candidate, earlier: Sequence[_EarlierRow]) -> _EarlierRow:
@@ -130,18 +150,25 @@ def _with_values(name: str, row: Candidate, match: _EarlierRow) -> Candidate:
 
 
 def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
-    """Describe how a row differs from its match in `_MENTIONED` and in its optimizer's code."""
+    """Describe how a row differs from its match in `_MENTIONED`."""
     before, now = (
         {name: config[name] for name in _MENTIONED if name in config}
         for config in (match.experiment, _config_of(row))
     )
     changes = config_changes(before, now, free=[LR_SETTING, *match.tuned, *row.values])
-    texts = [
+    return [
         f"{text} in the row {row.label}" if is_within(name, "method") else text
         for name, text in changes.items()
     ]
-    edit = code_change(match.inputs, record_code(row.experiment, only="optimizer"))
-    return [*texts, edit] if edit else texts
+
+
+def _edits(row: Candidate, match: _EarlierRow) -> list[str]:
+    """Describe how the code of a row with a selection differs from that of its match."""
+    method = row.method
+    for setting, value in row.selection[1] if row.selection else ():
+        if is_within(setting, "method"):
+            method = replace_nested(method, setting.partition(".")[2], value)
+    return edits_since(match.inputs, replace(row.experiment, method=method))
 
 
 def _config_of(row: Candidate) -> Mapping[str, Any]:

@@ -16,7 +16,7 @@ from typing import Any
 from ..util.labels import label
 from .config_diff import COMPUTATION_SETTINGS, format_setting, is_within, settings, without_folders
 from .description import config_label, default_of
-from .identity.edits import comparable_settings, split_at_edits
+from .identity.edits import ORDER_NOTE, comparable_settings, split_at_edits, stage_names
 from .outcome import History
 
 LR_SETTING, SLOW_SETTING = "optimizer.lr", "cluster.slow"
@@ -47,6 +47,7 @@ class Group:
         values: the settings that differ between groups with the same problem, as text.
         problem: a key that is equal for groups that are shown together.
         version: such as "version 2", if other runs have these settings but cannot be its seeds.
+            A stage of a live run has its progress instead, such as "after 2 epochs".
         notes: why there are several versions.
     """
 
@@ -68,7 +69,7 @@ def group_runs(
 ) -> list[Group]:
     """Return the groups in the order of their first runs. Their names need not be distinct.
 
-    Runs that `split_at_edits` separates form numbered groups.
+    Runs that `split_at_edits` separates form numbered groups, unless they have `stage_names`.
 
     Args:
         labels: a base name for each run, to which distinguishing settings are appended. Default:
@@ -105,10 +106,13 @@ def group_runs(
         names, values = _name_groups(firsts, shown, base_names, tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
             versions, notes = split_at_edits(runs, members)
+            stages = stage_names(runs, versions) if notes == [ORDER_NOTE] else []
+            notes = [] if stages else notes
             for number, indices in enumerate(versions, 1):
                 version = f"version {number}" if len(versions) > 1 else ""
+                version = stages[number - 1] if stages else version
                 title = _with_mode(f"{name}, {version}" if version else name, run.mode)
-                edited = {"code": version} if version else {}
+                edited = {"progress" if stages else "code": version} if version else {}
                 groups.append(Group(title, problem, indices, varied | edited, version, notes))
     return sorted(groups, key=lambda group: group.members[0])
 

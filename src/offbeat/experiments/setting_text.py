@@ -110,7 +110,7 @@ def setup_text(
     parts = {
         "method": method_texts if swept or labels_omit_method else [],
         "problem": [problem_name(run) for run, _ in runs],
-        "cluster": [_cluster_text(run, mode == "simulated", swept) for run, mode in runs],
+        "cluster": _cluster_texts(runs, swept),
         "partition": [_partition_text(run) for run, _ in runs],
         "budget": [_budget_text(run, swept) for run, _ in runs],
         "delay": [_delay_text([run for run, _ in runs], swept)],
@@ -189,16 +189,38 @@ def gradient_text(run: Description) -> str:
     return f"{format_seconds(mean)} per gradient"
 
 
-def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> str:
-    """Describe a cluster. Real runs ignore its links, and its compute times unless injected."""
+def _cluster_texts(runs: Sequence[tuple[Description, str]], swept: Collection[str]) -> list[str]:
+    """Describe the clusters, and those that differ only in their number of workers together."""
+    alike: dict[tuple[str, bool], list[Description]] = {}
+    for run, mode in runs:
+        simulated = mode == "simulated"
+        alike.setdefault((_cluster_text(run, simulated, swept, [2]), simulated), []).append(run)
+    texts: list[str] = []
+    for (_, simulated), members in alike.items():
+        counts = sorted({run.workers for run in members})
+        texts.append(
+            _cluster_text(max(members, key=lambda run: run.servers), simulated, swept, counts)
+        )
+    return texts
+
+
+def _cluster_text(
+    run: Description, simulated: bool, swept: Collection[str], counts: Sequence[int]
+) -> str:
+    """Describe a cluster with any of `counts` workers.
+
+    Real runs ignore its links, and its compute times unless injected.
+    """
     cluster = {
         key: value
         for key, value in run.config["cluster"].items()
         if not any(is_within(name, f"cluster.{key}") for name in swept)
     }
-    noun = "worker" if cluster.get("workers") == 1 else "workers"
+    *smaller, largest = map(str, counts)
+    count = " or ".join(filter(None, [", ".join(smaller), largest])) if "workers" in cluster else ""
+    noun = "worker" if count == "1" else "workers"
     kind = " simulated" if simulated else " real" if swept else ""
-    parts = [f"{cluster.get('workers', '')}{kind} {noun}".lstrip()]
+    parts = [f"{count}{kind} {noun}".lstrip()]
     factors = sorted(float(f) for f in (cluster.get("slow") or {}).values() if f != 1)
     if factors and (simulated or run.config.get("inject")):
         span = " to ".join(dict.fromkeys(f"{f:g}" for f in (factors[0], factors[-1])))
@@ -211,7 +233,7 @@ def _cluster_text(run: Description, simulated: bool, swept: Collection[str]) -> 
     elif is_random:
         parts.append("random gradient times")
     if simulated:
-        has_links = cluster.get("workers") != 1 or run.servers > 0
+        has_links = count != "1" or run.servers > 0
         if isinstance(bandwidth := cluster.get("bandwidth"), int | float) and has_links:
             parts.append(f"{format_bandwidth(bandwidth)} links")
         latency = cluster.get("latency")

@@ -110,6 +110,7 @@ class Design:
         baseline: the default reference among the methods.
         doubt: advice for an error, if tuned settings cannot be told from varied ones.
         time_notes: caveats that apply only to the metrics `*_to_target`.
+        metric_notes: a caveat for each metric, which may be "".
         has_own_rates: whether a variant's learning rate was selected for it.
     """
 
@@ -123,6 +124,7 @@ class Design:
     is_simulated: bool = True
     doubt: str = ""
     time_notes: Sequence[str] = ()
+    metric_notes: Mapping[str, str] = field(default_factory=dict[str, str])
     has_own_rates: bool = False
 
 
@@ -181,6 +183,7 @@ def design_of_comparison(comparison: Comparison, of: str) -> Design:
         is_simulated=any(run.mode == "simulated" for run in table.runs),
         doubt="".join(f". {note}" for note in table.unfinished if has_split_row),
         time_notes=standings._tuning_notes(),
+        metric_notes={name: table.latest_note([name]) for name in titles},
         has_own_rates=have_own_rates(entries),
     )
 

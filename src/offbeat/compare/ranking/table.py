@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -23,6 +23,7 @@ from ...experiments.curves import (
 )
 from ...experiments.description import Description, has_staleness
 from ...experiments.identity.edits import data_notes, machine_notes
+from ...experiments.identity.origins import origin_of
 from ...experiments.metrics import advice_on_computing, available_metrics
 from ...experiments.naming import LR_SETTING, setting_label, value_words
 from ...experiments.outcome import barely_trained, shortfall_note
@@ -185,6 +186,7 @@ class ResultsTable:
         failures = [f"{e.label}: {e.error}" for e in self.entries if e.error and not e.runs]
         notes = filter(None, [self.few_seeds_note, *failures, *self.shortfall_notes])
         sentences = [self.setup, self.training, self.seeds_note, *(f"{note}." for note in notes)]
+        sentences.append(self.latest_note(names))
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
             sentences += [f"Target: {self.goal.describe(self.split)}.", *target_notes]
         if self.axis != "seconds" and self.to_target in names:
@@ -199,6 +201,12 @@ class ResultsTable:
         if "†" in cell_text:
             sentences.append(f"{self.ended_note}.")
         return " ".join(filter(None, sentences))
+
+    def latest_note(self, names: Iterable[str]) -> str:
+        """Return the sentence on those of the metrics that `node.record` gave, or ""."""
+        recorded = {name for run in self.runs for name in run.description._latest}
+        latest = join_names(metric_label(name) for name in names if name in recorded)
+        return latest and f"For {latest}, a run has the latest recorded value, and not a mean."
 
     @cached_property
     def equal_time_note(self) -> str:
@@ -335,7 +343,19 @@ class ResultsTable:
                 f"The target has no effect, since the problem has no {metric_label(target.metric)}"
                 f"; methods are compared on {metric_label(self.measure)}"
             )
-        return notes + mixed_rule_notes(self.runs) + machine_notes(self.runs)
+        return notes + self._effort_notes() + mixed_rule_notes(self.runs) + machine_notes(self.runs)
+
+    def _effort_notes(self) -> list[str]:
+        """Return a note if rows that several comparisons tuned had unequal numbers of trials."""
+        tuned = [entry for entry in self.entries if entry.trials and entry.runs]
+        sources = {origin_of(entry.runs[0]).source for entry in tuned}
+        if len(sources) < 2 or len({len(entry.trials) for entry in tuned}) < 2:
+            return []
+        rows = zip(self._names, self.entries, strict=True)
+        counts = join_names(
+            f"{len(e.trials)} for {name}" for name, e in rows if e.trials and e.runs
+        )
+        return [f"The rows were tuned with different numbers of trials: {counts}"]
 
     def _complete_entries(self) -> list[tuple[str, Entry]]:
         """Return the entries without an error, each with a name that identifies its row."""

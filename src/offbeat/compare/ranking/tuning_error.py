@@ -24,6 +24,8 @@ MAX_STEP = 2.0
 ONLY_SEEDS = "cover only the seeds, at these learning rates"
 TIME = "seconds_to_target"
 
+_SAME_RATE = 0.05
+
 _BySeed = dict[int, Trial]
 
 
@@ -88,11 +90,16 @@ def tuning_advice(effects: Iterable[Effect], entries: Sequence[Entry]) -> list[s
 
 def _finer_rates(entries: Sequence[Entry]) -> list[float]:
     """Return each row's selected rate, its tried neighbors, and the midpoints between them."""
-    rates = set[float]()
+    rates, neighbors, midpoints = set[float](), list[float](), list[float]()
     for entry in entries:
         if entry.rate is not None and entry.rate in (tried := _points(entry)):
             near = with_neighbors(entry.rate, tried)
-            rates.update(near, itertools.starmap(log_midpoint, itertools.pairwise(near)))
+            rates.add(entry.rate)
+            neighbors += near
+            midpoints += itertools.starmap(log_midpoint, itertools.pairwise(near))
+    for rate in (*neighbors, *midpoints):  # Two rows may round one rate to 0.054 and 0.055.
+        if not any(math.isclose(rate, other, rel_tol=_SAME_RATE) for other in rates):
+            rates.add(rate)
     return sorted(map(float, rates))
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from ...problems import Objective, Problem, Split, Supervised
 from ...problems.seeding import GlobalRandomState
+from ...system.shell import path_literal
 from ...util.devices import using_threads
 from ...util.file_cache import checksum
 from ...util.notices import say
@@ -133,6 +134,14 @@ def say_unverified(directory: Path, names: Collection[str]) -> None:
             f"{directory} has no checksums of {_format_names(unverified)}; its results are "
             "reused, so choose another directory if you have edited these since"
         )
+
+
+def advice_on_joining(directory: Path) -> str:
+    """Return how to change one method of a comparison without training the others again."""
+    return (
+        "If only one method changed, compare it alone there, and join the results with "
+        f"compare_runs([{path_literal(directory)}, NEW_DIRECTORY])"
+    )
 
 
 def _format_names(names: Sequence[str]) -> str:

@@ -166,6 +166,7 @@ class Effects:
             EQUAL_TIME_NOTE if has_seconds and untimed_differences(works) else "",
             _OVERSHOOT_NOTE if is_overshoot else "",
             *(self._design.time_notes if is_timed else ()),
+            *(self._design.metric_notes.get(metric, "") for metric in self._lines),
             statistics.format(seeds) if seeds > 1 else "",
             f"Runs are paired by seed with {self._label(self._of, self._pairing.reference)}.",
             *self._interval_notes(),

@@ -58,7 +58,9 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = (), x: str | None 
     stems = {FINAL_PREFIX + metric: metric for metric in metrics or [ranking.target.metric]}
     tables: dict[str, Table] = {}
     for stem, metric in stems.items():
-        tables |= (grid or sweep).tables(metric, stem)
+        for name, table in (grid or sweep).tables(metric, stem).items():
+            note = f"{table.note} {ranking.table.latest_note([metric])}".strip()
+            tables[name] = replace(table, note=note)
     charts = {stem: _sweep_chart(ranking, sweep, rows, [name]) for stem, name in stems.items()}
     return Exhibits(charts, tables)
 
@@ -131,7 +133,8 @@ def _sweep_chart(ranking: Ranking, sweep: Rows, rows: Sequence[Row], names: Sequ
             name += " (not all seeds)" if mark.is_partial else ""
             heights[f"{cell}: no value" if math.isnan(mark.mean) else name] = mark.mean
     panels = [replace(panel, references=lines[panel.y]) for panel in chart.panels]
-    return mark_unfinished(replace(chart, panels=panels), ranking)
+    caption = f"{chart.caption} {ranking.table.latest_note(names)}".strip()
+    return mark_unfinished(replace(chart, panels=panels, caption=caption), ranking)
 
 
 def _final_rows(ranking: Ranking, titles: Mapping[str, str] = {}) -> list[Row]:
