@@ -1,0 +1,128 @@
+"""With `save_frozen=False`, a run takes its loaded frozen parameters from the model factory."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import offbeat
+from offbeat.analysis import Settings, path_between
+from offbeat.experiments import frozen
+from offbeat.methods import AsyncSGD, LocalSGD
+from offbeat.problems import Supervised
+from offbeat.report.analysis.given_problem import with_problem
+from offbeat.util.notices import say_once
+
+X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(X, X.argmax(1))
+BACKBONE = torch.eye(4)
+SMALL = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
+
+
+def network(scale=1.0):
+    """The first two layers share a loaded weight, and their frozen biases are random."""
+    first, second = (nn.Linear(4, 4).requires_grad_(False) for _ in range(2))
+    first.weight.copy_(BACKBONE * scale)
+    second.weight = first.weight
+    return nn.Sequential(first, second, nn.BatchNorm1d(4), nn.Linear(4, 4))
+
+
+WHOLE = Supervised(
+    model_factory=network, train=DATA, test=DATA, loss_function=nn.CrossEntropyLoss(), batch_size=8
+)
+SLIM = replace(WHOLE, save_frozen=False)
+
+
+def simulate(problem, method=None, **settings):
+    return offbeat.simulate(method or AsyncSGD(), problem, **SMALL, **settings)
+
+
+def load(directory):
+    return with_problem(offbeat.load_run(directory), SLIM)
+
+
+def test_only_the_loaded_weight_is_left_out_under_both_names(tmp_path):
+    whole = simulate(WHOLE)
+    assert "save_frozen" not in str(whole.description.config)
+    for slim in (simulate(SLIM, directory=tmp_path), load(tmp_path)):
+        assert whole.state_dict.keys() - slim.state_dict.keys() == {"0.weight", "1.weight"}
+        torch.testing.assert_close(slim.model().state_dict(), whole.state_dict, rtol=0, atol=0)
+
+
+def test_a_changed_weight_is_refused_by_name(tmp_path, monkeypatch):
+    simulate(SLIM, directory=tmp_path / "first")
+    offbeat.load_run(tmp_path / "first").save(tmp_path / "copy")
+    monkeypatch.setitem(globals(), "BACKBONE", 2 * BACKBONE)
+    with pytest.raises(ValueError, match=r"no longer gives the frozen parameter 0\.weight"):
+        load(tmp_path / "copy").model()
+    with pytest.raises(ValueError, match=r"no longer gives the frozen parameter 0\.weight"):
+        offbeat.analyze(tmp_path / "copy", measures=["noise"], problem=WHOLE)
+
+
+def test_a_path_moves_the_frozen_weights_too():
+    def losses(problem):
+        other = replace(problem, model_factory=lambda: network(3.0))
+        return path_between(simulate(problem), simulate(other), Settings(samples=16)).losses
+
+    assert losses(SLIM).tolist() == losses(WHOLE).tolist()
+
+
+def test_tracked_and_live_models_are_complete():
+    def trace(state):
+        return {"trace": state.model(state.parameters)[0].weight.trace()}
+
+    assert simulate(SLIM, track=[trace]).metrics[-1]["trace"] == 4
+    live = offbeat.LiveSimulation(AsyncSGD(), SLIM, **SMALL)
+    update = next(iter(live))
+    assert "0.weight" not in live.result().state_dict
+    assert live.model(update.parameters)[0].weight.equal(live.result().model()[0].weight)
+
+
+def test_the_option_keeps_runs_comparable():
+    runs = [
+        simulate(WHOLE),
+        simulate(SLIM, seed=1),
+        simulate(SLIM, LocalSGD()),
+        simulate(WHOLE, LocalSGD(), seed=1),
+    ]
+    assert repr(offbeat.compare_runs(runs)) == "Comparison(methods=2, seeds=(0, 1))"
+
+
+def test_saving_large_frozen_weights_names_the_option_once(tmp_path, monkeypatch, capsys):
+    say_once.cache_clear()
+    simulate(WHOLE, directory=tmp_path / "small")
+    monkeypatch.setattr(frozen, "ADVISED_BYTES", 50)
+    simulate(SLIM, directory=tmp_path / "slim")
+    run = simulate(WHOLE)
+    assert "save_frozen" not in capsys.readouterr().err
+    run.save(tmp_path / "first")
+    run.save(tmp_path / "second")
+    assert capsys.readouterr().err.count("pass save_frozen=False") == 1
+
+
+def test_a_subclass_keeps_its_own_attribute_and_a_string_is_refused():
+    class Own(Supervised):
+        @property
+        def save_frozen(self):
+            return False
+
+    own = Own(
+        model_factory=network,
+        train=DATA,
+        test=DATA,
+        loss_function=WHOLE.loss_function,
+        batch_size=8,
+    )
+    assert "0.weight" in simulate(own).state_dict
+    with pytest.raises(ValueError, match="save_frozen is 'no'; pass True or False"):
+        replace(WHOLE, save_frozen="no")
+
+
+@pytest.mark.slow
+def test_a_real_run_gives_its_model(tmp_path):
+    run = offbeat.run(AsyncSGD(), SLIM, directory=tmp_path, **SMALL)
+    for each in (run, load(tmp_path)):
+        assert "0.weight" not in each.state_dict
+        assert each.model()[0].weight.equal(BACKBONE)
