@@ -112,4 +112,4 @@ def test_every_command_runs(page: str, workplace: Path):
 def test_every_python_block_runs(page: str, workplace: Path):
     names = {"__name__": "docs"}
     for block in blocks(PAGES[page]):
-        exec(compile(block, f"docs/{page}", "exec"), names)
+        exec(compile(block, f"docs/{page}", "exec", dont_inherit=True), names)
