@@ -1,4 +1,4 @@
-"""A Griffe extension that shows default values in the API reference as a user would write them."""
+"""A Griffe extension that shows defaults and examples in the API reference as Python code."""
 
 import ast
 import re
@@ -28,6 +28,16 @@ def readable(default: str | griffe.Expr, package: griffe.Module) -> str | griffe
     return default
 
 
+def with_fenced_example(docstring: str) -> str:
+    """Mark the code of an "Example:" section as Python, which Markdown would take for prose."""
+    return re.sub(
+        r"^Example:\n((?: {4}.*\n|\n)* {4}.*)",
+        r"Example:\n    ```python\n\1\n    ```",
+        docstring,
+        flags=re.MULTILINE,
+    )
+
+
 class ReadableDefaults(griffe.Extension):
     """Must come after the `dataclasses` extension, which creates their `__init__` methods."""
 
@@ -37,7 +47,8 @@ class ReadableDefaults(griffe.Extension):
             found = pending.pop()
             pending += [member for member in found.members.values() if not member.is_alias]
             if found.docstring:  # Markdown does not need reStructuredText's "::" before code.
-                found.docstring.value = found.docstring.value.replace("::\n", ":\n")
+                text = found.docstring.value.replace("::\n", ":\n")
+                found.docstring.value = with_fenced_example(text)
             if not isinstance(found, griffe.Function):
                 continue
             for parameter in found.parameters:
