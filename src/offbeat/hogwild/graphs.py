@@ -54,7 +54,7 @@ class Graph:
         ends = self.ends.copy()
         to_terminal = self.terminals >= 0
         ends[to_terminal, 1] = np.where(self.terminals[to_terminal] == 1, source, sink)
-        arcs = np.concatenate([ends, ends[:, ::-1]])
+        arcs = np.concatenate([ends, ends[:, ::-1]]).astype(np.int32)  # As SciPy 1.13 requires.
         weights = np.concatenate([self.weights, self.weights]).astype(np.int32)
         size = self.vertices + 2
         capacities = csr_array((weights, (arcs[:, 0], arcs[:, 1])), shape=(size, size))
