@@ -76,10 +76,16 @@ coverage: $(READY)
 	$(BIN)/coverage html --quiet
 	$(BIN)/coverage report
 
-# The quick tests on the oldest and the newest supported PyTorch. Each gets an environment of several
-# gigabytes in build/, with a wheel of offbeat and the newest other dependencies.
-TORCH_oldest := torch==2.6.*
-TORCH_newest := torch
+# The quick tests with the oldest and the newest supported dependencies. Each gets an environment of
+# several gigabytes in build/, with a wheel of offbeat. Test tools and extras are the newest that fit.
+CONSTRAINTS_oldest := -c build/oldest.txt
+# Old packages use what their own newer dependencies have deprecated.
+WARNINGS_oldest := -W ignore::DeprecationWarning -W ignore::PendingDeprecationWarning
+
+# Turn each of [project].dependencies, such as numpy>=2.0, into a constraint such as numpy==2.0.*.
+build/oldest.txt: pyproject.toml
+	mkdir -p build
+	sed -nE '/^dependencies = \[/,/^]/s/^ *"([A-Za-z0-9_.-]+)[^>]*>=([0-9.]+).*/\1==\2.*/p' $< > $@
 
 define wheel_environment
 	rm -rf build/$@ build/lib.*
@@ -89,9 +95,11 @@ endef
 
 compat: compat-oldest compat-newest
 
+compat-oldest: build/oldest.txt
+
 compat-%: | $(HAS_UV)
-	$(call wheel_environment,'$(TORCH_$*)' '.[test]' '.[analysis]')
-	build/$@/$(SCRIPTS)/$(PYTEST) -m 'not slow'
+	$(call wheel_environment,$(CONSTRAINTS_$*) '.[test]' '.[analysis]')
+	build/$@/$(SCRIPTS)/$(PYTEST) -m 'not slow' $(WARNINGS_$*)
 
 # The documentation site, in build/docs/site. A warning fails the build.
 docs: $(READY)
