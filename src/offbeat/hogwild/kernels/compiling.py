@@ -19,7 +19,7 @@ from ...util.private_names import Library
 # Numba's config has no type annotations.
 config: Any = _config
 
-LIBRARY = Library("numba", "0.62 to 0.68")
+LIBRARY = Library("numba", "0.61 to 0.68")
 LIBRARY.declare("numba.core.dispatcher:Dispatcher", "_cache")
 CACHE_DIRECTORY = cache_folders()[-1] / "compiled"
 """The directory for cached machine code. NUMBA_CACHE_DIR overrides it."""
