@@ -21,7 +21,7 @@ from .stored import assert_close, command, model_of, trained
 INTERFACES = [json.loads((FOLDER / name / "interface.json").read_text()) for name in RELEASES]
 
 
-# In the formats that these tests read, 0.8.0 to 0.16.0 wrote nothing that their neighbors did not.
+# In the formats that these tests read, 0.8.0 to 0.17.0 wrote nothing that their neighbors did not.
 @pytest.fixture(params=[*RELEASES[:7], RELEASES[-1]])
 def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(request.param, tmp_path))
