@@ -201,7 +201,7 @@ def test_a_refusal_names_tuned_after_an_edit_of_the_code_but_not_of_the_data():
 
     losses = [lambda x, y: (x - y).abs().mean(), lambda x, y: (x - y).square().mean()]
     call(losses[0], 1)
-    with pytest.raises(ValueError, match=r'from before .* add tuned="out"'):
+    with pytest.raises(ValueError, match=r'from before .* compare_runs.* add tuned="out".* old'):
         call(losses[1], 1)
     with pytest.raises(ValueError, match=r"from before .*; choose another directory$"):
         call(losses[0], 2)
