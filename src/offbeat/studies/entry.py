@@ -15,6 +15,7 @@ import numpy as np
 
 from ..charts.model import Exhibits, Table
 from ..compare.ranking.effects import MIN_SEEDS, Values, estimate
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..grid.executor import Execution
 from ..util.progress import count_runs
 from .adapting.parts import with_parts
@@ -88,6 +89,7 @@ def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
     return study.model_copy(update=update | {"claims": [], "figures": {}, "published": []})
 
 
+@outside_callers_modes()
 def run_entry(
     saved: StudyResult,
     settings: Settings,

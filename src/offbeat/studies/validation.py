@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..grid.search import FIRST_TUNING_SEED
 from ..util.userfile import unload_edited_modules
 from .cells import Cell, Planner, canonical_name
@@ -31,6 +32,7 @@ def optional_at_smoke(study: Study) -> suppress:
     return suppress(*ignored)
 
 
+@outside_callers_modes()
 def check_study(
     study: Study, *, load_data: bool = False, kept: Settings | None = None
 ) -> dict[str, tuple[int, int]]:

@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from dataclasses import dataclass
 
+from ...experiments.simulator.isolation import outside_callers_modes
 from ..cells import Planner
 from ..runners import runner_named
 from ..runners.base import Speed
@@ -57,6 +58,7 @@ class _Runs:
         return frozenset({(k, v) for k, v in relevant if k not in ignored} | {replicas})
 
 
+@outside_callers_modes()
 def estimate_cost(study: Study, *, replicas: bool = True) -> dict[str, Cost]:
     """Estimate each part's cost by briefly timing its most common kinds of run.
 

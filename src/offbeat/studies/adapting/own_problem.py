@@ -12,6 +12,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+from ...experiments.simulator.isolation import outside_callers_modes
 from ...problems.holdout import are_class_indices
 from ..cells import Cell, Planner
 from ..curves import FIT_SCORE
@@ -68,6 +69,7 @@ def for_own_problem(study: Study) -> Study:
     )
 
 
+@outside_callers_modes()
 def _try_parts(
     study: Study, excluded: dict[str, list[tuple[Point, ValueError]]]
 ) -> tuple[dict[str, list[Observation]], dict[str, ValueError]]:
