@@ -124,19 +124,21 @@ def can_join_outputs(module: nn.Module, split: Split, batch_size: int) -> bool:
     """
     module.eval()
 
-    def outputs(start: int, stop: int) -> list[Tensor]:
+    def outputs(start: int, stop: int) -> list[Tensor] | None:
         inputs, _ = split.batch(torch.arange(start, stop) % len(split))
-        with seeded(0, split.targets.device):
-            parts = leaves(call_model(module, inputs))
+        try:
+            with seeded(0, split.targets.device):
+                parts = leaves(call_model(module, inputs))
+        except Exception as error:  # The evaluation itself reports what is wrong.
+            if is_out_of_memory(error):
+                raise
+            return None
         # Copy them, since a model may return the same buffer on every pass.
         return [part.clone() for part in parts if isinstance(part, Tensor) and part.ndim]
 
-    try:
-        first, second, both = outputs(0, 2), outputs(2, 5), outputs(0, 5)
-    except Exception as error:  # The model may accept only its own batch size.
-        if is_out_of_memory(error):
-            raise
-        return all(len(part) == batch_size for part in outputs(0, batch_size))
+    first, second, both = outputs(0, 2), outputs(2, 5), outputs(0, 5)
+    if first is None or second is None or both is None:  # It may accept only its own batch size.
+        return all(len(part) == batch_size for part in outputs(0, batch_size) or ())
     return len(first) == len(second) == len(both) and all(map(_joins, first, second, both))
 
 
