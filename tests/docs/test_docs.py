@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -30,6 +32,8 @@ EXAMPLES = sorted((ROOT / "examples").glob("*.yaml"))
 NOT_RUN = ("--workers 2 10 100", "CIFAR10")
 # Blocks that need a recorded job.
 FRAGMENTS = ("replay_loop(",)
+# Its real workers find its state class only in a module.
+SCRIPT = "how-to/test-your-own-method.md"
 
 
 def runnable(text: str) -> list[list[str]]:
@@ -108,8 +112,17 @@ def test_every_command_runs(page: str, workplace: Path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page, text in PAGES.items() if blocks(text)])
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(PAGES[page]) and page != SCRIPT])
 def test_every_python_block_runs(page: str, workplace: Path):
     names = {"__name__": "docs"}
     for block in blocks(PAGES[page]):
-        exec(compile(block, f"docs/{page}", "exec", dont_inherit=True), names)
+        exec(compile(block, f"docs/{page}", "exec"), names)
+
+
+@pytest.mark.slow
+def test_the_guide_for_a_new_method_runs_as_a_script(workplace: Path):
+    Path("guide.py").write_text("\n".join(blocks(PAGES[SCRIPT])), encoding="utf-8")
+    done = subprocess.run([sys.executable, "guide.py"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "edge of the grid" not in done.stdout
+    assert all(name in Path("paper/results.tex").read_text() for name in ("Damped", "Rennala"))
