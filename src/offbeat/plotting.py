@@ -24,7 +24,7 @@ from .report.ready_made import exhibits_of
 from .report.runs.curves import FINAL_PREFIX, chart_of, recorded_metrics
 from .report.runs.ranking import Ranking, rankings
 from .report.runs.sources import NamedRun, Sources
-from .report.sweep import is_sweep, shortened_names
+from .report.sweep import is_sweep, shortened_names, swept_settings
 from .util.notices import join_names
 from .util.numeric import as_list
 
@@ -184,7 +184,8 @@ def _chart(
             "lr" in run.description.config.get("track", ()) for run in ranking.table.runs
         )
         as_curves = "lr" in names and (x is not None or tracks_rate)
-        return chart_of(ranking, names, x, overlay=overlay, as_curves=as_curves)
+        swept = list(swept_settings(results)) if is_sweep(results) else []
+        return chart_of(ranking, names, x, overlay=overlay, as_curves=as_curves, swept=swept)
     if not exhibits.charts:
         raise ValueError("these results have no figures")
     return next(iter(relabel_exhibits(exhibits, labels, shortened_names(results)).charts.values()))

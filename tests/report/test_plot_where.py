@@ -289,6 +289,14 @@ def test_curves_list_the_varied_settings_among_the_axes(comparison):
         offbeat.plot(comparison[0], "loss", x="workers")
 
 
+@pytest.mark.parametrize(("metric", "x"), [("final-loss", "epoch"), ("loss", "dely")])
+def test_a_sweep_lists_its_settings_among_the_axes(sweep, metric, x):
+    with pytest.raises(
+        ValueError, match=r"choose from .*delay, optimizer\.lr, optimizer\.momentum"
+    ):
+        offbeat.plot(sweep[0], metric, x=x)
+
+
 def test_an_export_applies_x_to_the_figures_that_can_use_it(raced, tmp_path):
     export = partial(offbeat.export_results, raced[0], "svg", tmp_path)
     paths = export(metrics=["loss", "speedup"], x="epoch")

@@ -77,7 +77,9 @@ def is_final(ranking: Ranking, name: str) -> bool:
     return is_only_in_table or name.startswith(FINAL_PREFIX)
 
 
-def _final_chart(ranking: Ranking, names: Sequence[str], x: str | None) -> Chart:
+def _final_chart(
+    ranking: Ranking, names: Sequence[str], x: str | None, swept: Sequence[str]
+) -> Chart:
     """Return a panel for each column of the table: against a numeric setting, or else as bars."""
     table = ranking.table
     if unknown := [name for name in names if name not in table.columns]:
@@ -101,7 +103,7 @@ def _final_chart(ranking: Ranking, names: Sequence[str], x: str | None) -> Chart
     if x and x not in choices:
         raise ValueError(
             f"x is {x!r:.200}, but this figure shows final values; choose from "
-            f"{', '.join(choices)}, or leave it out"
+            f"{', '.join(swept or choices)}, or leave it out"
         )
     sweep = _to_draw(ranking, rows, grid, x) or _with_caption(bars, ranking)
     return _sweep_chart(ranking, sweep, rows, [titles.get(name, name) for name in names])
@@ -227,18 +229,22 @@ def chart_of(
     *,
     overlay: bool = False,
     as_curves: bool = False,
+    swept: Sequence[str] = (),
 ) -> Chart:
     """Return the curves of some metrics with a caption. A target is drawn if the user set it.
 
     Names for which `is_final` holds give a chart of final values instead, unless `as_curves`. So
-    does an `x` that is a varied setting.
+    does an `x` that is a varied setting. An error about `x` lists the `swept` settings too.
     """
     are_final = all(is_final(ranking, name) for name in metrics) and not as_curves
     if are_final or x in ranking.varied or (metrics == ["seconds"] and not x):
-        return _final_chart(ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x)
+        return _final_chart(
+            ranking, [name.removeprefix(FINAL_PREFIX) for name in metrics], x, swept
+        )
     table, target, groups = ranking.table, ranking.target, ranking.groups
-    if x and ranking.varied and x not in recorded_metrics(ranking):
-        raise not_recorded(x, [*recorded_metrics(ranking), *sorted(ranking.varied)])
+    settings = swept or sorted(ranking.varied)
+    if x and settings and x not in recorded_metrics(ranking):
+        raise not_recorded(x, [*recorded_metrics(ranking), *settings])
     is_train_and_test = len(metrics) == 2 and f"train_{metrics[1]}" == metrics[0]
     targets = {target.metric: target.value} if table.has_target and not ranking.is_chosen else {}
     has_validation = any("validation_" in name for name in metrics)
