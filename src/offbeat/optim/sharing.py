@@ -31,7 +31,7 @@ def shareable(factory: Callable[P, R]) -> Callable[P, R]:
         def adamw(named_parameters, lr=0.01):
             return torch.optim.AdamW(offbeat.optim.without_decay(named_parameters), lr=lr)
 
-        method, budget = offbeat.methods.AllReduceSGD(), offbeat.Budget(samples=1000)
+        method, budget = offbeat.methods.AllReduceSGD(), offbeat.Budget(samples=3000)
         print(offbeat.simulate(method, optimizer=adamw, budget=budget))
 
     Args:
