@@ -14,7 +14,6 @@ from ..problems import Digits, Partition
 from ..problems.tasks.user_data import DataVersion
 from ..schedule import Schedule
 from ..util.call_syntax import require_keywords
-from .budget_rule import say_inherited_rule
 from .config import load_cluster
 from .experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
 from .overrides import full_name_hint, replaced
@@ -117,16 +116,13 @@ def has_experiment(method: object, problem: object) -> bool:
 
 def experiment_of_call(caller: str, method: Any, problem: Any, **settings: Any) -> Experiment:
     """Like `build_experiment`, but an `Experiment` as the method or the problem is the base."""
-    if not has_experiment(method, problem):
-        return build_experiment(caller, method=method, problem=problem, **settings)
-    if not isinstance(problem, Experiment):
-        experiment = build_experiment(caller, method, problem=problem, **settings)
-    elif not isinstance(method, Experiment):
-        experiment = build_experiment(caller, problem, method=method, **settings)
-    else:
+    if isinstance(method, Experiment) and isinstance(problem, Experiment):
         raise ValueError(f"{caller}: got two experiments; pass a method as the first argument")
-    say_inherited_rule([experiment], settings)
-    return experiment
+    if isinstance(method, Experiment):
+        return build_experiment(caller, method, problem=problem, **settings)
+    if isinstance(problem, Experiment):
+        return build_experiment(caller, problem, method=method, **settings)
+    return build_experiment(caller, method=method, problem=problem, **settings)
 
 
 def keep_settings_of_experiment(function: Callable[P, T]) -> Callable[P, T]:

@@ -19,6 +19,7 @@ from ..system.interrupts import Deferral, deferred_signals
 from ..util.call_syntax import require_keywords
 from ..util.errors import RunError
 from ..util.notices import say
+from .budget_rule import say_inherited_rule
 from .building import SharedSettings, experiment_of_call, has_experiment
 from .experiment import Experiment
 from .notes import print_failure_and_notes
@@ -73,7 +74,9 @@ class LiveSimulation:
         experiment = experiment_of_call("LiveSimulation", method, problem, **settings)
         self._dtype = torch.get_default_dtype()
         with plain_modes(self._dtype):
-            if settings.get("optimizer") is None and not has_experiment(method, problem):
+            if has_experiment(method, problem):
+                say_inherited_rule([experiment], settings)
+            elif settings.get("optimizer") is None:
                 experiment = with_stable_learning_rate(experiment)
             self._simulation = ObservedSimulation(experiment)
         self._generators = RunGenerators(experiment.seed, torch.device(experiment.device))
