@@ -52,6 +52,12 @@ class EncodingError(ValueError):
     """Raised when a value cannot be encoded or data cannot be decoded."""
 
 
+class MissingClassError(EncodingError):
+    """Raised when data names a class that this process cannot find."""
+
+    class_name = ""
+
+
 def type_name(cls: type) -> str:
     """Return the name under which a class is stored: `module:qualname`."""
     # In a process started by multiprocessing, __main__ is called __mp_main__.

@@ -26,6 +26,7 @@ from .form import (
     METADATA_KEY,
     RAW_BYTE_DTYPES,
     EncodingError,
+    MissingClassError,
     is_copied_once,
     is_named_tuple,
     is_plain_dataclass,
@@ -277,10 +278,12 @@ class _Decoder:
                 # Avoid getattr, because a module's __getattr__ may import other modules.
                 cls = vars(cls).get(part) if hasattr(cls, "__dict__") else None
         if not isinstance(cls, type) or not _has_name(cls, name) or not is_expected(cls):
-            raise EncodingError(
+            error = MissingClassError(
                 f"cannot find a matching class {name!r}; import its module first, "
                 "or pass the class in `types`"
             )
+            error.class_name = name
+            raise error
         return cls
 
 

@@ -30,15 +30,35 @@ def test_a_snapshot_omits_tasks_and_copies_tensors_only_if_asked(clone):
     assert (snapshot.parameters is not node.parameters) == clone
 
 
+def local_class():
+    @dataclass
+    class Local:
+        count: int = 0
+
+    return Local
+
+
+LOCAL = local_class()
+
+
 @dataclass(frozen=True, kw_only=True)
 class Unsendable(AllReduceSGD):
+    is_local: bool
+
     async def step(self, node):
-        node.state(State)
+        node.state(LOCAL if self.is_local else State)
         await super().step(node)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [32, 10**9])
-def test_a_state_that_cannot_be_sent_is_reported(every):
-    run = run_processes(experiment(Unsendable(), samples=32_000, evaluate_every=every))
-    assert "OrderedDict cannot be encoded" in run.error
+@pytest.mark.parametrize(
+    ("is_local", "text"),
+    [
+        (False, "OrderedDict cannot be encoded"),
+        (True, "<locals>.Local, which cannot be found by that name; define the class at the top"),
+    ],
+)
+def test_a_state_that_cannot_be_sent_is_reported(every, is_local, text):
+    run = run_processes(experiment(Unsendable(is_local=is_local), evaluate_every=every))
+    assert text in run.error

@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Self
 
 from ....encoding import EncodingError
+from ....encoding.form import MissingClassError
 from ....encoding.read import decode_message
 from ....encoding.write import encode_message
 from ....system.signals import DeferredSignals
 from ....transport.transport import Transport
 from ....transport.wire.tls import TLS
+from ..worker import control
 
 ALL_PEERS = range(1 << 32)
 """Every process ID. Passed as `terse`, so that no peer gets a queue or keeps a large buffer."""
@@ -149,12 +151,23 @@ class ControlChannel:
                 self._inbox.put((host, message))
 
     def _decode(self, host: int, content: memoryview) -> list[Any]:
-        """Return a list with the decoded message, or an empty list if it is invalid."""
+        """Return a list with the decoded message, or an empty list if it is invalid.
+
+        A child's invalid message becomes its failure, since the coordinator may be waiting for it.
+        """
         try:
             return [decode_message(content, device="cpu")]
+        except MissingClassError as error:
+            text = (
+                f"process {host} sent a state of class {error.class_name}, which cannot be found "
+                "by that name; define the class at the top level of a module"
+            )
         except EncodingError as error:
-            self._note(f"invalid control message from process {host}: {error}")
-            return []
+            text = f"invalid control message from process {host}: {error}"
+        if host < control.FIRST_AGENT:
+            return [control.Failed(text=text, is_run_error=True)]
+        self._note(text)
+        return []
 
 
 def _describe_error(error: BaseException) -> str:
