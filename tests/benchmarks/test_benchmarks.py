@@ -424,6 +424,11 @@ def test_simulated_runs_quick_mode_reports_simulated_and_measured_times(
         assert seconds["measured"] > 0.8 * seconds["simulated"] > 0.1
 
 
+def test_real_memory_quick_mode_counts_the_processes_of_a_run(tmp_path: Path):
+    figures = figures_of("speed.real_memory", ["--quick", "--methods", "Hogwild"], tmp_path)
+    assert figures["Hogwild"][0] > 3  # The shared model, and a gradient on each worker.
+
+
 def test_false_effects_quick_mode_reports_each_search(tmp_path: Path):
     figures = figures_of("accuracy.false_effects", ["--quick"], tmp_path)
     assert list(figures) == ["coarse grid", "default grid", "race"]
