@@ -175,29 +175,35 @@ def batch_dependence(
     dtypes = [p.dtype for p in model.parameters() if p.is_floating_point()]
     tolerance = max([1e-4, *(4 * torch.finfo(dtype).eps for dtype in dtypes)])
 
-    def mean_of(batch: Batch, start: int, stop: int) -> BatchMean[Any] | None:
+    def mean_of(batch: Batch, dim: int, start: int, stop: int) -> BatchMean[Any] | None:
         inputs, targets = map_tensors(lambda x: x.narrow(dim, start, stop - start).clone(), batch)
         return batch_mean(function, call_model(model, inputs), targets, stop - start)
 
-    for batch, size in islice(zip(batches, batches.counts, strict=False), CHECKED_BATCHES):
-        shapes = [x.shape if isinstance(x, Tensor) else () for x in leaves(batch)]
-        dims = [k for k in (0, 1) if all(shape[k : k + 1] == (size,) for shape in shapes)]
-        if size < 2 or not dims:
-            continue  # Slicing needs two samples, in the first or second dimension of every entry.
-        dim = dims[0]
+    def disagreement(batch: Batch, dim: int, size: int) -> str | None:
+        """Return how the parts along `dim` differ from the whole, or "", or None if they fail."""
         # Use parts of unequal size. Avoid a first part of one sample, which batch norm rejects.
         cuts = sorted({0, size // 8, size // 2, size} - ({1} if size > 3 else set[int]()))
         try:
-            parts = combine(mean_of(batch, *span) for span in pairwise(cuts))
+            parts = combine(mean_of(batch, dim, *span) for span in pairwise(cuts))
         except (RuntimeError, ValueError, IndexError, AssertionError):
-            continue  # The model or the loss needs larger batches.
-        whole = combine([mean_of(batch, 0, size)])
+            return None  # The model or the loss needs larger batches.
+        whole = combine([mean_of(batch, dim, 0, size)])
         for name, value in whole.items():
             other = parts.get(name, value)
             agree = math.isclose(value, other, rel_tol=tolerance, abs_tol=tolerance / 100)
             # Evaluate the whole batch again, to rule out random outputs. An accuracy often
             # repeats by chance, so require the loss to repeat as well.
-            again = {} if agree else combine([mean_of(batch, 0, size)])
+            again = {} if agree else combine([mean_of(batch, dim, 0, size)])
             if again.get(name) == value and again.get("loss") == whole.get("loss"):
                 return f"{name} is {value:.6g} on one batch but averages {other:.6g} over its parts"
+        return ""
+
+    for batch, size in islice(zip(batches, batches.counts, strict=False), CHECKED_BATCHES):
+        # Slicing needs two samples, in the first or second dimension of every entry.
+        shapes = [x.shape if isinstance(x, Tensor) else () for x in leaves(batch)]
+        dims = [k for k in (0, 1) if size > 1 and all(s[k : k + 1] == (size,) for s in shapes)]
+        reason = disagreement(batch, dims[0], size) if dims else None
+        # If both dimensions have that size, the first may be time.
+        if reason and not (len(dims) == 2 and disagreement(batch, 1, size) == ""):
+            return reason
     return None

@@ -109,14 +109,14 @@ def time_major(samples):
     return tuple(pad_sequence(list(part)) for part in zip(*samples, strict=True))
 
 
-def train_on_sequences(model, loss=F.mse_loss):
+def train_on_sequences(model, loss=F.mse_loss, batch_size=32):
     data = list(zip(SEQUENCES, SEQUENCES[..., :1] / 2, strict=True))
     problem = Supervised(
         model_factory=model,
         train=data,
         test=data,
         loss_function=loss,
-        batch_size=32,
+        batch_size=batch_size,
         validation=0,
         collate_fn=time_major,
     )
@@ -139,6 +139,8 @@ class Recurrent(nn.GRU):
 
 
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
-def test_the_check_of_the_batch_size_slices_samples_and_not_time(reduction):
-    run = train_on_sequences(partial(Recurrent, 6, 1), partial(F.mse_loss, reduction=reduction))
+@pytest.mark.parametrize("batch_size", [32, SEQUENCES.shape[1]])
+def test_the_check_of_the_batch_size_slices_samples_and_not_time(reduction, batch_size):
+    loss = partial(F.mse_loss, reduction=reduction)
+    run = train_on_sequences(partial(Recurrent, 6, 1), loss, batch_size)
     assert any("depends on the batch size" in note for note in run.notes) == (reduction == "sum")
