@@ -111,6 +111,23 @@ def test_versions_join_with_baselines_that_trained_once(define, varying):
     assert "trials" not in offbeat.compare_runs(["baseline", versions[0]]).table().note
 
 
+def test_versions_from_their_own_comparisons_do_not_depend_on_an_order(define):
+    options = {"rates": [0.1], "tuning_seeds": [7], "seeds": [0, 1]}
+    versions = [compare(**define("SCALE = 1.0", f"SCALE = {s}"), **options) for s in (1.0, 0.5)]
+    text = " ".join(str(offbeat.compare_runs(versions)).split())
+    assert "one seed gave different results" in text
+    assert "order decided" not in text
+
+
+def test_a_tuned_experiment_names_a_later_edit(define, capsys):
+    first = compare(**define(), rates=[0.1], tuning_seeds=[7])
+    first.tuned_experiment()
+    assert "today's code" not in capsys.readouterr().err
+    sys.modules["__mp_main__"].SCALE = 0.5
+    first.tuned_experiment()
+    assert "today's code, in which SCALE in Mine.step was changed" in capsys.readouterr().err
+
+
 def test_a_wider_over_is_refused_with_a_recipe_that_works():
     tune = partial(compare, rates=[0.03, 0.1], tuning_seeds=[7])
     tune([AllReduceSGD(), LocalSGD()], over={"method.local_steps": [4]}, directory="first")

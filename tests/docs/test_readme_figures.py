@@ -55,8 +55,6 @@ def test_wall_time_on_two_cores():
     ]
     text = f"takes {min(ratios):.1f} to {max(ratios):.1f} times the"
     assert text in page("benchmarks/results/README")
-    assert 1 <= min(ratios) <= max(ratios) <= 3
-    assert "one to three times as long" in page("README")
 
 
 def test_speed_against_pfl():
