@@ -105,7 +105,7 @@ def test_a_timeline_has_a_panel_for_each_series(runs):
     figure = offbeat.plot(dict(zip("ab", runs, strict=True)), kind="timeline", size=(5, 2))
     assert [axes.get_title() for axes in figure.axes] == ["a", "b"]
     assert list(figure.get_size_inches()) == [5, 2]
-    with pytest.raises(ValueError, match="takes only labels and size"):
+    with pytest.raises(ValueError, match="takes only where, title, labels, size and legend"):
         offbeat.plot(runs[0], "loss", kind="timeline")
 
 

@@ -174,8 +174,10 @@ def test_finiteness_check_accepts_large_values_and_rejects_inf_and_nan():
         for vector in (held, SparseVector(size=5, indices=indices, values=held)):
             with pytest.raises(Diverged, match="worker 3 had loss 0 and a non-finite gradient"):
                 require_finite(job(vector), 3, 0, 0.0)
+    without_labels = job(torch.zeros(2), float("nan"))
+    require_finite(without_labels, 3, 7, 0.5, parameters=torch.ones(2))
     with pytest.raises(Diverged, match=r"worker 3 had loss nan at gradient 7, 0\.5 s into"):
-        require_finite(job(torch.zeros(2), float("nan")), 3, 7, 0.5)
+        require_finite(without_labels, 3, 7, 0.5, parameters=torch.tensor([1, float("inf")]))
 
 
 def test_finiteness_check_covers_one_slice_of_a_large_gradient_per_step():
