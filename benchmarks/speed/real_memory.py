@@ -4,7 +4,7 @@
 
 Two workers train an MLP of 152 MB with plain SGD. The figure is the peak proportional set size
 (PSS) of all processes, minus that of the same method with a tiny model, divided by the model's
-size. Each run starts a new interpreter. Needs Linux and 4 GB of free memory.
+size. Each run starts a new interpreter. Needs Linux, and 2 GB of free memory per worker.
 
 `--methods script` measures Hogwild! as a plain script, whose workers update a shared module.
 """

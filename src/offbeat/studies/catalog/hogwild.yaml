@@ -82,7 +82,7 @@ parts:
       Hogwild: {method: Hogwild}
       Parameter server: {laptop: {method: AsyncSGD}, paper: {method: AsyncSGD}}
     over:
-      megabytes: {smoke: [0], laptop: [0, 10, 40], paper: [0, 10, 40, 160]}
+      megabytes: {smoke: [0], quick: [0, 10, 40], default: [0, 10, 40, 160]}
       workers: &workers {smoke: [2], laptop: [1, 2, 4], paper: [1, 2, 4, 10]}
     measures:
       memory: &peak {value: peak_memory / 1e6, label: peak memory, unit: MB}
@@ -92,7 +92,7 @@ parts:
     title: Memory with the largest model
     runner: memory
     seeds: {smoke: 1, default: 3}
-    settings: {<<: *memory, let: {megabytes: {smoke: 0, laptop: 40, paper: 160}}}
+    settings: {<<: *memory, let: {megabytes: {smoke: 0, quick: 40, default: 160}}}
     arms: *methods
     over: {workers: *workers}
     measures: {memory: *peak}
