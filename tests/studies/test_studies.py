@@ -140,6 +140,19 @@ def test_tuning_at_a_grid_edge_or_adding_seeds_makes_the_verdict_provisional(wri
     assert " --num_seeds=4`" in (tmp_path / "out/report.md").read_text("utf-8")
 
 
+def test_a_part_that_repeats_runs_with_more_seeds_has_not_added_seeds(write, tmp_path):
+    text = """
+question: Q
+settings: {method: SGD, workers: 1, budget.samples: 32, problem.hidden: 2}
+parts: {few: {seeds: 3}, many: {seeds: 4}}
+claims: [{claim: C, measure: loss, of: {part: many}, is: lower, than: 9}]
+"""
+    for _ in range(2):
+        assert run_study(write(text), tmp_path / "out").findings[0].label == "held"
+    more = run_study(write(text.replace("seeds: 4", "seeds: 5")), tmp_path / "out")
+    assert "seeds were added after a first look at 4" in more.answer
+
+
 def test_trials_that_all_miss_the_target_rank_by_loss(write, tmp_path):
     tune = """{over: {optimizer.lr: [0.01, 0.1]}, by: time, extend: 1}"""
     measures = """{time: "time_to('accuracy', 1)"}"""
