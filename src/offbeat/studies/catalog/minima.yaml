@@ -19,7 +19,7 @@ notes:
   - laptop: "{% if built_in %}Scaled down to a one-hidden-layer network on the 8×8 digits.{% endif %}"
     paper: "{% if built_in %}LeNet-5 on MNIST. This does not reproduce a particular paper.{% endif %}"
 seeds: {smoke: 1, quick: 6, default: 8}
-first_seed: {quick: 0, laptop: 100}
+first_seed: {quick: 0, laptop: 200}
 settings:
   let:
     target: {smoke: 2.25, laptop: 0.03, paper: 0.003}
