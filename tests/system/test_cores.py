@@ -46,3 +46,11 @@ def test_the_least_quota_of_any_ancestor_counts(level, version, tmp_path, monkey
         for file, text in (files if version == 1 else {"cpu.max": f"{quota} 100"}).items():
             (folder / file).write_text(text)
     assert cores.available_cores() == 2
+
+
+def test_open_files_are_counted_only_on_linux(monkeypatch):
+    monkeypatch.setattr(cores, "_count_entries", lambda folder: 7)
+    monkeypatch.setattr(cores, "is_linux", lambda: True)
+    assert cores.count_open_files() == 7
+    monkeypatch.setattr(cores, "is_linux", lambda: False)
+    assert cores.count_open_files() == 0

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from .capacity import cgroup_levels
+from .platforms import is_linux
 
 _CGROUP = Path("/sys/fs/cgroup")
 
@@ -44,7 +45,7 @@ def count_threads() -> int:
 
 def count_open_files() -> int:
     """Return this process's number of open descriptors, or 0 if it is unknown."""
-    return _count_entries("/proc/self/fd")
+    return _count_entries("/proc/self/fd") if is_linux() else 0  # Wine would list its server's.
 
 
 def _count_entries(folder: str) -> int:
