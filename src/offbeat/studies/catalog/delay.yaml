@@ -76,6 +76,7 @@ parts:
         label: largest stable learning rate relative to no delay
   long:
     title: Long delays with tuned learning rates
+    seeds: {quick: omit, laptop: 8}
     arms: *optimizers
     settings:
       problem.network: {quick: omit, laptop: mlp}
@@ -87,10 +88,16 @@ parts:
       delay: {smoke: [8], laptop: [32, 256], paper: [32, 128, 256]}
     exclude: {quick: omit, laptop: [{arm: SGDM, delay: 32}]}
     tune:
-      over: {lr_times_delay: {smoke: [0.008], default: [0.004, 0.012, 0.036]}}
+      over:
+        lr_times_delay:
+          smoke: [0.008]
+          quick: [0.004, 0.012, 0.036]
+          laptop: [0.006, 0.012, 0.024, 0.048]
+          paper: [0.004, 0.012, 0.036]
       by: accuracy
       seeds: {smoke: 1, quick: 1, default: 3}
       extend: {smoke: 0, default: 3}
+      refine: {quick: omit, laptop: 2}
   warmup:
     title: Linear warm-up over the first half of the run, at delay 8
     seeds: {smoke: 1, quick: 3, default: 30}
