@@ -2,7 +2,7 @@ question: Do LARS and LAMB keep their accuracy as the batch size grows?
 description: >-
   The problem is {{ problem('a LeNet on CIFAR-100') }}. Optuna tunes the learning rate, batch size, momentum (beta1
   for AdamW), weight decay and cosine T_max of two baselines: momentum SGD (SGDM) and AdamW. The batch size then grows
-  at a fixed number of epochs, with the learning rate either retuned or fixed.{% if has('schedule') %} A last part
+  at a fixed number of epochs, with the learning rate either retuned or fixed.{% if has('schedule') %} Another part
   removes the warm-up and the decay.{% endif %}
 notes:
   - LARS takes its momentum, weight decay and T_max from SGDM, and LAMB from AdamW.
@@ -12,7 +12,10 @@ notes:
     laptop: >-
       Runs last {{ epochs }} epochs{% if built_in %}, which is {{ epochs * 45000 // 64 }} steps at batch size 64,
       {{ epochs * 45000 // 1024 }} at 1024 and {{ epochs * 45000 // 4096 }} at 4096{% endif %}.
-  - Every grid of learning rates has steps of 2, and is extended while its best value is at an end.
+  - Every grid of learning rates starts with steps of 2, and is extended while its best value is at an end.
+  - >-
+    {% if has('largest') %}The part on the largest batch size refines its grid to steps of about 1.2. It takes the
+    momentum, weight decay and T_max of the published baselines on CIFAR-100, whatever the search selects.{% endif %}
   - By default a run warms up for 10% of its epochs. t_max is the length of the cosine schedule relative to the run.
   - quick: >-
       {% if built_in %}Scaled down to the first 10 classes of CIFAR-100 at 16×16 pixels and a LeNet with 8 channels
@@ -105,6 +108,34 @@ parts:
         Cosine: {smoke: omit, default: {schedule.warmup_epochs: 0}}
         Constant: {smoke: omit, default: {schedule: Constant, schedule.epochs: null, schedule.warmup_epochs: 0}}
     tune: *search
+  largest:
+    quick: omit
+    laptop:
+      title: A finer grid of learning rates at the largest batch size
+      settings: {problem.batch_size: 4096}
+      # The published baselines, written out because a rerun of their search may select others.
+      arms:
+        SGDM:
+          optimizer: *sgdm
+          let: {momentum: 0.736, t_max: 1.46}
+          optimizer.weight_decay: 0.000675
+          tune: {optimizer.lr: [0.2, 0.4, 0.8]}
+        AdamW:
+          optimizer: *adamw
+          let: {momentum: 0.751, t_max: 1.25}
+          optimizer.weight_decay: 0.0297
+          tune: {optimizer.lr: [0.01, 0.02, 0.04]}
+        LARS:
+          optimizer: "LARS(momentum={{ momentum }}, trust_coefficient=0.02)"
+          let: {momentum: 0.736, t_max: 1.46}
+          optimizer.weight_decay: 0.000675
+          tune: {optimizer.lr: [1.0, 2.0, 4.0]}
+        LAMB:
+          optimizer: "LAMB(betas=[{{ momentum }}, 0.999])"
+          let: {momentum: 0.751, t_max: 1.25}
+          optimizer.weight_decay: 0.0297
+          tune: {optimizer.lr: [0.02, 0.04, 0.08]}
+      tune: {by: accuracy, seeds: 3, extend: 8, refine: 2}
 entry:
   parts: growth
   settings:
@@ -127,13 +158,19 @@ claims:
     than: 0.02
   - claim: At the largest batch size, tuned LARS is more accurate than tuned momentum SGD
     measure: accuracy
-    of: {part: growth, arm: LARS, batch_size: max}
+    of:
+      quick: {part: growth, arm: LARS, batch_size: max}
+      laptop: {part: largest, arm: LARS}
+      default: {part: growth, arm: LARS, batch_size: max}
     is: higher
     than: {arm: SGDM}
     negligible: 0.01
   - claim: At the largest batch size, tuned LAMB is more accurate than tuned AdamW
     measure: accuracy
-    of: {part: growth, arm: LAMB, batch_size: max}
+    of:
+      quick: {part: growth, arm: LAMB, batch_size: max}
+      laptop: {part: largest, arm: LAMB}
+      default: {part: growth, arm: LAMB, batch_size: max}
     is: higher
     than: {arm: AdamW}
     negligible: 0.01
