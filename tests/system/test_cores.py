@@ -1,6 +1,7 @@
 """The number of cores that a process may use."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -50,7 +51,7 @@ def test_the_least_quota_of_any_ancestor_counts(level, version, tmp_path, monkey
 
 def test_open_files_are_counted_only_on_linux(monkeypatch):
     monkeypatch.setattr(cores, "_count_entries", lambda folder: 7)
-    monkeypatch.setattr(cores, "is_linux", lambda: True)
+    monkeypatch.setattr(cores, "sys", SimpleNamespace(platform="linux"))
     assert cores.count_open_files() == 7
-    monkeypatch.setattr(cores, "is_linux", lambda: False)
+    monkeypatch.setattr(cores, "sys", SimpleNamespace(platform="win32"))
     assert cores.count_open_files() == 0

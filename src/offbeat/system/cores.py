@@ -2,11 +2,11 @@
 
 import math
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
 from .capacity import cgroup_levels
-from .platforms import is_linux
 
 _CGROUP = Path("/sys/fs/cgroup")
 
@@ -45,7 +45,8 @@ def count_threads() -> int:
 
 def count_open_files() -> int:
     """Return this process's number of open descriptors, or 0 if it is unknown."""
-    return _count_entries("/proc/self/fd") if is_linux() else 0  # Wine would list its server's.
+    # Under Wine, the folder lists the descriptors of Wine's server.
+    return _count_entries("/proc/self/fd") if sys.platform == "linux" else 0
 
 
 def _count_entries(folder: str) -> int:
