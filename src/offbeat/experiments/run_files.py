@@ -306,7 +306,8 @@ def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
     try:
         save_file({name: tensor.contiguous() for name, tensor in dense.items()}, path)
     except SafetensorError as error:
-        if code := re.search(r"os error (\d+)", str(error)):  # Such as a full disk.
+        # Such as a full disk. safetensors 0.5 has the second wording.
+        if code := re.search(r"(?:os error|Os \{ code:) (\d+)", str(error)):
             raise OSError(int(code[1]), os.strerror(int(code[1]))) from error
         raise
 
