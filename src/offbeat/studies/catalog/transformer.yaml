@@ -82,6 +82,19 @@ parts:
       Global accumulation: *global
       Local and global: *both
     over: {length: [1]}
+  fine:
+    quick: omit
+    laptop:
+      title: Full runs on a finer grid of learning rates
+      arms:
+        Synchronous: {method: SyncSGD, tune: {optimizer.lr: [0.011, 0.0135, 0.016]}}
+        Asynchronous:
+          method: AsyncSGD
+          let: {gradients_per_update: 1}
+          tune: {optimizer.lr: [0.002, 0.0024, 0.0028]}
+        Global accumulation: {<<: *global, tune: {optimizer.lr: [0.0067, 0.008, 0.0095]}}
+      over: {length: [1]}
+      tune: {extend: 1, seeds: 3, settings: {problem.bleu_sentences: 0}}
 claims:
   - claim: Staleness alone hurts more than the smaller batch alone
     otherwise: Staleness alone hurts no more than the smaller batch alone
@@ -89,9 +102,14 @@ claims:
     of: {arm: Stale only, length: 1}
     is: higher
     than: {arm: Small batch only}
-  - claim: Stale gradients give a higher loss than synchronous training, at either batch size
+  - claim: Staleness alone gives a higher loss than synchronous training
     measure: loss
-    of: {arm: [Stale only, Asynchronous], length: 1}
+    of: {arm: Stale only, length: 1}
+    is: higher
+    than: {arm: Synchronous}
+  - claim: Asynchronous training gives a higher loss than synchronous training
+    measure: loss
+    of: {part: &finest {quick: main, laptop: fine, default: main}, arm: Asynchronous, length: 1}
     is: higher
     than: {arm: Synchronous}
   - claim: The smaller batch alone gives a higher loss than synchronous training
@@ -102,13 +120,13 @@ claims:
   - claim: Global accumulation improves on plain asynchronous training
     headline: true
     measure: loss
-    of: {arm: Global accumulation, length: 1}
+    of: {part: *finest, arm: Global accumulation, length: 1}
     is: lower
     than: {arm: Asynchronous}
   - claim: Global accumulation ends less than 0.05 nats above synchronous training
     headline: true
     measure: loss
-    of: {arm: Global accumulation, length: 1}
+    of: {part: *finest, arm: Global accumulation, length: 1}
     is: lower
     than: {arm: Synchronous}
     margin: -0.05
