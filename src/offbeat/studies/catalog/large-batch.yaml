@@ -15,7 +15,8 @@ notes:
   - Every grid of learning rates starts with steps of 2, and is extended while its best value is at an end.
   - >-
     {% if has('largest') %}The part on the largest batch size refines its grid to steps of about 1.2. It takes the
-    momentum, weight decay and T_max of the published baselines on CIFAR-100, whatever the search selects.{% endif %}
+    momentum, weight decay and T_max of the published baselines, whatever the search selects.{% if not built_in %} Those
+    were tuned for the study's own problem.{% endif %}{% endif %}
   - By default a run warms up for 10% of its epochs. t_max is the length of the cosine schedule relative to the run.
   - quick: >-
       {% if built_in %}Scaled down to the first 10 classes of CIFAR-100 at 16×16 pixels and a LeNet with 8 channels
