@@ -56,5 +56,10 @@ def assert_close_runs(program, run, other):
     if program.method == "SparseAsyncSGD" and "bn" in program.model:
         return  # Rounding decides which biases are sent, and so the times.
     events = [[(m.samples, m.steps, m.seconds) for m in each.metrics] for each in (run, other)]
-    assert events[0] == events[1], f"events: {events}"
+    if program.method == "SparseAsyncSGD" and program.dtype == "bfloat16":
+        # An entry that rounds to zero is not sent, which shortens its message by a few bytes.
+        assert len(events[0]) == len(events[1]), f"events: {events}"
+        assert np.allclose(events[0], events[1], rtol=1e-4, atol=0), f"events: {events}"
+    else:
+        assert events[0] == events[1], f"events: {events}"
     assert_close(program, run, other.vector, other.metrics[-1].loss)
