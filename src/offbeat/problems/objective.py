@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from offbeat.problems.optimum import as_finite_tensor
+from offbeat.problems.optimum import as_finite_tensor, optimum_argument
 from offbeat.problems.problem import Data, Problem, have_equal_fields
 from offbeat.problems.samples import Split
 from offbeat.util.numeric import convert_numbers
@@ -57,7 +57,7 @@ class Objective(Problem):
             raise ValueError(
                 f"start must have floating-point values, got {start.numel()} of type {start.dtype}"
             )
-        if self.optimum is not None:
+        if optimum_argument(self) is not None:
             optimum = as_finite_tensor("optimum", self.optimum)
             if optimum.shape not in (start.shape, (start.numel(),)):
                 raise ValueError(
