@@ -144,7 +144,7 @@ def test_a_comparison_takes_the_settings_of_simulate_or_an_experiment():
     run = offbeat.simulate(SGD(), regression(), **settings)
     for result in (
         offbeat.compare_methods([SGD()], regression(), tune="none", **settings),
-        offbeat.compare_methods([SGD()], experiment=run.experiment, tune="none", seeds=[3]),
+        offbeat.compare_methods([SGD()], run.experiment, tune="none", seeds=[3]),
     ):
         assert torch.equal(result.entries[0].runs[0].vector, run.vector)
     assert str(result.table(["loss"])).splitlines()[:2] == [

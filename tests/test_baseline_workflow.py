@@ -156,8 +156,8 @@ def test_an_unknown_setting_suggests_its_full_name(full, capsys, tmp_path):
     name, hint = full.partition(".")[2], f"did you mean {full}"
     compare = partial(offbeat.compare_methods, [AsyncSGD(), LocalSGD()])
     for call in (
-        lambda: offbeat.run_sweep(LocalSGD(), {name: [1]}),
-        lambda: offbeat.run_sweep(LocalSGD(), {"seed": [0]}, **{name: 1}),
+        lambda: offbeat.run_sweep(LocalSGD(), over={name: [1]}),
+        lambda: offbeat.run_sweep(LocalSGD(), over={"seed": [0]}, **{name: 1}),
         lambda: compare(varying={name: [1]}),
         lambda: compare(over={name: [1]}),
     ):

@@ -107,7 +107,9 @@ def test_python_api_accepts_cluster_presets_and_files_and_a_sweep_becomes_a_data
     (path := tmp_path / "cluster.yaml").write_text("workers: 1\nlatency: 5ms")
     base = offbeat.simulate(SGD(), cluster=str(path), **small).experiment
     assert base.cluster == offbeat.Cluster(workers=1, latency=0.005)
-    table = offbeat.run_sweep(base, {"seed": [0, 1]}, tmp_path / "sweep").to_dataframe()
+    table = offbeat.run_sweep(
+        base, over={"seed": [0, 1]}, directory=tmp_path / "sweep"
+    ).to_dataframe()
     header = (tmp_path / "sweep" / "sweep.csv").read_text().splitlines()[0]
     assert (list(table.columns), list(table["seed"])) == (header.split(","), ["0", "1"])
     with pytest.raises(ValueError, match="did you mean one-straggler"):

@@ -60,7 +60,9 @@ def test_a_directory_keeps_the_listed_order(folders):
 
 def test_a_table_has_one_column_for_the_learning_rate(folders):
     adam = compare(**TUNED, optimizer=partial(torch.optim.Adam, lr=0.01))
-    rows = offbeat.run_sweep(adam.tuned_experiment("AllReduceSGD"), {"optimizer.lr": [0.1, 0.2]})
+    rows = offbeat.run_sweep(
+        adam.tuned_experiment("AllReduceSGD"), over={"optimizer.lr": [0.1, 0.2]}
+    )
     for sources, varying in (([folders[0], adam], ["optimizer"]), (rows, [])):
         assert (
             offbeat.compare_runs(sources, varying=varying).table().head.count("learning rate") == 1

@@ -125,7 +125,8 @@ def test_an_interval_without_the_tuning_says_so_once(refined):
 
 def test_a_sweep_over_learning_rates_says_nothing_of_tuning(refined):
     rows = offbeat.run_sweep(
-        refined[0].tuned_experiment("AsyncSGD"), {"optimizer.lr": [0.01, 0.1], "seed": [0, 1, 2]}
+        refined[0].tuned_experiment("AsyncSGD"),
+        over={"optimizer.lr": [0.01, 0.1], "seed": [0, 1, 2]},
     )
     caption = offbeat.effect(rows, "optimizer.lr")._table("loss").note
     for text in (caption, offbeat.compare_runs(rows).answer, rankings(rows)[0].answer):

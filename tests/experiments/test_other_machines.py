@@ -107,7 +107,7 @@ def notebook(source=CELL, has_source=True):
 
 
 def sweep(experiment, *seeds):
-    return offbeat.run_sweep(experiment, {"seed": seeds}, directory="out")
+    return offbeat.run_sweep(experiment, over={"seed": seeds}, directory="out")
 
 
 def manifest():
@@ -209,7 +209,7 @@ def test_a_real_sweep_stays_on_its_machine(move):
     Path("out/sweep.yaml").write_text(yaml.safe_dump(manifest() | {"real": True}))
     move()
     with pytest.raises(ValueError, match=r"real sweep from python .*, whose timing"):
-        offbeat.run_sweep(notebook(), {"seed": [0]}, directory="out", real=True)
+        offbeat.run_sweep(notebook(), over={"seed": [0]}, directory="out", real=True)
 
 
 def test_an_earlier_release_is_checked_elsewhere_after_one_call_on_its_machine(move):

@@ -35,12 +35,12 @@ def requests(monkeypatch):
 def test_cells_that_need_the_file_fail_and_the_next_sweep_tries_again(jobs, site, requests):
     folder, base = site
     over = {"problem": [Downloaded(base=base), Downloaded()], "seed": [0, 1, 2]}
-    rows = offbeat.run_sweep(SGD(), over, jobs=jobs, **SMALL)
+    rows = offbeat.run_sweep(SGD(), over=over, jobs=jobs, **SMALL)
     assert ["run once on the login node" in row.error for row in rows[:3]] == [True] * 3
     assert not any(row.error for row in rows[3:])
     assert 1 <= len(requests) <= jobs  # The jobs may try at the same time.
     (folder / "a.gz").write_bytes(published("a.gz", idx([1]))[1])
-    assert not offbeat.run_sweep(SGD(), over, **SMALL).failures
+    assert not offbeat.run_sweep(SGD(), over=over, **SMALL).failures
 
 
 @pytest.mark.parametrize("is_saved", [False, True])

@@ -10,7 +10,9 @@ from offbeat.testing import small_experiment
 
 
 def test_saved_models_are_read_when_needed(tmp_path, monkeypatch):
-    rows = offbeat.run_sweep(small_experiment(AsyncSGD(), steps=2), {"seed": range(4)}, tmp_path)
+    rows = offbeat.run_sweep(
+        small_experiment(AsyncSGD(), steps=2), over={"seed": range(4)}, directory=tmp_path
+    )
     held, vectors, counts, load = list(rows.runs), [], [], run_files._load_model
     options = {"measures": ["noise", "path"]}
     expected = offbeat.analyze(held, **options)

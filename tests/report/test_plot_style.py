@@ -143,7 +143,7 @@ def test_no_text_is_cut_off_or_overlaps(runs, settings):
 
 @pytest.mark.usefixtures("no_figure_layout")
 def test_reports_and_exports_ignore_rcparams(runs, tmp_path):
-    rows = offbeat.run_sweep(runs["a"].experiment, {"delay": [0, 1]})
+    rows = offbeat.run_sweep(runs["a"].experiment, over={"delay": [0, 1]})
 
     def written(folder):
         paths = offbeat.export_results(runs["a"], "svg", folder)

@@ -7,9 +7,9 @@ from tests.support.sweeps import made_up_sweep
 
 def test_omitted_cells_are_counted_and_exports_name_the_training(tmp_path, capsys):
     settings = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=32)}
-    offbeat.run_sweep(SGD(), {"seed": [0, 1]}, tmp_path, **settings)
+    offbeat.run_sweep(SGD(), over={"seed": [0, 1]}, directory=tmp_path, **settings)
     assert "omit" not in capsys.readouterr().err
-    rows = offbeat.run_sweep(SGD(), {"seed": [1]}, tmp_path, **settings)
+    rows = offbeat.run_sweep(SGD(), over={"seed": [1]}, directory=tmp_path, **settings)
     assert "the tables omit 1 of the 2 saved cells" in capsys.readouterr().err
     (table,) = offbeat.export_results(rows, "latex", tmp_path / "tex")
     for text in (table.read_text(), " ".join(str(rows).split())):

@@ -40,9 +40,9 @@ def endings(monkeypatch):
 @pytest.mark.slow
 def test_a_sweep_grows_and_its_times_are_never_called_simulated(tmp_path):
     out, over = tmp_path / "sweep", {"problem.batch_size": [8, 16]}
-    first = sweep(over | {"seed": [0]}, out)
+    first = sweep(over=over | {"seed": [0]}, directory=out)
     kept = {folder: contents(folder) for folder in first.runs.folders}
-    rows = sweep(over | {"seed": [0, 1]}, out)
+    rows = sweep(over=over | {"seed": [0, 1]}, directory=out)
     assert kept == {folder: contents(folder) for folder in kept}
     assert [(run.mode, run.description.workers) for run in rows.runs] == [("processes", 2)] * 4
     assert torch.equal(offbeat.replay(rows.runs.folders[1]).vector, rows.runs[1].vector)
@@ -88,7 +88,9 @@ def test_only_an_accidental_failure_runs_again(error, faults, is_kept, endings, 
     ending = {"error": error, "stop": "error", "_problem_raised": "NameError" in error}
     endings += [{}, ending, {}]
     for _ in range(2):
-        rows = sweep({"seed": [0, 1]}, tmp_path, cluster=Cluster(workers=2, faults=faults))
+        rows = sweep(
+            over={"seed": [0, 1]}, directory=tmp_path, cluster=Cluster(workers=2, faults=faults)
+        )
     assert (rows[1].error, endings) == ((error, [{}]) if is_kept else (None, []))
 
 
@@ -121,16 +123,16 @@ def test_a_fault_may_explain_the_error_of_a_method_but_not_of_a_problem(
 def test_an_interrupted_cell_is_not_saved(endings, tmp_path):
     endings += [{}, {"stop": "interrupted"}]
     with pytest.raises(KeyboardInterrupt):
-        sweep({"seed": [0, 1, 2]}, tmp_path)
+        sweep(over={"seed": [0, 1, 2]}, directory=tmp_path)
     assert [path.name for path in (tmp_path / "cells").iterdir()] == ["seed=0"]
 
 
 @pytest.mark.parametrize(("real", "kind"), [(True, "real"), (False, "simulated")])
 def test_a_directory_keeps_its_kind(real, kind, endings, tmp_path):
     endings.append({})
-    sweep({"seed": [0]}, tmp_path, real=real)
+    sweep(over={"seed": [0]}, directory=tmp_path, real=real)
     with pytest.raises(ValueError, match=f"contains a {kind} sweep"):
-        sweep({"seed": [0, 1]}, tmp_path, real=not real)
+        sweep(over={"seed": [0, 1]}, directory=tmp_path, real=not real)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +172,7 @@ def test_bad_input_is_refused_before_any_cell_starts(options, message, tmp_path)
 )
 def test_ignored_settings_are_named_once(over, options, notice, endings, capsys):
     endings += [{}, {}]
-    sweep(over, **options)
+    sweep(over=over, **options)
     assert capsys.readouterr().err.count(notice or "differ") == bool(notice)
 
 
@@ -184,7 +186,7 @@ def test_a_worker_that_meets_a_locked_directory_reports_the_missing_guard(tmp_pa
     monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
     monkeypatch.setattr("os._exit", sys.exit)
     with pytest.raises(SystemExit, match=str(MISSING_GUARD_CODE)):
-        sweep({"seed": [0]}, tmp_path, real=False)
+        sweep(over={"seed": [0]}, directory=tmp_path, real=False)
 
 
 def test_a_list_of_compute_times_on_the_command_line(capsys):

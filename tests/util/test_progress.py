@@ -39,7 +39,7 @@ SETTINGS = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samp
 simulate = partial(offbeat.simulate, AsyncSGD(), **SETTINGS)
 CALLS = {
     "AsyncSGD": simulate,
-    "sweep": partial(offbeat.run_sweep, AsyncSGD(), {"seed": [0]}, **SETTINGS),
+    "sweep": partial(offbeat.run_sweep, AsyncSGD(), over={"seed": [0]}, **SETTINGS),
     "compare": partial(offbeat.compare_methods, [AsyncSGD()], tune="none", **SETTINGS),
     "analyze": lambda **options: offbeat.analyze(
         simulate(progress=False), measures=["eigenvalues"], **options
@@ -114,7 +114,7 @@ def test_the_remaining_time_comes_from_the_runs_that_train(monkeypatch, tmp_path
     for seeds in (3, 6):
         counter = progress.Counter(lambda _, text: statuses.append(text), 0, "run", log=False)
         over = {"seed": list(range(seeds))}
-        offbeat.run_sweep(AsyncSGD(), over, tmp_path, progress=counter, **SETTINGS)
+        offbeat.run_sweep(AsyncSGD(), over=over, directory=tmp_path, progress=counter, **SETTINGS)
     assert "? remaining, run 3 of 6: seed=2" in statuses
     assert "03:20 remaining, run 4 of 6: seed=3" in statuses
 

@@ -187,10 +187,10 @@ def test_a_saved_run_has_its_schedule(factory, tmp_path):
 def test_sweeps_and_comparisons_give_each_rate_and_setting_its_own_factors(tmp_path):
     experiment = scheduled(COSINE, evaluator="auto")
     over = {"schedule.factory.T_max": [2, 6], "optimizer.lr": [0.01, 0.1]}
-    for run in offbeat.run_sweep(experiment, over, tmp_path).runs:
+    for run in offbeat.run_sweep(experiment, over=over, directory=tmp_path).runs:
         torch.testing.assert_close(run.vector, plain_loop(run.experiment))
     with pytest.raises(ValueError, match=r"did you mean factory\.T_max"):
-        offbeat.run_sweep(experiment, {"schedule.T_max": [2]})
+        offbeat.run_sweep(experiment, over={"schedule.T_max": [2]})
     del over["optimizer.lr"]
     compare = partial(offbeat.compare_methods, [AllReduceSGD()], experiment, rates=[0.1], seeds=[0])
     assert [row[1] for row in compare(varying=over).table().rows] == ["2", "6"]

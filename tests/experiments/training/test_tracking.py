@@ -196,5 +196,5 @@ def test_the_command_line_names_a_function_that_a_saved_run_keeps(tmp_path):
 
 def test_each_cell_of_a_sweep_is_tracked(tmp_path):
     experiment = replace(EXPERIMENT, problem=offbeat.problems.LeastSquares())
-    rows = offbeat.run_sweep(experiment, {"optimizer.lr": [0.01, 0.1]}, tmp_path)
+    rows = offbeat.run_sweep(experiment, over={"optimizer.lr": [0.01, 0.1]}, directory=tmp_path)
     assert rows[0].extra["gradient_norm"] > rows[1].extra["gradient_norm"]
