@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from offbeat.testing.disturbances import descendants
+from tests.support.leaks import descendants
 
 from .jobs import (
     EVERY,

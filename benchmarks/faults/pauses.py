@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 from offbeat.experiments.processes.coordination.processes import run_processes
 from offbeat.methods import METHODS, SGD
-from offbeat.testing.disturbances import run_paused
 
+from .disturbances import run_paused
 from .outcomes import LONG, Outcome, Settings, experiment, observed, survivors, synchronous
 
 JOIN = 0.3

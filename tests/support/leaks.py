@@ -13,14 +13,39 @@ import os
 import re
 import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from offbeat.testing.disturbances import descendants, live_processes
-
 _PR_SET_CHILD_SUBREAPER = 36
 _POLL = 0.02
+
+
+def descendants() -> dict[int, str]:
+    """Return the names of live descendant processes, keyed by PID."""
+    children: dict[int, list[tuple[int, str]]] = {}
+    for pid, parent, name in live_processes():
+        children.setdefault(parent, []).append((pid, name))
+    names: dict[int, str] = {}
+    pending = [os.getpid()]
+    while pending:
+        for pid, name in children.get(pending.pop(), []):
+            names[pid] = name
+            pending.append(pid)
+    return names
+
+
+def live_processes() -> Iterator[tuple[int, int, str]]:
+    """Yield the PID, parent PID and name of every process that is not a zombie."""
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        # The process may exit while its entry is read.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            # The format is `pid (name) state parent ...`, and the name may contain parentheses.
+            before, _, after = path.read_text().rpartition(")")
+            state, parent, *_ = after.split()
+            if state != "Z":
+                yield int(path.parent.name), int(parent), before.partition("(")[2]
 
 
 def folders_of(pid: int | str) -> list[Path]:

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import networkx as nx
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.topology import Topology, neighbors, node_order
+from offbeat.topology import Topology, neighbors
 from offbeat.topology import require_column_stochastic as require_column_stochastic
 from offbeat.topology.listed import require_stochastic_columns
 
@@ -39,33 +38,6 @@ def mixing_entries(
         columns += [j] * (1 + len(peers.out))
         weights += (peers.self_weight, *peers.out.values())
     return rows, columns, weights
-
-
-def metropolis_hastings(graph: nx.Graph[Any]) -> Matrix:
-    """Return symmetric doubly stochastic weights for an undirected graph, in `node_order`:
-
-        W_ij = 1 / (1 + max(degree_i, degree_j)) on edges,  W_ii = 1 - sum_j W_ij.
-
-    A directed graph raises ValueError unless every edge has a reverse edge. Self-loops and edge
-    attributes are ignored. Pass the result to `WeightedGraph(weights=...)` to get a topology.
-
-    Reference: Xiao, Boyd, Lall, "A Scheme for Robust Distributed Sensor Fusion Based on Average
-    Consensus", IPSN 2005.
-    """
-    nodes = node_order(graph)
-    peers = {node: set(graph.adj[node]) - {node} for node in nodes}
-    rank = {node: k for k, node in enumerate(nodes)}
-    W = np.zeros((len(nodes), len(nodes)))
-    for a in nodes:
-        for b in peers[a]:
-            if a not in peers[b]:
-                raise ValueError(
-                    f"edge {a} -> {b} has no reverse edge: symmetric weights need an undirected "
-                    "graph"
-                )
-            W[rank[a], rank[b]] = 1 / (1 + max(len(peers[a]), len(peers[b])))
-    np.fill_diagonal(W, 1 - W.sum(axis=1))
-    return W
 
 
 def require_doubly_stochastic(W: Matrix, tolerance: float = 1e-9) -> None:

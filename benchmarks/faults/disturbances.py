@@ -12,17 +12,23 @@ import random
 import signal
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
 from torch import Tensor
 
-from ..cluster import Fault
-from ..experiments.experiment import Experiment
-from .kills import CHECKPOINT_SECONDS
-from .observed import DEADLINE_SECONDS, ObservedRun, run_with_deadline, wrong_with_samples
+from offbeat.cluster import Fault
+from offbeat.experiments.experiment import Experiment
+from offbeat.testing.observed import (
+    DEADLINE_SECONDS,
+    ObservedRun,
+    run_with_deadline,
+    wrong_with_samples,
+)
+from tests.support.leaks import descendants
+
+from .recoveries import CHECKPOINT_SECONDS
 
 KILL_GAP_SECONDS = (0.0, 0.01, 0.05, 0.2, 0.5)
 """Seconds between two kills. A new process needs a few tenths of a second to join."""
@@ -48,32 +54,6 @@ EXPECTED_NOTES = (
     "has no @dataclass",
 )
 """Substrings of the notes that a paused run may report."""
-
-
-def descendants() -> dict[int, str]:
-    """Return the names of live descendant processes, keyed by PID."""
-    children: dict[int, list[tuple[int, str]]] = {}
-    for pid, parent, name in live_processes():
-        children.setdefault(parent, []).append((pid, name))
-    names: dict[int, str] = {}
-    pending = [os.getpid()]
-    while pending:
-        for pid, name in children.get(pending.pop(), []):
-            names[pid] = name
-            pending.append(pid)
-    return names
-
-
-def live_processes() -> Iterator[tuple[int, int, str]]:
-    """Yield the PID, parent PID and name of every process that is not a zombie."""
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        # The process may exit while its entry is read.
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            # The format is `pid (name) state parent ...`, and the name may contain parentheses.
-            before, _, after = path.read_text().rpartition(")")
-            state, parent, *_ = after.split()
-            if state != "Z":
-                yield int(path.parent.name), int(parent), before.partition("(")[2]
 
 
 class Disturbance(threading.Thread, ABC):
