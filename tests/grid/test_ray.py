@@ -62,7 +62,7 @@ def test_an_unreachable_cluster_gives_a_single_error_and_keeps_finished_cells(tm
     [
         ("--backend ray", "pip install 'offbeat[ray]'"),
         ("--backend dask", "backend must be one of 'local', 'ray', not 'dask'"),
-        ("--gpus-per-cell 1", "--gpus-per-cell requires --backend ray"),
+        ("--gpus-per-cell 1", "--gpus_per_cell requires --backend ray"),
         ("--backend ray --cpus-per-cell 0", "cpus per cell is 0"),
         ("--backend ray --gpus-per-cell 1.5", "gpus per cell is 1.5"),
         ("--backend ray --ray-address localhost", "HOST:PORT"),

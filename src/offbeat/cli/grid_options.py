@@ -53,18 +53,18 @@ def add_execution_options(parser: Any) -> None:
         help="Number of parallel processes. The default, -1, uses every core if memory allows.",
     )
     add(
-        *_flag_spellings("early_stopping"),
+        "--early_stopping",
         action="store_true",
         help="Skip optimizer settings that are far behind the best after a quarter of the budget.",
     )
     add(
-        *_flag_spellings("no_replicas"),
+        "--no_replicas",
         action="store_true",
         help="Simulate every cell separately: slower, but bitwise identical to `offbeat simulate`.",
     )
     add("--backend", choices=("local", "ray"), default="local", help="Where to run the cells.")
     for name, kind, text in _RAY_OPTIONS.values():
-        add(*_flag_spellings(name), type=kind, help=text)
+        add(f"--{name}", type=kind, help=text)
 
 
 def execution_arguments(parsed: Any) -> dict[str, Any]:
@@ -75,7 +75,7 @@ def execution_arguments(parsed: Any) -> dict[str, Any]:
     for key, (name, _, _) in _RAY_OPTIONS.items():
         settings[key] = getattr(parsed, name)
         if settings[key] is not None and parsed.backend != "ray":
-            raise UsageError(f"{_flag_spellings(name)[0]} requires --backend ray")
+            raise UsageError(f"--{name} requires --backend ray")
     with usage_errors():
         backend = Ray(**settings) if parsed.backend == "ray" else "local"
     return {
@@ -103,7 +103,3 @@ def grid_directory(
     if out is not None and os.path.isdir(out) and can_resume(Path(out)):
         return existing_directory(Path(out))
     return output_directory(out, name)
-
-
-def _flag_spellings(name: str) -> tuple[str, str]:
-    return f"--{name.replace('_', '-')}", f"--{name}"

@@ -22,7 +22,7 @@ from ..tensors.checks import require_same_layout
 from ..tensors.parameters import Layout
 from ..transport.wire.addresses import new_socket_prefix
 from ..transport.wire.handshake import HandshakeError
-from ..util.errors import RunError, Unreachable
+from ..util.errors import RunError
 from ..util.labels import label
 from ..util.notices import remind_while_waiting, say
 from .model.dtensors import local
@@ -194,9 +194,7 @@ def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> 
     except ConnectionError as error:
         is_remote = any(address.startswith("tcp:") for address in unconnected().values())
         may_be_blocked = is_remote and not isinstance(error, HandshakeError)
-        raise Unreachable(
-            f"{error}; {UNREACHABLE_ADVICE}" if may_be_blocked else str(error)
-        ) from None
+        raise RunError(f"{error}; {UNREACHABLE_ADVICE}" if may_be_blocked else str(error)) from None
 
 
 def broadcast_model(channel: Channel, trained: TrainedParameters) -> None:

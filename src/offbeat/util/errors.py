@@ -36,10 +36,6 @@ class NotResumed(RunError):
     """Raised when a run fails to resume. Its saved files are unchanged."""
 
 
-class Unreachable(RunError, ConnectionError):
-    """A rank could not connect to another."""
-
-
 class TrainingFinished(RunError):
     """Raised by `distribute` on a rank that joins a job with `min_workers` after it has ended."""
 

@@ -64,7 +64,6 @@ def add_options(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--step_seconds",
-        "--step-seconds",
         type=str | None,
         help="With --script, the time of forward and backward on the cluster. Defaults to the "
         "cluster's compute times, or to those measured here.",
@@ -77,17 +76,13 @@ def add_options(parser: ArgumentParser) -> None:
         help="With --script, NAME=REGEX also reads a value from the script's output. Repeatable.",
     )
     parser.add_argument(
-        "--balance-batches",
         "--balance_batches",
-        dest="balance_batches",
         action="store_true",
         help="With --script, add a row with balanced batches for each method whose workers wait "
         "for each other.",
     )
     parser.add_argument(
-        "--share-batches",
         "--share_batches",
-        dest="share_batches",
         action="store_true",
         help="With --script, let fast ranks take the batches of slow ones, under each method "
         "whose workers do not wait for each other.",

@@ -37,7 +37,6 @@ def add_options(parser: ArgumentParser) -> None:
         "with this address becomes the coordinator.",
     )
     group.add_argument(
-        "--take-part",
         "--take_part",
         action="store_true",
         help="Join without becoming the coordinator, even if the --join address is local.",

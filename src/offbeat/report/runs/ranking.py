@@ -10,7 +10,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from ...charts.look import Labels, resolve_labels
 from ...compare.ranking.answer import Standings
@@ -20,7 +19,6 @@ from ...compare.rows.target import Target, incomplete, usable_target
 from ...compare.saved import unexpected_differences
 from ...compare.storage.csv_tables import saved_entries_of, target_from_tables
 from ...experiments.identity.edits import edit_notes
-from ...experiments.naming import COMPUTATION_SETTINGS
 from ...experiments.runs import Run
 from ...experiments.setting_text import training_text, with_units
 from .sources import NamedRun, Sources, named_runs, unfinished_of
@@ -76,8 +74,6 @@ def rankings(
     goal = None if target is None else Target.parse(target)
     comparison = sources if isinstance(sources, Comparison) else None
     named = named_runs(sources, joined=joined)
-    if isinstance(labels, list | tuple) and (parts := _finer_groups(sources, named, labels)):
-        named, labels = named_runs(dict(zip(labels, parts, strict=True)), joined=joined), None
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
     problems: dict[str, dict[str, list[NamedRun]]] = {}  # By problem, then by group name.
@@ -108,17 +104,6 @@ def rankings(
         )
         for series in problems.values()
     ]
-
-
-def _finer_groups(sources: Any, named: Sequence[NamedRun], labels: Sequence[str]) -> Sequence[Any]:
-    """If there are more labels than groups, return what they name: sources, or backends."""
-    by_backend: dict[str, list[Run]] = {}
-    for each in named:
-        backend = [each.run.description.config.get(name) for name in COMPUTATION_SETTINGS]
-        by_backend.setdefault(repr([each.group.name, backend]), []).append(each.run)
-    is_finer = len({each.group.name for each in named}) < len(labels) == len(set(labels))
-    choices = sources if isinstance(sources, list | tuple) else (), list(by_backend.values())
-    return next((parts for parts in choices if is_finer and len(parts) == len(labels)), ())
 
 
 def _rank_problem(
