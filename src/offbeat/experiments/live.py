@@ -26,8 +26,9 @@ from .notes import print_failure_and_notes
 from .runs import Run
 from .simulator.default_rate import with_stable_learning_rate
 from .simulator.gradient_time import note_gradient_time
-from .simulator.isolation import RunGenerators, plain_modes
+from .simulator.isolation import RunGenerators
 from .simulator.updates import ObservedSimulation, Update
+from .training.determinism import plain_modes
 
 _ONLY_IN_SIMULATE = {"directory", "checkpoint", "resume", "progress"}
 

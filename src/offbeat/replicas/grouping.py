@@ -141,7 +141,12 @@ def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
             if 2 * size > MAX_VECTOR_BYTES:  # Not even two replicas would fit.
                 raise ValueError(f"the model has {size:,} bytes, too many to gain from replicas")
             alone = replace(
-                experiment, method=SGD(), cluster=Cluster(workers=1), partition=IID(), device="cpu"
+                experiment,
+                method=SGD(),
+                cluster=Cluster(workers=1),
+                partition=IID(),
+                device="cpu",
+                threads=1,
             )
             return size, StackedModel(ExperimentSetup(alone, defer_conv=False)).working_bytes
     except Exception as error:  # If the problem itself is invalid, each run reports that.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import shutil
 import tempfile
 import weakref
@@ -9,9 +10,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
+
 from ..experiments.experiment import Experiment
 from ..experiments.identity.origins import Origin, set_origin
+from ..experiments.model_state import unsavable_entry
 from ..experiments.runs import Run, load_run, load_run_of
+
+_BUFFERS_FILE = "buffers.pickle"
+"""Buffers that a run cannot save. Only a sweep's own, private directory may have this file."""
+
+
+def save_temporarily(run: Run, folder: Path) -> None:
+    """Save a run of a sweep without a directory, whatever its model's `state_dict` holds."""
+    if unsavable_entry(run.buffers):
+        (folder / _BUFFERS_FILE).write_bytes(cloudpickle.dumps(run.buffers))
+        run.buffers = {}
+    run.save(folder)
 
 
 class SweepRuns(Sequence[Run]):
@@ -61,6 +76,8 @@ class SweepRuns(Sequence[Run]):
             )
         experiment = self._experiments.get(folder)
         run = load_run(folder) if experiment is None else load_run_of(experiment, folder)
+        if self.is_temporary and (folder / _BUFFERS_FILE).exists():
+            run.buffers = pickle.loads((folder / _BUFFERS_FILE).read_bytes())
         set_origin(run, self.origins.get(folder.name))
         return run
 

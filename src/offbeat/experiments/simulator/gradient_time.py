@@ -64,7 +64,9 @@ def _measure(experiment: Experiment) -> float:
     problem, device, times = experiment.problem, torch.device(experiment.device), list[float]()
     # Use the run's threads. On busy cores, more of them can be a hundred times slower.
     with seeded(0, device), torch.enable_grad(), using_threads(experiment.threads):
-        module = Models(problem, experiment.seed, device).make(plain=True)
+        module = Models(problem, experiment.seed, device, threads=experiment.threads).make(
+            plain=True
+        )
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         train = private_copy(problem.data().train).to(experiment.device)
         inputs, targets = next(train.batches(experiment.batch_size))

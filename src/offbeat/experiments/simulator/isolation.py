@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
 from ...problems.seeding import GlobalRandomState
 from ...util.notices import say_once
+from ..training.determinism import AUTOCAST_DEVICES, plain_modes
 from ..training.gradient_backends import seed_generators
-
-_AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu", "xla", "hpu", "privateuseone")
 
 
 class RunGenerators:
@@ -44,23 +43,6 @@ class RunGenerators:
 
 
 @contextmanager
-def plain_modes(dtype: torch.dtype) -> Generator[None]:
-    """Leave the caller's `no_grad`, `inference_mode` and `autocast`, and set the default dtype."""
-    with torch.inference_mode(False), torch.enable_grad(), ExitStack() as stack:
-        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
-        torch.set_default_dtype(dtype)
-        for kind in filter(torch.is_autocast_enabled, _AUTOCAST_DEVICES):
-            stack.callback(torch.set_autocast_enabled, kind, True)
-            torch.set_autocast_enabled(kind, False)
-        # Only the outermost autocast block clears the cache of cast weights. If the model has a
-        # block of its own, that one must be the outermost, or the model would keep its old weights.
-        torch.autocast_increment_nesting()
-        while torch.autocast_decrement_nesting() > 0:
-            stack.callback(torch.autocast_increment_nesting)
-        yield
-
-
-@contextmanager
 def outside_callers_modes() -> Generator[None]:
     """Enter `plain_modes`. Decorate each public function that trains or analyzes runs with this.
 
@@ -70,7 +52,7 @@ def outside_callers_modes() -> Generator[None]:
         with torch.inference_mode(False), torch.enable_grad():
             yield
         return
-    if any(map(torch.is_autocast_enabled, _AUTOCAST_DEVICES)):
+    if any(map(torch.is_autocast_enabled, AUTOCAST_DEVICES)):
         say_once(
             "torch.autocast has no effect around this call; for mixed precision, use it inside "
             "your model's forward"

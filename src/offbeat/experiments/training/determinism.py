@@ -1,4 +1,4 @@
-"""Reproducible computation on accelerators, without changing the caller's settings."""
+"""Reproducible computation, without changing the caller's settings."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from torch.utils import deterministic
 from ...problems.seeding import GlobalRandomState
 from .gradient_backends import seed_generators
 
+AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu", "xla", "hpu", "privateuseone")
+
 
 def fork_generators(device: torch.device) -> AbstractContextManager[None]:
     """Restore the generators of the CPU and of `device` after the `with` block."""
@@ -26,6 +28,23 @@ def seeded(seed: int, device: torch.device) -> Generator[None]:
     """Seed the global generators of torch, NumPy and `random` for the `with` block only."""
     with fork_generators(device), GlobalRandomState(seed).active(advance=False):
         seed_generators(seed, device)
+        yield
+
+
+@contextmanager
+def plain_modes(dtype: torch.dtype) -> Generator[None]:
+    """Leave the caller's `no_grad`, `inference_mode` and `autocast`, and set the default dtype."""
+    with torch.inference_mode(False), torch.enable_grad(), ExitStack() as stack:
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        torch.set_default_dtype(dtype)
+        for kind in filter(torch.is_autocast_enabled, AUTOCAST_DEVICES):
+            stack.callback(torch.set_autocast_enabled, kind, True)
+            torch.set_autocast_enabled(kind, False)
+        # Only the outermost autocast block clears the cache of cast weights. If the model has a
+        # block of its own, that one must be the outermost, or the model would keep its old weights.
+        torch.autocast_increment_nesting()
+        while torch.autocast_decrement_nesting() > 0:
+            stack.callback(torch.autocast_increment_nesting)
         yield
 
 
