@@ -111,7 +111,7 @@ def test_only_rank_0_of_a_restarted_job_resumes_from_the_output_directory(
     for summary in copied.glob("checkpoints/*/checkpoint.json"):
         summary.write_text(summary.read_text().replace('"format": 2', '"format": 3'))
     assert main(["run", *SMALL, "--out", "kept"]) == 2
-    assert "was written by another version of offbeat" in capsys.readouterr().err
+    assert "has format version 3, but offbeat" in capsys.readouterr().err
 
 
 def test_a_checkpoint_with_too_deeply_nested_json_is_skipped(copied: Path):

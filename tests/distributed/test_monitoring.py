@@ -315,7 +315,7 @@ def test_old_run_directory_loads_with_or_without_its_empty_model_file(tmp_path):
     script_run(methods.LocalSGD(), sgd, 1, has_resumed=False).save(tmp_path)
     assert load_run(tmp_path).vector.dtype == torch.half
     saved = json.loads((tmp_path / "run.json").read_text())
-    del saved["dtype"], saved["summary"]
+    del saved["format"], saved["dtype"], saved["summary"]
     (tmp_path / "run.json").write_text(json.dumps(saved))
     assert load_run(tmp_path).vector.dtype == torch.float32
     save_file({"none": torch.empty(0).half()}, tmp_path / "model.safetensors")

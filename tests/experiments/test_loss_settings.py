@@ -84,6 +84,7 @@ def test_a_comparison_without_the_record_takes_another_seed(tmp_path):
     (path,) = tmp_path.rglob("run.json")
     record = json.loads(path.read_text())
     del record["inputs"]["loss"], record["description"]["declarations"]  # As in 0.15.0.
+    record["format"] = 1
     path.write_text(json.dumps(record))
     offbeat.compare_methods([AsyncSGD()], seeds=[0, 1], **settings)
     assert record in [json.loads(each.read_text()) for each in tmp_path.rglob("run.json")]

@@ -114,7 +114,7 @@ def test_file_with_invalid_contents_is_named(name: str, run: Run, tmp_path: Path
 def test_run_json_with_missing_keys_is_reported_as_corrupt(run: Run, tmp_path: Path):
     run.save(tmp_path)
     (tmp_path / "run.json").write_text("{}")
-    with pytest.raises(ValueError, match=r"run\.json is corrupt: missing 'layout'"):
+    with pytest.raises(ValueError, match=r"run\.json is corrupt: missing 'bytes'"):
         load_run(tmp_path)
 
 

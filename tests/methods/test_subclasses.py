@@ -48,7 +48,7 @@ def test_saved_runs_of_this_and_earlier_releases_keep_their_notes(parent, fields
         simulate(kind(**fields)).save(tmp_path)
         record = json.loads(path.read_text()) | {"notes": []}
         if kind is parent:
-            del record["description"]["declarations"]
+            del record["format"], record["description"]["declarations"]
         path.write_text(json.dumps(record))
         assert any(text in note for note in offbeat.load_run(tmp_path).notes)
 

@@ -99,7 +99,7 @@ def make_earlier(directory, column):
     """Give the runs the files of release 0.15, with the penalty's column renamed."""
     for path in directory.rglob("run.json"):
         record = json.loads(path.read_text())
-        del record["records_penalty"]
+        record["format"] = 1
         path.write_text(json.dumps(record))
     for path in (*directory.rglob("*.csv"), *directory.rglob("cell.json")):
         path.write_text(re.sub(f"{PENALTY}|{GAP}", lambda m: column(m[0]), path.read_text()))

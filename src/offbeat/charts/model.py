@@ -17,9 +17,10 @@ from html import escape
 from pathlib import Path
 from typing import Any, Literal
 
+from ..migrations.format import FormatError
+from ..migrations.reports import EXHIBITS
 from ..textio.text import read_text
 from ..util.files import write_text
-from ..util.formats import FormatError, format_entry, pop_format_version
 from .summary import Summary
 
 EXHIBITS_FILE = "exhibits.json"
@@ -317,7 +318,7 @@ class Exhibits:
         """Write exhibits.json, so that an export does not need the code that made the results."""
         write_text(
             directory / EXHIBITS_FILE,
-            json.dumps(format_entry("exhibits") | asdict(self), default=float),
+            json.dumps(EXHIBITS.entry() | asdict(self), default=float),
         )
 
     @staticmethod
@@ -328,7 +329,8 @@ class Exhibits:
 
         text = read_text(directory / EXHIBITS_FILE)
         try:
-            pop_format_version("exhibits", saved := json.loads(text), directory / EXHIBITS_FILE)
+            saved = json.loads(text)
+            EXHIBITS.read(saved, directory / EXHIBITS_FILE)
             return TypeAdapter(Exhibits).validate_python(saved)
         except FormatError:
             raise

@@ -15,7 +15,6 @@ import shutil
 import zlib
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -28,17 +27,16 @@ from safetensors.torch import load_file, save, save_file
 from torch import Tensor
 
 from ..core.trace import Trace
+from ..migrations.runs import RUN, SavedRun
 from ..system.shell import quote
 from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
 from ..util.files import PARTIAL_PREFIX, atomic_write, partial_name, write_text
-from ..util.formats import format_entry, pop_format_version
 from ..util.replacing import keeping_run, replace_files
 from ..util.version import __version__
 from .description import describe_saved
-from .earlier_gap import RECORDS_PENALTY, earlier_gap
 from .frozen import Frozen
 from .identity.input_record import InputRecord, is_record
 from .metrics import COLUMNS, REQUIRED_COLUMNS, Metrics
@@ -105,7 +103,7 @@ def _write_files(
     with atomic_write(directory / "trace.npz") as path:
         run.trace.save(path)
     record = {
-        **format_entry("run"),
+        **RUN.entry(),
         "mode": run.mode,
         "seconds": run.seconds,
         "stop": run.stop,
@@ -118,7 +116,6 @@ def _write_files(
         "evaluations": len(run.metrics),
         "inputs": run.inputs,
         "higher_is_better": directions,
-        RECORDS_PENALTY: True,
     }
     if frozen.left_out:
         record["left_out"] = frozen.left_out
@@ -169,24 +166,25 @@ def read_run(folder: Path) -> dict[str, Any]:
     require_finished(folder)
     with _reading(folder / "run.json") as path:
         record = json.loads(path.read_text(encoding="utf-8"))
-        pop_format_version("run", record, "it")
+        version = RUN.pop_version(record, "it")
+        sizes = record["bytes"]  # The size of each file when saved, or None for a script's job.
+    with _reading(folder / "experiment.yaml", sizes) as path:
+        config = read_settings(path)
+    with _reading(folder / "metrics.csv") as path:
+        rows = [row.as_dict() for row in _load_metrics(path, record)]
+    with _reading(folder / "run.json"):
+        RUN.upgrade(version, SavedRun(folder, record, config, rows))
         names, shapes = record["layout"]["names"], record["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
-        sizes = record["bytes"]  # The size of each file when saved, or None for a script's job.
         outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
-        outcome["inputs"] = record["inputs"] if is_record(record.get("inputs") or {}) else None
-        outcome["_versions"] = {k: str(v) for k, v in dict(record.get("versions") or {}).items()}
-        outcome["_saved_directions"] = dict(record.get("higher_is_better", {}))
+        outcome["inputs"] = record["inputs"] if is_record(record["inputs"] or {}) else None
+        outcome["fused_conv"] = record["fused_conv"] is True
+        outcome["_versions"] = {k: str(v) for k, v in dict(record["versions"]).items()}
+        outcome["_saved_directions"] = dict(record["higher_is_better"])
         outcome["_frozen"] = Frozen(left_out=dict(record.get("left_out", {})))
-    with _reading(folder / "experiment.yaml", sizes) as path:
-        description = describe_saved(read_settings(path), record.get("description"))
+    with _reading(folder / "experiment.yaml") as path:
+        description = describe_saved(config, record.get("description"))
         experiment = SavedExperiment(path, description)
-    metrics = _load_metrics(folder, record)
-    if RECORDS_PENALTY not in record:
-        metrics = [
-            replace(row, extra={**row.extra, **earlier_gap(description.config, row.as_dict())})
-            for row in metrics
-        ]
     if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
         raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
     with _reading(folder / "trace.npz", sizes) as path:
@@ -194,27 +192,34 @@ def read_run(folder: Path) -> dict[str, Any]:
     vector, buffers = _load_model(folder, record, layout, is_script=description.is_script)
     return {
         "experiment": experiment,
-        "metrics": metrics,
+        "metrics": [Metrics.from_dict(row) for row in rows],
         "trace": trace,
         "vector": vector,
         "layout": layout,
         "buffers": buffers,
-        "fused_conv": record.get("fused_conv") is True,
         "summary": str(record.get("summary") or ""),
         **outcome,
     }
 
 
-def _load_metrics(folder: Path, record: Mapping[str, Any]) -> list[Metrics]:
+def read_cell_run(folder: Path, metrics: list[dict[str, float]]) -> SavedRun:
+    """Read only the record and the settings of a sweep's cell, and upgrade them with `metrics`."""
+    path = folder / "run.json"  # A cell whose model raised an exception has none.
+    record = json.loads(path.read_bytes()) if path.is_file() else RUN.entry()
+    saved = SavedRun(folder, record, read_settings(folder / "experiment.yaml"), metrics)
+    RUN.upgrade(RUN.pop_version(record, path), saved)
+    return saved
+
+
+def _load_metrics(path: Path, record: Mapping[str, Any]) -> list[Metrics]:
     """Read metrics.csv, and check against run.json (`record`) that it is not truncated."""
     sizes = record["bytes"]
-    with _reading(folder / "metrics.csv") as path:
-        # A spreadsheet may have changed this file's size, so check it only if it looks truncated.
-        if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in record):
-            _require_size(path, sizes[path.name])
-        metrics = read_metrics(path)
-        if len(metrics) < (count := record.get("evaluations", 0)):
-            raise ValueError(f"it has {len(metrics):,} rows, but had {count:,} when saved")
+    # A spreadsheet may have changed this file's size, so check it only if it looks truncated.
+    if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in record):
+        _require_size(path, sizes[path.name])
+    metrics = read_metrics(path)
+    if len(metrics) < (count := record.get("evaluations", 0)):
+        raise ValueError(f"it has {len(metrics):,} rows, but had {count:,} when saved")
     return metrics
 
 
@@ -222,16 +227,13 @@ def _load_model(
     folder: Path, record: Mapping[str, Any], layout: Layout, *, is_script: bool
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Return the flat parameters and the buffers. `record` holds the contents of run.json."""
-    model_path = folder / "model.safetensors"
-    if is_script and ("dtype" in record or not model_path.exists()):
+    if is_script:
         # A script's job has no model. Its empty vector only records the dtype.
         with _reading(folder / "run.json"):
-            dtype = vars(torch)[str(record.get("dtype", "float32")).removeprefix("torch.")]
+            dtype = vars(torch)[str(record["dtype"]).removeprefix("torch.")]
             return torch.empty(0, dtype=dtype), {}
-    with _reading(model_path, record["bytes"]) as path:
+    with _reading(folder / "model.safetensors", record["bytes"]) as path:
         state = _load_tensors(path)
-        if is_script:  # Earlier versions stored the dtype as an empty tensor.
-            return state.pop("none"), state
         vector = layout.flatten([state.pop(name) for name in layout.names])
     # Copy the buffers, which would keep the file mapped. Windows could not rename its folder.
     return vector, {name: tensor.clone() for name, tensor in state.items()}

@@ -21,9 +21,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..charts.model import Table
+from ..migrations.format import FormatError
+from ..migrations.reports import HOGWILD
 from ..system.cores import available_cores
 from ..util.files import atomic_write, write_text
-from ..util.formats import FormatError, format_entry, pop_format_version
 from .hypergraph import Sparsity
 from .schemes import Settings
 
@@ -58,7 +59,7 @@ class Collisions:
         mean_lag: mean staleness: the number of updates by other workers during one update.
         max_lag: maximum staleness.
         gradient_collision_rate: fraction of the nonzero gradients that collided in at least one
-            vertex. None in results saved by offbeat 0.4.0 or earlier.
+            vertex. None if it was not recorded.
     """
 
     updates: NDArray[np.int64]
@@ -199,7 +200,7 @@ def save(outcomes: list[Outcome], directory: Path | str) -> None:
     # The file is moved into place only if the write succeeds.
     with atomic_write(directory / ARRAYS_FILE) as partial, partial.open("wb") as file:
         np.savez_compressed(file, **arrays)
-    saved = [format_entry("hogwild") | _to_json(outcome) for outcome in outcomes]
+    saved = [HOGWILD.entry() | _to_json(outcome) for outcome in outcomes]
     write_text(directory / JSON_FILE, json.dumps(saved, indent=1))
 
 
@@ -215,7 +216,8 @@ def load(directory: Path | str) -> list[Outcome]:
         written: Any = json.loads(path.read_text(encoding="utf-8"))
         if not isinstance(written, list) or not written:
             raise ValueError("expected a list of outcomes")
-        pop_format_version("hogwild", written[0], path)
+        for data in written:
+            HOGWILD.read(data, path)
         with np.load(directory / ARRAYS_FILE) as arrays:
             outcomes = list[Outcome]()
             for k, data in enumerate(written):

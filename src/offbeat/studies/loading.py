@@ -17,10 +17,10 @@ from typing import Any
 import yaml
 from pydantic import ValidationError
 
+from ..migrations.studies import STUDY
 from ..system.platforms import is_linux, linux_message
 from ..textio import yaml12
 from ..textio.text import DataError, read_text
-from ..util.formats import pop_format_version
 from .adapting.parts import with_parts
 from .adapting.text import render_study_text
 from .adapting.variables import with_variables
@@ -134,7 +134,7 @@ def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None
         raise unknown("study", str(source), study_names())
     try:
         document = copy.deepcopy(_parse(read_text(path, "study file")))
-        pop_format_version("study", document, "it", StudyError)
+        STUDY.read(document, "it", StudyError)
         scales = SCALES if _has_quick_scale(document) else _SCALES_WITHOUT_QUICK
         content = StudyFile.model_validate(_at_scale(document, scale, scales))
         fields = dict(content)

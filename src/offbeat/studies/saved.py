@@ -20,10 +20,10 @@ from pydantic import BaseModel, ValidationError
 from ..experiments.config_diff import COUNTS_SETTING
 from ..experiments.run_files import versions
 from ..grid.search import Score
+from ..migrations.studies import STUDY_RESULTS
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
 from ..util.files import write_text
-from ..util.formats import format_entry, pop_format_version
 from .adapting.own_problem import for_own_problem
 from .cells import Planner, digest, parse_if_number
 from .claims import decide
@@ -100,7 +100,7 @@ def save_results(result: StudyResult) -> None:
     )
     write_text(
         result.directory / MANIFEST,
-        json.dumps(format_entry("study results") | dict(manifest), indent=1),
+        json.dumps(STUDY_RESULTS.entry() | dict(manifest), indent=1),
     )
 
 
@@ -158,7 +158,8 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
 
 def _read_manifest(path: Path) -> Manifest:
     try:
-        pop_format_version("study results", saved := json.loads(read_text(path)), path.name)
+        saved = json.loads(read_text(path))
+        STUDY_RESULTS.read(saved, path.name)
         return Manifest.model_validate(saved)
     except (json.JSONDecodeError, ValidationError, RecursionError) as error:
         raise ValueError(f"{path.name} is corrupt") from error

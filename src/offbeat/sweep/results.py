@@ -11,12 +11,11 @@ from typing import Any
 
 from ..charts.summary import Summary
 from ..experiments.curves import budget_miss
-from ..experiments.earlier_gap import cell_gap
 from ..experiments.metrics import COLUMNS, GAP, PENALTY
 from ..experiments.naming import without_replaced
 from ..experiments.notes import other_notes
 from ..experiments.outcome import stop_text, summarize_labels
-from ..experiments.run_files import read_metrics
+from ..experiments.run_files import read_cell_run, read_metrics
 from ..experiments.runs import Run, load_run
 from ..textio.csv_output import write_rows
 from .cells import Cell
@@ -122,13 +121,17 @@ def row_fields(run: Run) -> dict[str, Any]:
 
 
 def fill_missing_fields(row: Row, folder: Path) -> Row:
-    """Fill in the fields that earlier releases did not save, from the cell's run directory."""
-    row = _with_later_fields(row, folder)
-    gap = cell_gap(folder, {"loss": row.loss, "train_loss": row.get("train_loss"), **row.extra})
-    return replace(row, others={**row.others, **gap})
+    """Complete a saved row from its cell's run directory, as far as that can be read."""
+    row = _with_fields_of_run(row, folder)
+    saved = {"loss": row.loss, "train_loss": row.get("train_loss"), **row.extra}
+    upgraded = dict(saved)
+    with suppress(AttributeError, KeyError, OSError, TypeError, ValueError):
+        read_cell_run(folder, [upgraded])
+    added = {name: value for name, value in upgraded.items() if name not in saved}
+    return replace(row, others={**row.others, **added})
 
 
-def _with_later_fields(row: Row, folder: Path) -> Row:
+def _with_fields_of_run(row: Row, folder: Path) -> Row:
     if row.stop or not (folder / "metrics.csv").is_file():
         return row
     last = read_metrics(folder / "metrics.csv")[-1]

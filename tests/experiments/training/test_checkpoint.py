@@ -20,7 +20,6 @@ from offbeat.experiments.experiment import Experiment
 from offbeat.experiments.runs import Metrics
 from offbeat.experiments.serialization import to_config
 from offbeat.experiments.training.checkpoint import (
-    FORMAT,
     Checkpoint,
     CheckpointError,
     _summary_checksum,
@@ -29,6 +28,7 @@ from offbeat.experiments.training.checkpoint import (
     save_checkpoint,
 )
 from offbeat.methods import ADPSGD, AsyncSGD
+from offbeat.migrations.checkpoints import CHECKPOINT
 from offbeat.problems import Digits
 from offbeat.testing import small_experiment
 
@@ -166,7 +166,7 @@ def test_a_newer_format_is_refused(tmp_path: Path):
     path = save(tmp_path, 64)
     summary = json.loads((path / "checkpoint.json").read_text())
     (path / "checkpoint.json").write_text(json.dumps(summary | {"format": 99}))
-    with pytest.raises(CheckpointError, match=r"64 was written by another version of offbeat: uns"):
+    with pytest.raises(CheckpointError, match="64 has format version 99, but offbeat"):
         load_checkpoint(path)
 
 
@@ -174,16 +174,16 @@ def test_a_newer_format_is_refused(tmp_path: Path):
     "summary",
     [
         [],
-        {"format": FORMAT},
-        {"format": FORMAT, "files": []},
-        {"format": FORMAT, "files": {"experiment.yaml": 3}},
-        {"format": FORMAT, "files": {}},
+        {"format": CHECKPOINT.version},
+        {"format": CHECKPOINT.version, "files": []},
+        {"format": CHECKPOINT.version, "files": {"experiment.yaml": 3}},
+        {"format": CHECKPOINT.version, "files": {}},
         {
-            "format": FORMAT,
+            "format": CHECKPOINT.version,
             "files": {},
-            "crc32": _summary_checksum({"format": FORMAT, "files": {}}),
+            "crc32": _summary_checksum({"format": CHECKPOINT.version, "files": {}}),
         },
-        {"format": FORMAT, "files": {}, "samples": "x"},
+        {"format": CHECKPOINT.version, "files": {}, "samples": "x"},
     ],
 )
 def test_malformed_checkpoint_json_is_reported_as_corrupt(summary, tmp_path: Path):

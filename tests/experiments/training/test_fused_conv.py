@@ -59,7 +59,7 @@ def test_fusion_changes_only_rounding_and_leaves_the_users_model_alone(tmp_path)
     assert "fuse_conv" not in (tmp_path / "experiment.yaml").read_text()
 
     summary = json.loads((tmp_path / "run.json").read_text())
-    del summary["fused_conv"]  # As earlier releases wrote it.
+    del summary["format"], summary["fused_conv"]  # As earlier releases wrote it.
     (tmp_path / "run.json").write_text(json.dumps(summary))
     assert not offbeat.load_run(tmp_path).fused_conv
 

@@ -25,8 +25,8 @@ import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
+from ...migrations.grids import SCRIPT_COMPARISON
 from ...util.files import set_aside, write_text
-from ...util.formats import format_entry, pop_format_version
 from ...util.labels import file_name
 from ...util.notices import WARNINGS_VARIABLE
 from ..results import BALANCED_SUFFIX
@@ -117,11 +117,11 @@ class Jobs:
         """Save the settings, or check that they match those of any jobs that have finished."""
         path = self.directory / MANIFEST
         if not any(self.directory.glob("jobs/*/finished")):
-            write_text(path, json.dumps(format_entry("script comparison") | settings, indent=2))
+            write_text(path, json.dumps(SCRIPT_COMPARISON.entry() | settings, indent=2))
             return
         try:
             saved = json.loads(path.read_bytes())
-            pop_format_version("script comparison", saved, path)
+            SCRIPT_COMPARISON.read(saved, path)
             changed = [name for name, value in settings.items() if saved[name] != value]
         except (OSError, TypeError, KeyError, json.JSONDecodeError) as error:
             raise ValueError(f"{path} cannot be read ({error}); choose another --out") from None

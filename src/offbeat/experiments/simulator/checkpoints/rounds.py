@@ -357,8 +357,8 @@ class Replay:
     def read(self, source: Callable[..., Any], *arguments: Any) -> Any:
         return self._reads.pop()
 
-    def rebuild(self, rank: int, state: bytes, log: Log, version: int) -> Node:
-        """Create a node from its `state`, and replay `log`, which has the format `version`."""
+    def rebuild(self, rank: int, state: bytes, log: Log) -> Node:
+        """Create a node from its `state`, and replay `log`."""
         simulation = self._simulation
         scheduler, coordinator = simulation.scheduler, simulation.fault_schedule.coordinator
         node = simulation._place(rank, simulation.setup.initial)
@@ -374,7 +374,7 @@ class Replay:
             simulation.load_optimizer_state(node, log.optimizer)
         if coordinator is not None:
             coordinator.attach(node)
-            set_fields(node.elastic, log.membership, version)
+            set_fields(node.elastic, log.membership)
         scheduler.begin(node)
         scheduler._next_id[rank] = log.next_task
         simulation.inputs = self

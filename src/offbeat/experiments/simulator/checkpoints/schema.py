@@ -1,10 +1,10 @@
 """The names under which checkpoints store the simulator's classes, fields and callbacks.
 
-Stored names are part of `SIMULATOR_FORMAT`, and attribute names are not. In a declaration,
+Stored names are part of the format, and attribute names are not. In a declaration,
 `heap=_heap` stores the attribute `_heap` as "heap", and `now` is short for `now=now`. The right
 side may be a dotted path. After renaming or moving an attribute, change only that side. Adding a
-field requires a new format, and a value for older checkpoints. Attributes that are derived from
-the experiment are not stored.
+field requires a step in `migrations.checkpoints`. Attributes that are derived from the
+experiment are not stored.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from ....collectives.elastic.links import Links
 from ....collectives.elastic.quorum import _Attempt
 from ....core.suspensions import Gradient
 from ....core.trace import Trace
+from ....migrations.checkpoints import INITIAL
 from ....runtime.engine.clock import VirtualClock
 from ....runtime.engine.mailbox import Mailbox
 from ....runtime.engine.scheduler import Scheduler
@@ -55,8 +56,6 @@ FIELDS: dict[type, dict[str, str]] = {}
 """For each class, the attribute that each stored field name stands for."""
 CALLBACKS: dict[type, dict[str, str]] = {}
 """For each class, the method that each stored callback name stands for."""
-ADDED_IN = {"loss_checks": 3, "correction": 6}
-"""The format that added each later field. With older checkpoints, it keeps its initial value."""
 
 
 def declare(cls: type, fields: str, *, callbacks: str = "", name: str | None = None) -> None:
@@ -78,12 +77,6 @@ def declared(table: Mapping[type, dict[str, str]], cls: type) -> dict[str, str]:
     return {name: attr for base in cls.__mro__ for name, attr in table.get(base, {}).items()}
 
 
-def stored_name(name: str, version: int) -> str:
-    """Return the current name of a class, field or callback in a checkpoint of some format."""
-    # Format 1 stored names with their leading underscore, and had fields that are now ignored.
-    return name.removeprefix("_") if version == 1 else name
-
-
 def fields_of(instance: object) -> dict[str, Any]:
     """Return the declared fields of an object, by stored name."""
     fields: dict[str, Any] = {}
@@ -95,11 +88,10 @@ def fields_of(instance: object) -> dict[str, Any]:
     return fields
 
 
-def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None:
+def set_fields(instance: object, saved: Mapping[str, Any]) -> None:
     """Invert `fields_of`. Raises KeyError if a field is missing."""
-    saved = {stored_name(name, version): value for name, value in saved.items()}
     for name, path in declared(FIELDS, type(instance)).items():
-        if version < ADDED_IN.get(name, 1):
+        if saved[name] is INITIAL:
             continue
         owner, attribute = _locate(instance, path)
         current = getattr(owner, attribute, None)

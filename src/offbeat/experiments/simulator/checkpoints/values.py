@@ -22,10 +22,11 @@ from torch import Tensor
 from ....core.messages import _BY_KIND, _BY_TYPE, SHARED_SIZE
 from ....core.suspensions import Gradient
 from ....encoding import EncodingError, decode, encode_spooled
+from ....migrations.checkpoints import SIMULATOR, as_fields, current_reference
 from ....tensors.parameters import ALIGNMENT, SparseVector
 from ....util.arguments import quoted
 from ....util.files import Content
-from .schema import CLASSES, FIELDS, fields_of, set_fields, stored_name
+from .schema import CLASSES, FIELDS, fields_of, set_fields
 
 Reference = tuple[Any, ...]
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, tuple, dict, set})
@@ -123,13 +124,14 @@ def loads(
     all_resolvers: dict[str, Callable[..., Any]] = {
         "leaf": leaves.__getitem__,
         "message": {codec.name: codec.cls for codec in _BY_KIND.values()}.__getitem__,
-        "class": lambda name: _loading_subclass(CLASSES[stored_name(name, version)], version),
+        "class": lambda name: _loading_subclass(name, version),
         **resolvers,
     }
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, pid: Any) -> Any:
-            return all_resolvers[pid[0]](*pid[1:])
+            reference = current_reference(pid, version)
+            return reference and all_resolvers[reference[0]](*reference[1:])
 
         def find_class(self, module_name: str, global_name: str) -> Any:
             raise EncodingError(f"invalid simulator state: it names {module_name}.{global_name}")
@@ -138,19 +140,18 @@ def loads(
 
 
 @cache
-def _loading_subclass(cls: type, version: int) -> type:
-    """Return a subclass whose instances become `cls` instances when `pickle` sets their state.
+def _loading_subclass(name: str, version: int) -> type:
+    """Return a subclass of `CLASSES[name]` whose instances leave it once they have a state.
 
-    This lets `set_fields` map stored names to attributes, without a `__setstate__` on `cls`.
+    This lets `set_fields` map stored names to attributes, without a `__setstate__` on the class.
     """
+    cls = CLASSES[name]
 
     def set_state(instance: object, state: Any) -> None:
-        if isinstance(state, tuple):  # Format 1, for a class with slots.
-            state = state[1]
-        elif isinstance(state, list):  # Format 1, for a frozen dataclass with slots.
-            state = dict(zip(FIELDS[cls], state, strict=True))
+        fields = as_fields(state, list(FIELDS[cls]))
+        SIMULATOR.upgrade(version, name, fields)
         object.__setattr__(instance, "__class__", cls)
-        set_fields(instance, state, version)
+        set_fields(instance, fields)
 
     members = {"__slots__": (), "__setstate__": set_state}
     return type(cls.__name__, (cls,), members) if cls in FIELDS else cls

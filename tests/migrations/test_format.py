@@ -10,6 +10,8 @@ from offbeat.charts.model import Exhibits
 from offbeat.experiments.config import load_cluster
 from offbeat.grid.manifest import read_flat
 from offbeat.methods import SGD
+from offbeat.migrations.grids import GRID
+from offbeat.migrations.runs import RUN
 from offbeat.problems import LeastSquares
 from offbeat.report.analysis.results import Results
 from offbeat.runtime.recording.journal import JournalError, _read_validated
@@ -42,14 +44,14 @@ def test_format_versions_are_written_but_optional_on_reading(tmp_path):
     small = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=64)}
     run = offbeat.simulate(SGD(), LeastSquares(), directory=tmp_path / "run", **small)
     summary = json.loads((path := tmp_path / "run" / "run.json").read_text())
-    assert summary.pop("format") == 1
+    assert summary.pop("format") == RUN.version
     path.write_text(json.dumps(summary))
     assert offbeat.load_run(path.parent).seconds == run.seconds
     path.write_text(json.dumps(summary | {"format": "x"}))
-    with pytest.raises(ValueError, match="format version 'x'; expected a positive integer"):
+    with pytest.raises(ValueError, match="format version 'x'; expected an integer of at least 1"):
         offbeat.load_run(path.parent)
     for _ in range(2):  # The second call resumes.
         offbeat.run_sweep(run.experiment, {"seed": [0]}, tmp_path / "sweep")
-    assert (tmp_path / "sweep" / "sweep.yaml").read_text().startswith("format: 1\n")
+    assert (tmp_path / "sweep" / "sweep.yaml").read_text().startswith(f"format: {GRID.version}\n")
     (tmp_path / "cluster.yaml").write_text("format: 1\ncluster: {workers: 3}")
     assert load_cluster(tmp_path / "cluster.yaml").workers == 3

@@ -1,0 +1,67 @@
+"""Checkpoints of real runs and of simulations.
+
+A step of `CHECKPOINT` gets the contents of checkpoint.json.
+
+`SIMULATOR` covers the two files that only simulations have. They hold a graph of objects, so a step
+is called for each object, with its stored class name and its fields. It is called last with the
+name `ROOT`, and the mapping that `checkpoints.state.save` builds.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .format import Format
+
+Fields = dict[str, Any]
+
+ROOT = "simulator"
+INITIAL = object()
+"""The value of a field that keeps what the resuming simulation starts with."""
+
+
+def _remove_underscores(name: str, fields: Fields) -> None:
+    """Version 1 stored private attributes under their own names."""
+    mappings = [fields]
+    if name == ROOT:
+        mappings = [*fields["parts"].values(), fields["evaluation"]]
+    elif name == "Log":
+        mappings.append(fields["membership"])
+    for mapping in mappings:
+        for key in list(mapping):
+            mapping[key.removeprefix("_")] = mapping.pop(key)
+
+
+def _add_loss_checks(name: str, fields: Fields) -> None:
+    if name == ROOT:
+        fields["parts"]["simulation"]["loss_checks"] = INITIAL
+
+
+def _add_correction(name: str, fields: Fields) -> None:
+    if name == "CostlyLossChecks":
+        fields["correction"] = 0.0
+
+
+def current_reference(reference: tuple[Any, ...], version: int) -> tuple[Any, ...] | None:
+    """Return today's form of a reference in the graph, or None if its target is no longer used."""
+    if version > 1 or reference[0] not in ("class", "method"):
+        return reference
+    *start, name = reference
+    if reference[0] == "method" and name in ("_begin_waiting", "read"):
+        return None
+    return *start, name.removeprefix("_")
+
+
+def as_fields(state: Any, names: list[str]) -> Fields:
+    """Return an object's stored state as a mapping. Version 1 left the form to `pickle`."""
+    if isinstance(state, tuple):  # A class with slots.
+        return state[1]
+    if isinstance(state, list):  # A frozen dataclass with slots.
+        return dict(zip(names, state, strict=True))
+    return state
+
+
+CHECKPOINT = Format(version=2, first=2)
+SIMULATOR = Format(
+    version=8, steps={2: _remove_underscores, 3: _add_loss_checks, 6: _add_correction}
+)

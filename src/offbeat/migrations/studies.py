@@ -1,0 +1,26 @@
+"""Study files, the directories that studies run in, and their results.
+
+A step gets the file, the directory's marker, or results.json.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .format import Format
+
+
+def _add_rules(marker: dict[str, Any]) -> None:
+    """Release 0.2.0 left the marker empty, and 0.3.0 wrote only its format."""
+    marker.setdefault("data_version", 2)
+    marker.setdefault("counts", "begun")
+
+
+def marker_of(content: Any) -> dict[str, Any]:
+    """Return the mapping that the content of a directory's marker stands for."""
+    return content if isinstance(content, dict) else {"data_version": 1}
+
+
+STUDY = Format(version=1)
+STUDY_DIRECTORY = Format(version=2, steps={2: _add_rules})
+STUDY_RESULTS = Format(version=1)
