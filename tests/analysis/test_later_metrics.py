@@ -120,23 +120,12 @@ def test_metrics_of_a_table_are_in_the_units_of_its_target(tmp_path):
     assert columns["mean"] == pytest.approx([1e9], abs=100)
 
 
-def test_means_over_batches_are_named_and_checked(directory, tmp_path):
-    def whole_batches(outputs, targets):
-        return 1 / (len(targets) // 5)
-
-    metrics = METRICS | {"largest": lambda outputs, targets: outputs.max()}
-    tensors = problem(test=Split(X[40:], Y[40:]))
-    in_memory = offbeat.analyze(directory, problem=tensors, metrics=metrics)
-    assert "batch" not in in_memory.table_note + "".join(in_memory.notes)
-    dataset = problem(test=list(zip(X[40:], Y[40:], strict=True)))
-    offbeat.analyze(directory, problem=dataset, metrics=metrics).save(tmp_path)
-    found = Results.load(tmp_path)
-    for text in (found.table_note, analysis_exhibits(found).charts["largest"].caption):
-        assert "Averaged over batches: peak, largest." in text
-    (note,) = found.notes
-    assert note.startswith("evaluation depends on the batch size: largest is")
-    fives = replace(dataset, batch_size=5)
-    assert not offbeat.analyze(directory, problem=fives, metrics={"n": whole_batches}).notes
+def test_a_function_sees_the_whole_split_whatever_holds_it(directory):
+    metrics = {"samples": lambda outputs, targets: len(targets)}
+    for test in Split(X[40:], Y[40:]), list(zip(X[40:], Y[40:], strict=True)):
+        found = offbeat.analyze(directory, problem=problem(test=test), metrics=metrics)
+        assert {member.metrics["samples"] for member in found.members.values()} == {len(X) - 40}
+        assert "batch" not in found.table_note + "".join(found.notes)
 
 
 def test_an_effect_warns_of_models_that_lost_their_loss(directory, tmp_path):

@@ -54,7 +54,7 @@ def test_evaluation_in_bounded_chunks_matches_the_whole_split(monkeypatch):
     )
     model = problem.model()
     whole = F.cross_entropy(model(IDS).mT, PADDED).item()
-    assert evaluate_model(problem, model, split)["loss"] == whole
+    assert evaluate_model(problem, model, split)["loss"] == pytest.approx(whole)
     sizes.clear()
     monkeypatch.setattr(evaluation, "MAX_OUTPUT_BYTES", 30_000)
     expected = {"loss": whole, "perplexity": math.exp(whole), "sentences": 75}

@@ -141,11 +141,6 @@ def test_evaluation_batches_shrink_as_the_activations_grow():
         assert evaluation_size(experiment(data, wide)) == 128
 
 
-def rare_recall(outputs, targets):
-    hits = (outputs.argmax(1) == 2) & (targets == 2)
-    return hits.sum() / (targets == 2).sum().clamp(min=1)
-
-
 def normalized_then_zero():
     model = nn.Sequential(nn.BatchNorm1d(8, track_running_stats=False), nn.Linear(8, 3))
     nn.init.zeros_(model[1].weight)
@@ -162,7 +157,6 @@ class Fixed(nn.Linear):
     [
         {"loss": partial(F.cross_entropy, reduction="sum")},
         {"loss": lambda outputs, targets: F.cross_entropy(outputs, targets).sqrt()},
-        {"metrics": {"recall": rare_recall}},
         {"model": normalized_then_zero},
         {"model": partial(Fixed, 8, 3)},
     ],

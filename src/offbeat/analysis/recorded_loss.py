@@ -13,7 +13,7 @@ from torch import nn
 from ..experiments.runs import Run
 from ..experiments.saved import experiment_for_model, has_given_problem
 from ..experiments.training.evaluation import training_sample
-from ..problems.evaluation import SeparateBatches, evaluation_batch_size, mean_metrics
+from ..problems.evaluation import main_metrics, split_metrics
 from ..problems.problem import Problem
 from ..problems.samples import Samples, Split
 from ..problems.seeding import GlobalRandomState
@@ -37,16 +37,28 @@ class ChangedProblemWarning(AnalysisWarning):
 
 
 def mean_loss(
-    problem: Problem, model: nn.Module, samples: Samples, size: int | None, seed: int, train: bool
+    problem: Problem,
+    model: nn.Module,
+    samples: Samples,
+    size: int,
+    seed: int,
+    train: bool,
+    *,
+    at_once: bool = False,
 ) -> float:
-    """Return the loss in batches of `size`, with the problem's penalty if `train` is set."""
+    """Return the loss in batches of `size`, with the problem's penalty if `train` is set.
+
+    With `at_once`, the loss function is called once, on the outputs of all batches.
+    """
     with (
         torch.no_grad(),
         seeded_generators(seed, accelerators_of(model)),
         GlobalRandomState(seed).active(),
     ):
-        size = size or evaluation_batch_size(problem, model, samples)
-        loss = mean_metrics(problem, model, samples, size)["loss"]
+        if at_once:
+            loss = split_metrics(problem, model, samples, size, {"loss": problem.loss})["loss"]
+        else:
+            loss = main_metrics(problem, model, samples, size)["loss"]
         penalty = penalty_of(problem) if train else None
         return loss if penalty is None else loss + float(penalty(model))
 
@@ -69,11 +81,14 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
             continue
         # A loss near zero is mostly rounding, so the initial loss gives a smallest scale.
         allowed = tolerance * max(abs(recorded), 1e-3 * abs(initial))
-        evaluate = partial(mean_loss, experiment.problem, model, train=column == "train_loss")
+        problem = experiment.problem
+        arguments = problem, model, samples.to(device), problem.batch_size
+        evaluate = partial(mean_loss, *arguments, train=column == "train_loss")
         misses: list[str] = []
-        for batching in _batchings(samples.to(device), experiment.problem.batch_size):
+        # A saved run may have recorded one loss for a whole `Split`.
+        for at_once in (False, True) if isinstance(samples, Split) else (False,):
             try:
-                found = _differing_loss(partial(evaluate, *batching), recorded, allowed)
+                found = _differing_loss(partial(evaluate, at_once=at_once), recorded, allowed)
             except (IndexError, RuntimeError, ValueError) as error:
                 reason = str(error).partition("\n")[0]
                 misses.append(f"cannot check whether the run's {name} loss has changed: {reason}")
@@ -90,14 +105,6 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
         else:
             return misses[0]
     return None
-
-
-def _batchings(samples: Samples, size: int) -> list[tuple[Samples, int | None]]:
-    """Return the ways in which a run may have evaluated these samples. Their losses may differ."""
-    if not isinstance(samples, Split):
-        return [(samples, size)]
-    separate = SeparateBatches(samples.inputs, samples.targets)
-    return [(samples, size), (samples, None), (separate, size)]
 
 
 def _differing_loss(

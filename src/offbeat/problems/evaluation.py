@@ -1,25 +1,21 @@
-"""Evaluate a model on a split in bounded memory.
+"""Evaluate a model on a split as a training loop would, in bounded memory.
 
-The model runs in batches. `Problem.evaluate` turns the outputs into means, which `means.combine`
-weights so that the result does not depend on the batch size.
+`Problem.evaluate` turns the outputs of each batch into means, which `means.combine` weights. The
+batches have the problem's size, unless larger ones give the same results. Metrics that need not be
+means see all outputs; see `MetricFunctions`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from offbeat.problems.batch import call_model
-from offbeat.problems.means import (
-    CHECKED_BATCHES,
-    BatchMean,
-    CountedBatches,
-    batch_dependence,
-    batch_mean,
-    combine,
-    is_number,
-)
+from offbeat.problems.larger_batches import checked_batch_size
+from offbeat.problems.means import BatchMean, as_number, batch_mean, combine, is_number
+from offbeat.problems.metric_functions import Metric, MetricFunctions
 from offbeat.problems.problem import Accumulator, Problem
 from offbeat.problems.samples import Samples, Split
 
@@ -28,39 +24,37 @@ from ..util.torch_private import tree_leaves, tree_map
 MAX_BATCH = 512
 """The most samples per forward pass. A small network's activations then fit in the CPU cache."""
 MAX_OUTPUT_BYTES = 32 << 20
-"""Outputs are reduced to metrics whenever they reach this size."""
+"""The size of the outputs of a forward pass, unless those of a training batch are larger."""
 MAX_CLASSES = 100
 """The most values of one accumulator. Each becomes a column of the results."""
-
-
-class SeparateBatches(Split):
-    """A split whose metrics are computed after each forward pass, as those of a dataset are."""
-
-    def take(self, indices: Tensor) -> Split:
-        return SeparateBatches(*self.batch(indices))
+MAIN_METRICS = ("loss", "accuracy")
+"""The metrics that a run also computes on training samples."""
 
 
 @torch.no_grad()
 def evaluate_model(
-    problem: Problem,
-    model: nn.Module,
-    samples: Samples,
-    batch_size: int | None = None,
-    *,
-    notes: list[str] | None = None,
-    checked_size: int | None = None,
+    problem: Problem, model: nn.Module, samples: Samples, batch_size: int | None = None
 ) -> dict[str, float]:
     """Return all metrics of `problem` for `model` on `samples`. Call `model.eval()` first.
 
-    If `notes` is given, a note is appended when the result depends on the batch size. That is
-    tested on batches of `checked_size`, by default the batch size.
+    The loss is the mean over batches of `batch_size`, by default the problem's.
     """
-    size = batch_size or evaluation_batch_size(problem, model, samples)
+    if batch_size is None:
+        larger = evaluation_batch_size(problem, model, samples)
+        batch_size = checked_batch_size(problem, model, samples, larger)
     accumulators = problem.accumulators()
-    means = mean_metrics(problem, model, samples, size, accumulators.values(), notes, checked_size)
+    means = split_metrics(problem, model, samples, batch_size, accumulators=accumulators.values())
     others = _accumulated(accumulators, means)
     others |= problem.derived_metrics(means) | problem.model_metrics(model, samples)
     return means | {name: as_number(name, value) for name, value in others.items()}
+
+
+def main_metrics(
+    problem: Problem, model: nn.Module, samples: Samples, batch_size: int
+) -> dict[str, float]:
+    """Return the loss and, if the problem has one, the accuracy."""
+    functions = {k: f for k, f in problem._metric_functions().items() if k in MAIN_METRICS}
+    return split_metrics(problem, model, samples, batch_size, functions)
 
 
 def _accumulated(accumulators: Mapping[str, Accumulator], means: Collection[str]) -> dict[str, Any]:
@@ -85,7 +79,7 @@ def _accumulated(accumulators: Mapping[str, Accumulator], means: Collection[str]
 
 @torch.no_grad()
 def evaluation_batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
-    """Return the training batch size, or more for in-memory data with small outputs."""
+    """Return the training batch size, or more for a `Split` with small outputs, without a check."""
     if not isinstance(samples, Split):
         return problem.batch_size
     inputs, targets = next(samples.batches(min(problem.batch_size, MAX_BATCH)))
@@ -96,56 +90,57 @@ def evaluation_batch_size(problem: Problem, model: nn.Module, samples: Samples) 
     return min(MAX_BATCH, max(problem.batch_size, samples_that_fit))
 
 
-def without_single_sample(size: int, problem: Problem, samples: Samples) -> int:
-    """Lower a batch size, at most to the problem's, until no last batch has only one sample.
-
-    A model that calls `squeeze()` would lose its batch dimension there.
-    """
-    while problem.batch_size < size < len(samples) and len(samples) % size == 1:
-        size -= 1
-    return size
-
-
-def mean_metrics(
+def split_metrics(
     problem: Problem,
     model: nn.Module,
     samples: Samples,
     batch_size: int,
+    functions: Mapping[str, Metric] | None = None,
     accumulators: Iterable[Accumulator] = (),
-    notes: list[str] | None = None,
-    checked_size: int | None = None,
 ) -> dict[str, float]:
-    """Return the weighted means of `problem.evaluate`, and update the accumulators."""
+    """Return the values of `problem.evaluate` and of `functions`, and update the accumulators.
+
+    The functions default to all of the problem's.
+    """
+    has_own_entries = functions is None and not problem.evaluate.__module__.startswith("offbeat.")
+    functions = problem._metric_functions() if functions is None else functions
+    collected = MetricFunctions(problem, model, samples, functions)
     parts: list[BatchMean[dict[str, float]] | None] = []
-    for outputs, targets, count in _output_chunks(model, samples, batch_size):
+    values: dict[str, float] = {}
+    for outputs, targets, count in _outputs(model, samples, batch_size):
         for accumulator in accumulators:
             if isinstance(accumulator, nn.Module):
                 accumulator.to(device_of(outputs))
             accumulator.update(outputs, targets)
         if count == len(samples):  # A single part gets weight 1, to avoid rounding its means.
             parts.append(BatchMean(problem.evaluate(outputs, targets), 1, 1))
-        else:
-            parts.append(batch_mean(problem.evaluate, outputs, targets, count))
+            values = {name: as_number(name, f(outputs, targets)) for name, f in functions.items()}
+            continue
+        mean = batch_mean(problem.evaluate, outputs, targets, count)
+        parts.append(mean)
+        if has_own_entries and mean is not None:
+            collected.functions = _further_entries(problem, mean.value) | collected.functions
+        if collected.functions:
+            collected.update(outputs, targets, count, mean)
     means = combine(parts)
     if "loss" not in means:
         raise ValueError(
             f'{type(problem).__name__}: evaluation produced no "loss"; evaluate() must return '
             "one, and at least one target must not be ignored"
         )
-    if notes is not None and len(parts) > 1:
-        notes += batch_notes(problem, model, samples, checked_size or batch_size)
-    return means
+    if collected.functions and len(parts) > 1:
+        values = collected.compute()
+    return means | values
 
 
-def batch_notes(problem: Problem, model: nn.Module, samples: Samples, size: int) -> list[str]:
-    """Return a note if the means of `problem.evaluate` depend on the batch size."""
-    checked = CountedBatches.read(samples.sample(CHECKED_BATCHES * size), size)
-    if not (reason := batch_dependence(model, problem.evaluate, checked)):
-        return []
-    return [
-        f"evaluation depends on the batch size: {reason}; return a mean instead of a sum, "
-        "override Problem.evaluation_weight, or use an accumulator"
-    ]
+def _further_entries(problem: Problem, values: Mapping[str, Any]) -> dict[str, Metric]:
+    """Return a function for each metric that the user's `evaluate` adds, as it may be no mean."""
+
+    def entry(name: str, outputs: Any, targets: Any) -> float:
+        return problem.evaluate(outputs, targets)[name]
+
+    names = [name for name in values if name not in MAIN_METRICS and is_number(values[name])]
+    return {name: partial(entry, name) for name in names}
 
 
 def device_of(outputs: Any) -> torch.device | None:
@@ -153,37 +148,27 @@ def device_of(outputs: Any) -> torch.device | None:
     return next((leaf.device for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)), None)
 
 
-def as_number(name: str, value: Any) -> float:
-    if not is_number(value):
-        got = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else type(value).__name__
-        raise ValueError(f"metric {name!r} must be a single number, got {got}")
-    return float(value.detach() if isinstance(value, Tensor) else value)
-
-
-def _output_chunks(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:
-    """Run the model on batches of `size`, and yield chunks as (outputs, targets, sample count).
-
-    A chunk is one batch, or for an in-memory `Split`, as many as fit in `MAX_OUTPUT_BYTES`.
-    """
-    pending: list[Any] = []
-    start = stop = pending_bytes = 0
-    for inputs, targets in samples.batches(size):
-        stop = min(stop + size, len(samples))
+def _outputs(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:
+    """Run the model on batches of `size`, and yield (outputs, targets, sample count) for each."""
+    previous: Any = None
+    for index, (inputs, targets) in enumerate(samples.batches(size)):
+        count = min(size, len(samples) - index * size)
         outputs = call_model(model, inputs)
-        if pending:  # `squeeze()` turns the output of a last single sample into a scalar.
-            outputs = tree_map(torch.atleast_1d, outputs)
-        nbytes = None if isinstance(samples, SeparateBatches) else _concatenable_bytes(outputs)
-        if isinstance(samples, Split) and nbytes is not None:
-            pending.append(outputs)
-            pending_bytes += nbytes
-            # Keep collecting while another batch of this size would fit.
-            if pending_bytes + nbytes <= MAX_OUTPUT_BYTES and stop < len(samples):
-                continue
-            outputs = tree_map(lambda *parts: torch.cat(parts), *pending)
-            targets = samples.targets[start:stop].clone()
-            pending, pending_bytes = [], 0
-        yield outputs, targets, stop - start
-        start = stop
+        if count == 1 < size and index:
+            outputs = _unsqueezed(outputs, previous)
+        previous = outputs
+        yield outputs, targets, count
+
+
+def _unsqueezed(outputs: Any, previous: Any) -> Any:
+    """Give the outputs of a single sample the batch dimension that `squeeze()` has removed."""
+    dimensions = (getattr(leaf, "ndim", 0) for leaf in tree_leaves(previous))
+
+    def restored(leaf: Any) -> Any:
+        expected = next(dimensions, 0)
+        return leaf[None] if isinstance(leaf, Tensor) and leaf.ndim == expected - 1 else leaf
+
+    return tree_map(restored, outputs)
 
 
 def _concatenable_bytes(outputs: Any) -> int | None:

@@ -96,13 +96,18 @@ class BatchMean(Generic[T]):
 
 
 def batch_mean(
-    function: Callable[[Any, Any], T], outputs: Any, targets: Any, samples: int
+    function: Callable[[Any, Any], T],
+    outputs: Any,
+    targets: Any,
+    samples: int,
+    problem: object = None,
 ) -> BatchMean[T] | None:
     """Call a loss function or `Problem.evaluate`, and return its value with the batch's weights.
 
     Return None if every target is ignored. `samples` is the weight if targets cannot be counted.
+    `problem` counts them. By default, it is the object of a bound method.
     """
-    problem = getattr(function, "__self__", None)  # The object of a bound method.
+    problem = getattr(function, "__self__", None) if problem is None else problem
     counter = problem.evaluation_weight if isinstance(problem, Problem) else count_targets
     if (count := counter(outputs, targets)) == 0:
         return None
@@ -137,6 +142,13 @@ def is_number(value: Any) -> bool:
     return hasattr(value, "__float__") and all(n == 1 for n in getattr(value, "shape", ()))
 
 
+def as_number(name: str, value: Any) -> float:
+    if not is_number(value):
+        got = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else type(value).__name__
+        raise ValueError(f"metric {name!r} must be a single number, got {got}")
+    return float(value.detach() if isinstance(value, Tensor) else value)
+
+
 def sample_count(batch: Batch) -> int:
     """Return the length of the first tensor among the targets and inputs of a batch."""
     return next((len(x) for x in leaves(batch[::-1]) if isinstance(x, Tensor) and x.ndim), 1)
@@ -165,19 +177,26 @@ class CountedBatches(list[Batch]):
 
 @torch.no_grad()
 def batch_dependence(
-    model: nn.Module, function: Callable[[Any, Any], Any], batches: CountedBatches
+    model: nn.Module,
+    function: Callable[[Any, Any], Any],
+    batches: CountedBatches,
+    *,
+    problem: Problem | None = None,
+    name: str = "loss",
+    tolerance: float = 1e-4,
 ) -> str | None:
     """Detect a loss or metric that `combine` cannot merge, such as a sum instead of a mean.
 
     Each of the first few batches is evaluated whole and in parts. The result describes the first
     disagreement, or is None. Batches that cannot be sliced, and random values, are not compared.
+    If `function` returns a dict, `name` selects the entry. For `problem`, see `batch_mean`.
     """
     dtypes = [p.dtype for p in model.parameters() if p.is_floating_point()]
-    tolerance = max([1e-4, *(4 * torch.finfo(dtype).eps for dtype in dtypes)])
+    tolerance = max([tolerance, *(4 * torch.finfo(dtype).eps for dtype in dtypes)])
 
     def mean_of(batch: Batch, dim: int, start: int, stop: int) -> BatchMean[Any] | None:
         inputs, targets = map_tensors(lambda x: x.narrow(dim, start, stop - start).clone(), batch)
-        return batch_mean(function, call_model(model, inputs), targets, stop - start)
+        return batch_mean(function, call_model(model, inputs), targets, stop - start, problem)
 
     def disagreement(batch: Batch, dim: int, size: int) -> str | None:
         """Return how the parts along `dim` differ from the whole, or "", or None if they fail."""
@@ -188,14 +207,14 @@ def batch_dependence(
         except (RuntimeError, ValueError, IndexError, AssertionError):
             return None  # The model or the loss needs larger batches.
         whole = combine([mean_of(batch, dim, 0, size)])
-        for name, value in whole.items():
-            other = parts.get(name, value)
-            agree = math.isclose(value, other, rel_tol=tolerance, abs_tol=tolerance / 100)
-            # Evaluate the whole batch again, to rule out random outputs. An accuracy often
-            # repeats by chance, so require the loss to repeat as well.
-            again = {} if agree else combine([mean_of(batch, dim, 0, size)])
-            if again.get(name) == value and again.get("loss") == whole.get("loss"):
-                return f"{name} is {value:.6g} on one batch but averages {other:.6g} over its parts"
+        value = whole.get(name, 0.0)
+        other = parts.get(name, value)
+        if math.isclose(value, other, rel_tol=tolerance, abs_tol=tolerance / 100):
+            return ""
+        # Evaluate the whole batch again, to rule out random outputs. An accuracy often repeats by
+        # chance, so require the loss to repeat as well.
+        if combine([mean_of(batch, dim, 0, size)]) == whole:
+            return f"{name} is {value:.6g} on one batch but averages {other:.6g} over its parts"
         return ""
 
     for batch, size in islice(zip(batches, batches.counts, strict=False), CHECKED_BATCHES):

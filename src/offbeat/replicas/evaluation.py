@@ -31,9 +31,8 @@ class ReplicaEvaluation(Evaluation):
     """Batches cross-entropy and accuracy. Other problems are evaluated one replica at a time."""
 
     def __init__(self, setup: ExperimentSetup, model: StackedModel) -> None:
-        data, size = setup.evaluation_batches()
         super().__init__(
-            setup.experiment, setup.policy, setup.models, data, setup.initial, setup.notes, size
+            setup.experiment, setup.policy, setup.models, setup.data, setup.initial, setup.notes
         )
         self._layout = setup.layout
         self._fuse = model.fuse

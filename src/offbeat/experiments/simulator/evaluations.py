@@ -162,11 +162,11 @@ class Evaluations:
             except StopIteration:
                 self._budget.end("early")
 
-    def _measure(self, nodes: Sequence[Holder], *, check: bool = True) -> tuple[Metrics, Tensor]:
+    def _measure(self, nodes: Sequence[Holder]) -> tuple[Metrics, Tensor]:
         simulation = self._simulation
         totals = self.seconds, self._budget.samples, simulation.steps, simulation.post.bytes_sent
         unbuilt = len(simulation.post.hosts) - len(simulation.nodes) if self._on_demand else 0
-        return simulation.setup.measure(nodes, *totals, unbuilt, check=check)
+        return simulation.setup.measure(nodes, *totals, unbuilt)
 
     def _tracked(self, nodes: Sequence[Holder], model: Tensor) -> list[Holder]:
         """Add the live workers that are behind the evaluated `nodes`, and about to hold `model`."""
@@ -191,7 +191,7 @@ class Evaluations:
         """Return the rows so far and one for `present_model`, without the user's functions."""
         nodes, rows = self.nodes, [*self._simulation.metrics]
         with suppress(ModelLost):
-            row, model = self._measure(nodes, check=False)
+            row, model = self._measure(nodes)
             if not repeats_last(row, rows):
                 tracked = self._tracked(nodes, model)
                 rows.append(self.tracker.extend(row, model, tracked, built_in_only=True))

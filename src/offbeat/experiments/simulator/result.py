@@ -55,7 +55,7 @@ class Result:
         simulation, trace = self._simulation, Trace()
         trace.merge(simulation.trace)
         rows, model = self._evaluations.present_metrics(), self._evaluations.present_model()
-        buffers = simulation.evaluation.buffers(model, is_last=False)
+        buffers = simulation.evaluation.buffers(model)
         return self._build("interrupted", None, rows, trace, model, buffers)
 
     def _build(

@@ -1,4 +1,4 @@
-"""Choose a run's speed-ups: fusion, the gradient backend, replicas and the evaluation size.
+"""Choose a run's speed-ups: fusion, the gradient backend and replicas.
 
 Rules that count sizes propose a speed-up. `Speedups.passes` then keeps it only if it agrees with
 plain PyTorch in a `Trial`. No choice depends on measured time or on free memory.
@@ -16,13 +16,12 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
-from ...problems import Problem, Samples, Split, call_model
+from ...problems import Problem
 from ...tensors.conv_pool import is_fused
 from ...tensors.parameters import as_flat_tensor
 from ...util.devices import is_out_of_memory, using_threads
 from ..experiment import Experiment
 from .determinism import deterministic_kernels, seeded
-from .evaluation_size import can_join_outputs, ignores_batch_size, proposed_batch_size
 from .gradient_backends import (
     Evaluator,
     EvaluatorName,
@@ -60,7 +59,6 @@ class Speedups:
     - Fused convolutions: the gradients, and the outputs in eval mode.
     - `vmap`, `pool` and replicas: the gradients. `vmap` and replicas also compare those of a
       penalty alone.
-    - The batch size of evaluations: the loss and the accuracy.
 
     One that differs by more than rounding, or raises, is dropped with a note. If the user selected
     that backend, it is an error instead. The run records the backend that ran, and replay and
@@ -276,55 +274,6 @@ class Speedups:
                 backend.answer(job)
         last: dict[int, Any] = {job.seed: job.vector for job in jobs}
         return [sketch(trial.layout.views(as_flat_tensor(last[number]))) for number in MINIBATCHES]
-
-    # Evaluation
-
-    def evaluation_size(self, samples: Samples) -> int:
-        """Return the number of samples in each forward pass of an evaluation."""
-        trial, problem, split = self.trial, self.trial.problem, self._experiment.evaluate_on
-        if self._experiment.plain:
-            return problem.batch_size
-
-        def propose() -> int:
-            with trial.model(plain=False) as module:
-                return proposed_batch_size(problem, module, samples, self._policy)
-
-        def agrees() -> bool:
-            with trial.model(plain=False) as module:
-                return ignores_batch_size(problem, module, samples, size)
-
-        size = self._once(("evaluation size", split, self._policy, trial.models.fusion), propose)
-        name = f"an evaluation batch size of {size}"
-        is_kept = size == problem.batch_size or self.passes(name, agrees, split)
-        return size if is_kept else problem.batch_size
-
-    def may_join_batches(self) -> bool:
-        """Return whether one loss may cover the outputs of several forward passes.
-
-        It may not if it also reads what the last one stored, such as the features of a hook.
-        Nor may it if the outputs cannot be concatenated, which needs no note.
-        """
-        trial = self.trial
-
-        def outputs_join() -> bool:
-            splits = (trial.data.test, trial.data.validation, trial.data.train)
-            in_memory = [split for split in splits if isinstance(split, Split) and len(split)]
-            with trial.model() as module:
-                size = trial.problem.batch_size
-                return all(can_join_outputs(module, split, size) for split in in_memory[:1])
-
-        if self._policy.runs_trial and not self._once("outputs join", outputs_join):
-            return False
-
-        def agrees() -> bool:
-            with trial.model() as module:
-                expected = trial.outputs(module)
-            with trial.model() as module:
-                inputs = trial.data.train.batch(trial.indices(1))[0]
-                found = trial.outputs(module, lambda: call_model(module, inputs))
-            return are_close(expected[:1], found[:1], REPEAT_TOLERANCE)
-
-        return self.passes("one evaluation loss for several batches", agrees)
 
 
 def _failure(agrees: Callable[[], bool]) -> str | None:

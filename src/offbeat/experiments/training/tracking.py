@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.method import Holder
-from ...problems.evaluation import as_number
+from ...problems.means import as_number
 from ...problems.seeding import GlobalRandomState
 from ...util.errors import user_code_location
 from ..metrics import Metrics, making_room
@@ -136,11 +136,11 @@ class Tracker:
 
     def evaluate(self, vector: Tensor) -> dict[str, float]:
         vector = self._whole(vector, "evaluate").detach().to(self._setup.initial)
-        return self._setup.evaluation.columns(vector, check=False)
+        return self._setup.evaluation.columns(vector)
 
     def model(self, vector: Tensor, *, independent: bool = False) -> nn.Module:
         vector = self._whole(vector, "model").detach().to(self._setup.initial)
-        buffers = self._setup.evaluation.buffers(vector, is_last=False)
+        buffers = self._setup.evaluation.buffers(vector)
         state = self.named(vector) | buffers
         return self._setup.models.trained(state, plain=True, independent=independent)
 
