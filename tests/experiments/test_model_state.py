@@ -115,6 +115,14 @@ def test_a_directory_is_refused_before_training(train, factory, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("train", [sweep, compare])
+def test_a_refused_grid_leaves_its_directory_free(train, tmp_path):
+    with pytest.raises(ValueError, match="cannot be saved: in its state_dict, _extra_state"):
+        train(ExtraState, directory=tmp_path)
+    assert not list(tmp_path.iterdir())
+    assert train(TensorState, directory=tmp_path).error is None
+
+
 def test_extra_state_that_is_a_tensor_is_saved(tmp_path):
     simulate(TensorState, directory=tmp_path)
     assert offbeat.load_run(tmp_path).state_dict["_extra_state"].tolist() == [0, 1, 2]

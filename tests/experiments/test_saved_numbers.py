@@ -7,13 +7,16 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from numpy.typing import NDArray
 
 import offbeat
+from offbeat.experiments.config import load_experiment
 from offbeat.experiments.config_diff import differing_settings
 from offbeat.experiments.serialization import to_config
 from offbeat.methods import AsyncSGD
 from offbeat.problems import LeastSquares
 from offbeat.schedule import Steps
+from offbeat.textio import yaml12
 
 
 @pytest.mark.parametrize(
@@ -62,6 +65,46 @@ def test_other_values_stay_text(value):
 @dataclass(frozen=True, kw_only=True)
 class Ranged(AsyncSGD):
     ranks: range = range(1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weighted(AsyncSGD):
+    tensor: torch.Tensor
+    optional: torch.Tensor | None = None
+    either: float | torch.Tensor = 1.0
+    array: np.ndarray | None = None
+    typed: NDArray[np.float64] | None = None
+
+
+def load_method(method, folder):
+    path = folder / "experiment.yaml"
+    path.write_text(yaml12.dump({"method": to_config(method)}))
+    return load_experiment(path).method
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        torch.tensor([0.1, -math.inf]),
+        torch.tensor([0.1, 0.2], dtype=torch.float64),
+        torch.tensor(0.1),
+        torch.tensor([1, 2]),
+        torch.tensor([True, False]),
+    ],
+)
+def test_a_field_that_is_annotated_as_a_tensor_or_array_loads_as_one(value, tmp_path):
+    vector = value.reshape(-1)
+    arrays = {"array": value.numpy(), "typed": vector.numpy()}
+    method = load_method(Weighted(tensor=value, optional=value, either=vector, **arrays), tmp_path)
+    loaded = [method.tensor, method.optional, method.either]
+    torch.testing.assert_close(loaded, [value, value, vector], rtol=0, atol=0)
+    for name, array in arrays.items():
+        assert getattr(method, name).tolist() == array.tolist()
+
+
+def test_a_tensor_that_was_too_long_to_save_is_refused_by_name(tmp_path):
+    with pytest.raises(ValueError, match=r"method\.tensor must be a number or a list of numbers"):
+        load_method(Weighted(tensor=torch.ones(17)), tmp_path)
 
 
 @pytest.mark.slow

@@ -5,8 +5,10 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
 
-from offbeat.util.files import check_writable, move, write_text
+from offbeat.encoding.write import encode_message
+from offbeat.util.files import check_writable, crc32, move, write_directory, write_text
 from tests.support.open_files import OpenFiles
 
 
@@ -60,3 +62,11 @@ def test_a_denied_folder_is_tried_once_and_a_writable_one_is_left_empty(tmp_path
     with pytest.raises(PermissionError):
         check_writable(tmp_path)
     assert tried == [tmp_path]
+
+
+def test_a_checksum_or_a_write_leaves_a_buffer_intact(tmp_path):
+    message = encode_message({"vector": torch.ones(1 << 21)})
+    before = bytes(message)
+    crc32(message)
+    write_directory(tmp_path / "folder", [("message", message)])
+    assert bytes(message) == before == (tmp_path / "folder" / "message").read_bytes()

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from ..experiments.experiment import Experiment
 from ..grid import BackendError, Ray
 from ..problems.tasks.common import note
 from ..system.parallel import WorkerKilled
+from ..util.files import is_read_only
 from .directories import existing_directory, output_directory
 from .errors import UsageError, usage_errors
 from .training import build_and_check_setup
@@ -96,10 +97,18 @@ def check_experiment(experiment: Experiment, backend: str) -> list[str]:
     return notes
 
 
+@contextmanager
 def grid_directory(
-    out: str | None, name: str, can_resume: Callable[[Path], bool]
-) -> AbstractContextManager[Path]:
-    """Open `out` if it exists and `can_resume` accepts it, or else a new output directory."""
-    if out is not None and os.path.isdir(out) and can_resume(Path(out)):
-        return existing_directory(Path(out))
-    return output_directory(out, name)
+    out: str | None, name: str, can_resume: Callable[[Path], bool], *, may_only_read: bool = False
+) -> Generator[Path]:
+    """Open `out` if it exists and `can_resume` accepts it, or else a new output directory.
+
+    With `may_only_read`, a directory that can be resumed need not be writable.
+    """
+    if out is None or not os.path.isdir(out) or not can_resume(Path(out)):
+        with output_directory(out, name) as directory:
+            yield directory
+    else:
+        is_only_read = may_only_read and is_read_only(Path(out))
+        with usage_errors() if is_only_read else existing_directory(Path(out)):
+            yield Path(out)

@@ -24,7 +24,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save, save_file
 from torch import Tensor
 
-from ..util.files import Content
+from ..util.files import Content, MappedFile
 from .form import (
     ARRAY_DTYPE_PATTERN,
     METADATA_KEY,
@@ -84,7 +84,7 @@ def encode_spooled(value: Any, replace: Callable[[Any], Any] = lambda value: val
         with suppress(OSError, SafetensorError), tempfile.TemporaryDirectory() as folder:
             save_file(tensors, path := Path(folder, "value"), metadata)
             with path.open("rb") as file:
-                return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+                return memoryview(MappedFile(file.fileno(), 0, access=mmap.ACCESS_COPY))
     return save(tensors, metadata)
 
 

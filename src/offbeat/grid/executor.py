@@ -24,6 +24,7 @@ from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
 from ..util.arguments import quoted
 from ..util.file_cache import checksum
+from ..util.files import is_read_only
 from ..util.progress import Counter
 from .backends import Backend, Ray, Submit, count_jobs, local_pool, run_here
 from .early_stopping import EarlyStopping
@@ -75,6 +76,7 @@ class Executor:
         self.execution = execution
         self.computed = 0
         """The number of tasks that were run rather than loaded."""
+        self._directory = directory
         self._progress = progress
         self._regroup = regroup
         self._early_stopping = EarlyStopping(directory)
@@ -150,6 +152,12 @@ class Executor:
                 yield task, saved
         if not missing:
             return
+        if self._directory is not None and is_read_only(self._directory):
+            name = min(task.name for task in missing)
+            raise ValueError(
+                f"{self._directory} is read-only, and lacks the run {name}; copy it to a "
+                "directory that you can write to, and continue there"
+            )
         if self._regroup:
             tasks = [task for task in tasks if task in missing]
         # Record the checksums of the data files, so that a batch can detect later edits.

@@ -1,7 +1,8 @@
-"""Atomic writes of files and directories, checksums of their content, and file locks."""
+"""Atomic writes of files and directories, and checksums of their content."""
 
 from __future__ import annotations
 
+import errno
 import filecmp
 import itertools
 import mmap
@@ -29,7 +30,11 @@ _ACCESS_DENIED, _SHARING_VIOLATION = 5, 32
 """The errors with which Windows refuses to rename or replace a file that is open."""
 
 Content = bytes | memoryview
-"""Data in memory, or a view of a whole, unmodified mapped file."""
+"""Data in memory, or a view of a whole `MappedFile`."""
+
+
+class MappedFile(mmap.mmap):
+    """The mapping of a file that stays unmodified, so that its pages can be read again."""
 
 
 def move(source: Path, target: Path, *, retry: bool = True) -> None:
@@ -120,49 +125,21 @@ def check_writable(directory: Path) -> None:
         probe.unlink()
 
 
+def is_read_only(directory: Path) -> bool:
+    """Return whether a directory exists, and this process may not create files in it."""
+    try:
+        check_writable(directory)
+    except OSError as error:
+        return error.errno in (errno.EACCES, errno.EPERM, errno.EROFS)
+    return False
+
+
 def set_aside(path: Path) -> None:
     """Rename a user's file or folder whose name is needed, and say so."""
     names = (path.with_name(f"{path.name}.kept-{k}") for k in itertools.count(1))
     kept = next(name for name in names if not os.path.lexists(name))
     move(path, kept)
     say(f"{path} holds no run, but one needs its name; moved it to {kept}")
-
-
-def hold(file: int) -> bool:
-    """Lock a file until it is closed or the process ends. Return False if it is already locked.
-
-    Args:
-        file: a file descriptor. It must be open for writing to be locked over NFS.
-    """
-    try:
-        _lock(file)
-    except BlockingIOError:
-        return False
-    except OSError:
-        pass  # Not every file system has locks.
-    return True
-
-
-if sys.platform == "win32":
-    import msvcrt
-
-    def _lock(file: int) -> None:
-        # Windows locks also block readers, so lock a byte far past the end of the file. The
-        # `filelock` package locks the first byte, which would make the file unreadable.
-        position = os.lseek(file, 0, os.SEEK_CUR)
-        os.lseek(file, 1 << 30, os.SEEK_SET)
-        try:
-            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
-            raise BlockingIOError from error
-        finally:
-            os.lseek(file, position, os.SEEK_SET)
-
-else:
-    import fcntl
-
-    def _lock(file: int) -> None:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def write_directory(path: Path, contents: Iterable[tuple[str, Content]]) -> None:
@@ -211,7 +188,7 @@ def _blocks(content: Content) -> Iterator[memoryview]:
     view = memoryview(content)
     for start in range(0, len(view), _BLOCK_BYTES):
         yield view[start : start + _BLOCK_BYTES]
-        if isinstance(view.obj, mmap.mmap) and sys.platform != "win32":
+        if isinstance(view.obj, MappedFile) and sys.platform != "win32":
             view.obj.madvise(mmap.MADV_DONTNEED)
 
 

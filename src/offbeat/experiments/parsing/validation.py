@@ -16,6 +16,8 @@ from contextlib import suppress
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
+import numpy as np
+import torch
 import yaml
 from torch import Tensor
 
@@ -39,6 +41,7 @@ _NULL = (None, "null", "Null", "NULL", "~")
 _SCALARS = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
 _LISTS = (list, tuple, set, frozenset, Sequence)
 _MAPPINGS = (dict, Mapping)
+_ARRAYS = (Tensor, np.ndarray)
 _ARGUMENT_GROUPS = ("init_args", "dict_kwargs")
 
 
@@ -89,6 +92,8 @@ def validate_setting(
         return _as_union(value, hint, name, old)
     if origin in (Literal, NoneType, *_SCALARS):
         return _as_scalar(value, hint, name)
+    if origin in _ARRAYS:
+        return _as_array(value, origin, name)
     if origin in _LISTS:
         return _as_list(value, hint, name, old or [])
     if origin in _MAPPINGS:
@@ -108,7 +113,7 @@ def validate_setting(
 
 def require_complete(value: Any) -> None:
     """Raise SettingError if a result of `validate_setting` lacks a required setting."""
-    if value == Missing("", "method"):
+    if isinstance(value, Missing) and value == Missing("", "method"):
         raise SettingError("no method was given: add --method NAME; `offbeat methods` lists them")
     if isinstance(value, Missing):
         raise SettingError(f"{value.owner or 'the experiment'} requires {value.name}")
@@ -149,10 +154,14 @@ def _as_union(value: Any, hint: Any, name: str, old: Any) -> Any:
     if str in members and isinstance(value, str):
         return value
     members = [member for member in members if member is not NoneType]
+    # A list is a tensor's only if no other type takes it. PyTorch's `lr` may be a 0-d tensor.
+    is_vector = isinstance(value, list) and not name.startswith("optimizer.")
+    if Tensor in get_args(hint) and (is_vector or not members):
+        members.append(Tensor)
     if len(members) == 1 and members[0] not in _SCALARS:
         return validate_setting(value, members[0], name, old)
     # Try lists and strings last, because any number could also be read as either.
-    for member in sorted(members, key=lambda m: (m is str, get_origin(m) in _LISTS)):
+    for member in sorted(members, key=lambda m: (m is Tensor, m is str, get_origin(m) in _LISTS)):
         with suppress(SettingError):
             return validate_setting(value, member, name, old)
     raise _type_error(value, hint, name)
@@ -181,6 +190,22 @@ def _as_list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
         validate_setting(item, item_hint, name)
         for item, item_hint in zip(items, hints, strict=True)
     ]
+
+
+def _as_array(value: Any, kind: Any, name: str) -> Any:
+    """Return a number or a list of numbers as a tensor or array that holds them exactly."""
+    with suppress(ValueError):
+        array = np.array(_parse_text(value, name, scalars=True))
+        if array.dtype.kind in "bif":
+            if kind is not Tensor:
+                return array
+            tensor = torch.from_numpy(array)
+            is_single = tensor.is_floating_point() and tensor.equal(tensor.float().double())
+            return tensor.float() if is_single else tensor
+    raise SettingError(
+        f"{name} must be a number or a list of numbers, not {value!r:.200}; a run saves a tensor "
+        "or array only if it is a short vector, so pass a larger one in Python"
+    )
 
 
 def _as_mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
@@ -321,7 +346,7 @@ def _parse_text(value: Any, name: str, *, scalars: bool = False) -> Any:
 
 
 def _union_members(hint: Any) -> list[Any]:
-    """Return the types in a union, except `Tensor`, which a setting cannot hold."""
+    """Return the types in a union, except `Tensor`, which is the last resort."""
     is_union = get_origin(hint) in (Union, UnionType)
     return [member for member in get_args(hint) if member is not Tensor] if is_union else [hint]
 

@@ -21,6 +21,7 @@ from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.runs import Run
 from ...experiments.training.experiment_setup import ExperimentSetup
+from ...grid.savable import require_savable
 from ...problems import Problem
 from ...tensors.parameters import trained_parameters
 from ...textio import yaml12
@@ -190,7 +191,9 @@ class SimulationRunner(Runner):
         self._problems.clear()
 
     def load_data(self, settings: Settings) -> None:
-        self.build(settings).problem.data()
+        experiment = self.build(settings)
+        experiment.problem.data()
+        require_savable([experiment])
 
     def train(self, experiment: Experiment, folder: Path) -> Run:
         """Run an experiment and save it in `folder`."""
