@@ -91,14 +91,24 @@ def test_loss_and_accuracy_are_per_character():
             "ab" * 40,
             "has 80 characters, 7 of them in its smallest split, too few for a sequence of 9",
         ),
-        (b"ab\0\xff", "is not a text file"),
     ],
 )
-def test_short_or_binary_texts_are_rejected(tmp_path, content, text):
+def test_short_texts_are_rejected(tmp_path, content, text):
     path = written(tmp_path, content)
     with pytest.raises(DataError) as caught:
         CharacterText(text=path, length=9).data()
     assert f"{path} {text}" in one_line(caught)
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "utf-16"])
+def test_a_text_is_read_in_its_encoding_or_refused(tmp_path, encoding):
+    text = "příliš žluťoučký kůň\r\n" * 20
+    expected = CharacterText(text=written(tmp_path, text.encode()), length=9).data().train.inputs
+    path = written(tmp_path, text.encode(encoding))
+    problem = CharacterText(text=path, length=9, encoding=encoding)
+    assert torch.equal(problem.data().train.inputs, expected)
+    with pytest.raises(DataError, match=r"line 1: not UTF-8 text; .* or set problem\.encoding"):
+        CharacterText(text=path, length=9).data()
 
 
 def test_missing_text_file_is_reported(tmp_path):

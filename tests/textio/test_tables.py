@@ -16,12 +16,12 @@ PLAIN = "name,size,n\nZoë,1.5,1\nBo,-2,2\n"
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        *[("f", PLAIN.encode(e)) for e in ("utf-8", "utf-8-sig", "utf-16", "utf-32", "cp1252")],
+        *[("f", PLAIN.encode(e)) for e in ("utf-8", "utf-8-sig")],
         *[("f", PLAIN.replace("\n", end).encode()) for end in ("\r\n", "\r")],
         ("f.gz", gzip.compress(PLAIN.encode(), mtime=0)),
         ("f.xz", lzma.compress(PLAIN.encode())),
     ],
-    ids=range(9),
+    ids=range(6),
 )
 def test_read_text_handles_encodings_line_endings_and_compression(tmp_path, name, content):
     (tmp_path / name).write_bytes(content)
@@ -32,10 +32,12 @@ def test_read_text_handles_encodings_line_endings_and_compression(tmp_path, name
     ("content", "message"),
     [
         (b"PK\x03\x04", "is a workbook"),
-        (b"a\0b\0", "is not a text file"),
+        (b"a\0b\0", "line 1: found a NUL character; remove it, or save the file as UTF-8"),
+        (PLAIN.encode("utf-16"), "line 1: not UTF-8 text"),
+        (PLAIN.replace("\n", "\r").encode("cp1252"), 'line 2: not UTF-8 text; save .* UTF-8"$'),
         (b"a,b\r\n1,2\0\r\n", "line 2: found a NUL character"),
-        ("é\n".encode() + b"\xff", "line 2: not valid UTF-8"),
-        ("привет".encode("cp1251"), "line 1: not valid UTF-8"),
+        ("é\n".encode() + b"\xff", "line 2: not UTF-8 text"),
+        ("привет".encode("cp1251"), "line 1: not UTF-8 text"),
     ],
 )
 def test_binary_and_undecodable_files_are_rejected(tmp_path, content, message):

@@ -16,9 +16,9 @@ from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, sea
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Split, Summary
 from offbeat.problems.state_of_the_union import read_addresses
-from offbeat.textio.text import read_text
+from offbeat.textio.text import check_encoding, read_text
 from offbeat.util.arguments import require_at_least
-from offbeat.util.fields import OMIT_DEFAULT
+from offbeat.util.fields import DERIVED, OMIT_DEFAULT
 from offbeat.util.file_cache import file_cache
 
 TEST_FRACTION = 0.1
@@ -67,6 +67,7 @@ class CharacterText(Classification):
         batch_size: batch size per worker.
         validation: fraction of the training data held out for validation.
         evaluated: maximum number of evenly spaced validation and test sequences; None uses all.
+        encoding: the encoding of `text`, such as cp1252 or utf-16. Default: UTF-8.
 
     Raises:
         ValueError: if a field is out of range, or conflicts with another.
@@ -90,9 +91,11 @@ class CharacterText(Classification):
     batch_size: int = 16
     validation: float = 0.1
     evaluated: int | None = 512
+    encoding: str | None = field(default=None, metadata=OMIT_DEFAULT | DERIVED)
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        check_encoding(self.encoding)
         check_fraction(self.validation)
         require_at_least(1, length=self.length, width=self.width, layers=self.layers)
         require_at_least(1, evaluated=self.evaluated)
@@ -105,7 +108,7 @@ class CharacterText(Classification):
     def model(self) -> nn.Module:
         alphabet_size = TINY_SHAKESPEARE_CHARACTERS
         if self.text is not None or self.corpus == "sotu":
-            alphabet_size = len(_read(self.text, None, self.corpus, self.shuffle)[0])
+            alphabet_size = len(_read(self.text, None, self.corpus, self.shuffle, self.encoding)[0])
         if self.network == "gru":
             return CharacterGRU(alphabet_size, width=self.width, layers=self.layers)
         return CharacterTransformer(
@@ -113,7 +116,7 @@ class CharacterText(Classification):
         )
 
     def data(self) -> Data:
-        source = self.text, self.data_dir, self.corpus, self.shuffle
+        source = self.text, self.data_dir, self.corpus, self.shuffle, self.encoding
         return _load_splits(*source, self.length, self.validation, self.evaluated)
 
     def available(self) -> bool:
@@ -136,10 +139,10 @@ def corpus_available(text: str | None, data_dir: str | None) -> bool:
     return text is not None or files_exist([TINY_SHAKESPEARE], folders)
 
 
-def read_corpus(text: str | None, data_dir: str | None, *, verbatim: bool = False) -> str:
+def read_corpus(text: str | None, data_dir: str | None) -> str:
     """Return the contents of the file `text`, or of Tiny Shakespeare if it is None."""
     if text is not None:
-        return read_text(text, "text", verbatim=verbatim)
+        return read_text(text, "text")
     [path] = obtain_files(
         "tinyshakespeare", [TINY_SHAKESPEARE], data_dir=data_dir, subfolders=SUBFOLDERS
     )
@@ -159,11 +162,13 @@ def shuffle_paragraphs(text: str) -> str:
 
 @file_cache(lambda text, *_: [text], maxsize=4)
 def _read(
-    text: str | None, data_dir: str | None, corpus: Corpus, shuffle: bool
+    text: str | None, data_dir: str | None, corpus: Corpus, shuffle: bool, encoding: str | None
 ) -> tuple[str, Tensor]:
     """Return the sorted alphabet, and the text as indices (n,) into it."""
-    # Read verbatim: the alphabet sets the model's shape, so a change would invalidate saved runs.
-    content = read_addresses() if corpus == "sotu" else read_corpus(text, data_dir, verbatim=True)
+    if text is None:
+        content = read_addresses() if corpus == "sotu" else read_corpus(None, data_dir)
+    else:  # The alphabet sets the model's shape, so any change would invalidate saved runs.
+        content = read_text(text, "text", encoding=encoding or "utf-8", verbatim=True)
     content = shuffle_paragraphs(content) if shuffle else content
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
     alphabet, tokens = np.unique(points, return_inverse=True)
@@ -176,11 +181,12 @@ def _load_splits(
     data_dir: str | None,
     corpus: Corpus,
     shuffle: bool,
+    encoding: str | None,
     length: int,
     validation: float,
     evaluated: int | None,
 ) -> Data:
-    tokens = _read(text, data_dir, corpus, shuffle)[1]
+    tokens = _read(text, data_dir, corpus, shuffle, encoding)[1]
     return Data(*split_corpus(tokens, length, validation, evaluated, text=text, unit="characters"))
 
 

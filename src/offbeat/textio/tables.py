@@ -438,11 +438,12 @@ def read_table(
     decimal: Decimal | None = None,
     comments: bool = False,
     extended: bool = False,
+    encoding: str | None = None,
 ) -> Table:
     """Read a table, skipping empty rows and titles above it.
 
     Args:
-        path: the file, in any encoding and compression that `read_text` accepts.
+        path: the file, in any compression that `read_text` accepts.
         what: how error messages refer to a file that cannot be read.
         header: whether the first row has column names. By default, it does if it has no numbers.
         delimiter: by default, detected among tab, semicolon, bar, comma, `::` and spaces.
@@ -451,11 +452,12 @@ def read_table(
         extended: also recognize numbers as column names, repeated names, spaces mixed with tabs,
             and what 1,234 and 1.234 may mean with this delimiter. Error messages then suggest
             options of the `CSV` problem.
+        encoding: see `read_text`.
 
     Raises:
         DataError: if the file cannot be read or a row is malformed.
     """
-    text = read_text(path, what)
+    text = read_text(path, what, encoding=encoding)
     if comments:
         text = without_comments(text)
     return parse_table(

@@ -75,7 +75,7 @@ def test_one_worker_matches_pandas_and_a_plain_loop(frame, path, target, other):
     [
         {"index": True, "na_rep": "NA"},
         {"sep": ";", "decimal": ",", "encoding": "utf-8-sig"},
-        {"sep": "\t", "encoding": "utf-16", "quoting": 1},
+        {"sep": "\t", "quoting": 1},
         {"header": False},
     ],
 )
@@ -83,6 +83,41 @@ def test_the_file_format_does_not_change_the_data(frame, path, options):
     other = path.with_name("other.csv")
     frame.drop(columns="HouseId").to_csv(other, **{"index": False} | options)
     torch.testing.assert_close(*(vars(CSV(path=file).data().train) for file in (path, other)))
+
+
+@pytest.mark.parametrize(
+    ("encoding", "labels"),
+    [
+        ("cp1250", ["bílá", "červená"]),
+        ("utf-16", ["bílá", "červená"]),
+        ("iso2022_jp", ["白", "赤"]),
+    ],
+)
+def test_tables_are_read_in_their_encoding_or_as_utf_8(tmp_path, encoding, labels):
+    text = "given,color\n" + "".join(f"{label},{label}\n" for label in labels) * 20
+    path = tmp_path / "table.csv"
+    path.write_bytes(text.encode(encoding))
+    other = tmp_path / "other.csv"
+    other.write_bytes(text.encode())
+    problem = CSV(path=path, encoding=encoding, test=other)
+    assert problem.classes == labels
+    assert problem.data().test.inputs.tolist() == [[1, 0], [0, 1]] * 20
+
+
+@pytest.mark.parametrize(
+    ("encoding", "message"),
+    [
+        (None, r"line 3: not UTF-8 text; save the file as UTF-8, .* or set problem\.encoding"),
+        ("ascii", "line 3: not ASCII text"),
+        ("excel", "encoding is 'excel'; pass the name of a text encoding"),
+        ("hex", "encoding is 'hex'"),
+    ],
+)
+def test_a_table_in_another_encoding_is_refused(tmp_path, encoding, message):
+    path = tmp_path / "table.csv"
+    path.write_bytes("size,color\n1,red\n2,červená\n".encode("cp1250"))
+    with pytest.raises(ValueError, match=message):
+        CSV(path=path, encoding=encoding).data()
 
 
 def test_a_test_file_is_matched_by_column_name(path, capsys):

@@ -13,6 +13,7 @@ from offbeat.problems.problem import DataError
 from offbeat.problems.tasks.common import import_extra, note
 from offbeat.system.capacity import memory_capacity
 from offbeat.textio.tables import Decimal, FrameTable, Table, is_missing, read_table
+from offbeat.textio.text import read_text
 
 # A path or a DataFrame, but a string after construction. Command lines can give only a path.
 if TYPE_CHECKING:
@@ -76,7 +77,12 @@ def is_header_data(table: Table) -> bool:
 
 
 def open_table(
-    source: str, header: bool | None, delimiter: str | None, decimal: Decimal | None, extended: bool
+    source: str,
+    header: bool | None,
+    delimiter: str | None,
+    decimal: Decimal | None,
+    extended: bool,
+    encoding: str | None,
 ) -> Table:
     """Read a path or a `FrameName`. See `read_table` for the other arguments.
 
@@ -98,7 +104,8 @@ def open_table(
         )
     if not (os.path.exists(path) and path.lower().endswith((".parquet", ".pq"))):
         options: dict[str, Any] = {"header": header, "delimiter": delimiter, "decimal": decimal}
-        return read_table(source, "table", extended=extended, **options)
+        encoding = "utf-8" if encoding is None or _is_utf8(source) else encoding
+        return read_table(source, "table", extended=extended, encoding=encoding, **options)
     arrow, parquet = (import_extra(name, "parquet") for name in ("pyarrow", "pyarrow.parquet"))
     try:
         # Threads would not survive the fork of worker processes.
@@ -106,3 +113,11 @@ def open_table(
     except (arrow.ArrowException, OSError) as error:
         raise DataError(f"table {source} cannot be read: {error}") from error
     return FrameTable(frame, source, decimal)
+
+
+def _is_utf8(path: str) -> bool:
+    """One `encoding` covers several tables, and would silently garble those that are in UTF-8."""
+    try:
+        return "\x1b" not in read_text(path)  # ISO 2022 consists of ASCII and escape sequences.
+    except DataError:
+        return False

@@ -44,8 +44,9 @@ from offbeat.problems.tasks.table_sources import (
 )
 from offbeat.problems.tasks.user_data import TEST_FRACTION, DataVersion, UserData
 from offbeat.textio.tables import Decimal, Table
+from offbeat.textio.text import check_encoding
 from offbeat.util.arguments import require_at_least
-from offbeat.util.fields import OMIT_DEFAULT, Default
+from offbeat.util.fields import DERIVED, OMIT_DEFAULT, Default
 from offbeat.util.file_cache import file_cache
 
 Columns = tuple[str | int, ...] | str
@@ -83,6 +84,7 @@ class CSV(UserData, Problem):
         missing: further values that mean a missing cell, such as unknown or -999. With "", only
             empty cells of text columns are missing, so a class can be called NA.
         group: the column that partition ByGroup splits by. It is an input only if in `features`.
+        encoding: the encoding of tables that are not in UTF-8, such as cp1252 or utf-16.
 
     Raises:
         ValueError: if a field is out of range.
@@ -111,6 +113,7 @@ class CSV(UserData, Problem):
     dayfirst: bool | None = field(default=None, metadata=OMIT_DEFAULT)
     missing: tuple[str | float, ...] | str = field(default=(), metadata=OMIT_DEFAULT)
     group: str | int | None = field(default=None, metadata=OMIT_DEFAULT)
+    encoding: str | None = field(default=None, metadata=OMIT_DEFAULT | DERIVED)
     _version: DataVersion = field(default=3, repr=False)
 
     def __post_init__(self) -> None:
@@ -124,6 +127,7 @@ class CSV(UserData, Problem):
         ):
             if not isinstance(value := getattr(self, name), types):
                 raise ValueError(f"{name} must be {expected}, not {type(value).__name__}")
+        check_encoding(self.encoding)
         check_fraction(self.validation)
         require_at_least(0, layers=self.layers)
         require_at_least(1, hidden=self.hidden)
@@ -226,7 +230,7 @@ def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
     """Read a table. For test and prediction tables, `has_header` is that of the training table."""
     # A target that is given by name implies a header.
     header = True if problem.header is None and not _is_position(problem.target) else problem.header
-    options = problem.delimiter, problem.decimal, problem._version > 1
+    options = problem.delimiter, problem.decimal, problem._version > 1, problem.encoding
     table = open_table(source, header, *options)
     # If the header was only guessed, reread without one when there is evidence against the guess.
     is_guessed = header is None and table.has_header and problem._version > 2
