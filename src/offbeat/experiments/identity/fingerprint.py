@@ -19,6 +19,7 @@ from ...problems.samples import Samples
 from ...problems.seeding import GlobalRandomState
 from ...util.devices import using_threads
 from ...util.torch_private import unwrap_compiled
+from ..python_state.instances import leaving_no_state
 from .digest import Digester
 
 MAX_BATCH_SIZE = 8
@@ -59,7 +60,7 @@ def _measure_model(problem: Problem, train: Samples) -> list[float]:
 
     There is no backward pass, because a process cannot fork once autograd has started its threads.
     """
-    with GlobalRandomState(0).active():
+    with GlobalRandomState(0).active(), leaving_no_state(problem, None, torch.device("cpu")):
         # Copy the model, since a factory may reuse layers whose buffers `forward` updates.
         model = copy.deepcopy(unwrap_compiled(problem.model())).train()
         inputs, targets = next(train.batches(min(problem.batch_size, MAX_BATCH_SIZE)))

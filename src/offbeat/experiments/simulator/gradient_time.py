@@ -17,6 +17,7 @@ from ...util.devices import using_threads
 from ...util.notices import say
 from ..experiment import Experiment
 from ..identity.inputs import is_own_problem
+from ..python_state.instances import leaving_no_state
 from ..training.determinism import seeded
 from ..training.models import Models
 
@@ -71,9 +72,10 @@ def _measure(experiment: Experiment) -> float:
         train = private_copy(problem.data().train).to(experiment.device)
         inputs, targets = next(train.batches(experiment.batch_size))
         while len(times) < 2 or (len(times) < 10 and sum(times) < 0.2):  # The first pass warms up.
-            began = time.perf_counter()
-            gradients(problem.loss(call_model(module, inputs), targets), parameters)
-            if device.type != "cpu":
-                torch.accelerator.synchronize(device)
-            times.append(time.perf_counter() - began)
+            with leaving_no_state(problem, module, device):
+                began = time.perf_counter()
+                gradients(problem.loss(call_model(module, inputs), targets), parameters)
+                if device.type != "cpu":
+                    torch.accelerator.synchronize(device)
+                times.append(time.perf_counter() - began)
     return min(times)

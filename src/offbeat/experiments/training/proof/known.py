@@ -111,7 +111,7 @@ _FUNCTIONS: dict[Any, str] = {
     torch.jit: "is_scripting",
     F: "hardsigmoid hardswish scaled_dot_product_attention sigmoid tanh upsample",
     batch: "output_named",
-    supervised: "_checked_penalty _on_device_of",
+    supervised: "_checked_penalty on_device_of",
 }
 """The functions without state, besides the operations on tensors that `torch.overrides` lists."""
 _REFUSED_OPERATIONS = ("as_strided", "view_as_complex")
