@@ -107,7 +107,7 @@ def test_metrics_of_a_directory_are_saved_plotted_and_paired(directory, tmp_path
     assert [mark.mean for mark in chart.panels[0].series[0].marks] == pytest.approx([*peaks])
     assert "whole test split" in chart.caption
     estimate = offbeat.effect(tmp_path, "delay", "peak").to_dataframe()["estimate"][1]
-    assert estimate == pytest.approx(peaks["2"] - peaks["0"])
+    assert estimate == pytest.approx(peaks[2] - peaks[0])
 
 
 def test_metrics_of_a_table_are_in_the_units_of_its_target(tmp_path):

@@ -59,6 +59,7 @@ def problem_of(program, factory=None):
         preload=program.data == "preload",
         augment=models.add_noise if program.augment else None,
         penalty=models.ridge if program.penalty else None,
+        metrics={"spread": models.spread} if program.metric else None,
     )
 
 

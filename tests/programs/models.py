@@ -12,8 +12,7 @@ from offbeat.problems import Split
 
 from .traits import TOKEN_MODELS
 
-FLOAT_TARGETS = ("mse", "bce")
-TEST_SAMPLES = 23
+FLOAT_TARGETS = ("mse", "bce", "sum")
 
 
 @contextmanager
@@ -116,7 +115,7 @@ def make_factory(program):
 
 def tensors(program, split):
     """Return the inputs and targets of "train" or "test"."""
-    count = program.size if split == "train" else TEST_SAMPLES
+    count = program.size if split == "train" else program.test_size
     generator = torch.Generator().manual_seed(2 * program.data_seed + (split == "train"))
     labels, dtype = torch.arange(count) % 3, getattr(torch, program.dtype)
     if program.model in TOKEN_MODELS:
@@ -177,12 +176,22 @@ def _mean_over_time(loss, outputs, targets):
     return sum(loss(step, targets) for step in outputs) / len(outputs)
 
 
+def _summed(outputs, targets):
+    return F.mse_loss(outputs, targets, reduction="sum") / 16
+
+
+def spread(outputs, targets):
+    """A metric that is no mean over the samples."""
+    return outputs.double().std()
+
+
 def loss_of(program):
     class_weights = torch.tensor([0.3, 1, 2], dtype=getattr(torch, program.dtype))
     losses = {
         "weights": nn.CrossEntropyLoss(class_weights),
         "smooth": partial(F.cross_entropy, label_smoothing=0.1),
         "mse": F.mse_loss,
+        "sum": _summed,
         "bce": nn.BCEWithLogitsLoss(),
     }
     loss = losses.get(program.loss, F.cross_entropy)

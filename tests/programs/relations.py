@@ -83,13 +83,20 @@ def saved(program, run, folder):
 
 
 def reported(program, run, folder):
-    """The last row has the loss and accuracy that plain PyTorch finds for the final model."""
+    """The last row has the metrics that plain PyTorch finds for the final model."""
     (inputs, targets), last = models.tensors(program, "test"), run.metrics[-1]
     with torch.no_grad():
         outputs = run.model()(inputs)
     loss = float(models.loss_of(program)(outputs, targets))
+    if program.loss == "sum":  # A loop takes the mean over its batches.
+        batches = zip(outputs.split(program.batch, -2), targets.split(program.batch), strict=True)
+        total = sum(float(models.loss_of(program)(o, t)) * len(t) for o, t in batches)
+        loss = total / len(targets)
     tolerance = 3 * epsilon(program) if program.dtype == "bfloat16" else 1e-5
     assert abs(loss - last.loss) <= tolerance * max(1, loss), f"loss: {last.loss}, not {loss}"
+    if program.metric:
+        spread = float(models.spread(outputs, targets))
+        assert abs(spread - last["spread"]) <= tolerance * max(1, spread), "spread: differs"
     if outputs.ndim == 2 and targets.ndim == 1 and program.dtype != "bfloat16":
         accuracy = float((outputs.argmax(1) == targets)[targets >= 0].double().mean())
         assert abs(accuracy - last.accuracy) < 1e-6, f"accuracy: {last.accuracy}, not {accuracy}"

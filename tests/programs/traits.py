@@ -145,12 +145,14 @@ TRAITS = {
     # The data and the loss
     "data": ["tensors", "split", "subset", "dataset", "dicts", "collate", "preload"],
     "size": [96, 101, 75],
+    "test_size": [23, 61],  # The second is evaluated in larger batches.
     "batch": [4, 5, 7],
     "data_seed": [0, 1],
     "validation": [0, 0.1],
     "augment": [False, False, False, True],
     "penalty": [False, False, False, True],
-    "loss": ["ce", "ce", "weights", "ignore", "mostly_ignore", "smooth", "mse", "bce"],
+    "loss": ["ce", "ce", "weights", "ignore", "mostly_ignore", "smooth", "mse", "bce", "sum"],
+    "metric": [False, True],
     # The optimizer and the method
     "optimizer": [*OPTIMIZERS, *OPTIMIZER_FUNCTIONS],
     "schedule": list(SCHEDULES),

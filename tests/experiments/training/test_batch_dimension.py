@@ -11,6 +11,7 @@ from torch.nn.utils.rnn import pad_sequence
 import offbeat
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Split, Supervised
+from offbeat.problems.means import CountedBatches, batch_dependence
 
 TOKENS = torch.randint(7, (600, 5), generator=torch.Generator().manual_seed(0))
 SETTINGS = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=640)}
@@ -142,4 +143,5 @@ class Recurrent(nn.GRU):
 def test_the_check_of_the_batch_size_slices_samples_and_not_time(reduction, batch_size):
     loss = partial(F.mse_loss, reduction=reduction)
     run = train_on_sequences(partial(Recurrent, 6, 1), loss, batch_size)
-    assert any("depends on the batch size" in note for note in run.notes) == (reduction == "sum")
+    batches = CountedBatches.read(run.experiment.problem.test, batch_size)
+    assert (batch_dependence(run.model(), loss, batches) is None) == (reduction == "mean")
