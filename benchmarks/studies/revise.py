@@ -16,8 +16,9 @@ from offbeat.cli import main as offbeat
 from offbeat.studies import Study, load_results, load_study
 from offbeat.studies.adapting.parts import prerequisites
 from offbeat.studies.budget_rule import PUBLISHED_AS_COMPLETED
+from offbeat.studies.design import design_digest
 from offbeat.studies.measures import Measurements
-from offbeat.studies.saved import MANIFEST, _design, save_results
+from offbeat.studies.saved import MANIFEST, save_results
 from offbeat.studies.schema import CATALOG
 
 HERE = Path(__file__).parent
@@ -27,7 +28,7 @@ def changed_parts(old: Study, new: Study) -> list[str]:
     """Return the parts of `new` whose design differs, and those that depend on them."""
 
     def design(study: Study, name: str) -> str:
-        return _design(study.model_copy(update={"parts": {name: study.parts[name]}}))
+        return design_digest(study.model_copy(update={"parts": {name: study.parts[name]}}))
 
     changed = {n for n in new.parts if n not in old.parts or design(old, n) != design(new, n)}
     while more := {n for n in new.parts if prerequisites(new, n) & changed} - changed:

@@ -16,6 +16,12 @@ def _add_rules(marker: dict[str, Any]) -> None:
     marker.setdefault("counts", "begun")
 
 
+def _add_choices(results: dict[str, Any]) -> None:
+    """Results up to release 0.19 have no design file. `studies/catalog/earlier` has theirs."""
+    results["choices"] = None
+    results.setdefault("directions", {})  # Releases up to 0.16 did not use them.
+
+
 def marker_of(content: Any) -> dict[str, Any]:
     """Return the mapping that the content of a directory's marker stands for."""
     return content if isinstance(content, dict) else {"data_version": 1}
@@ -23,4 +29,4 @@ def marker_of(content: Any) -> dict[str, Any]:
 
 STUDY = Format(version=1)
 STUDY_DIRECTORY = Format(version=2, steps={2: _add_rules})
-STUDY_RESULTS = Format(version=1)
+STUDY_RESULTS = Format(version=2, steps={2: _add_choices})

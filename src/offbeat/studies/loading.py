@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -60,7 +59,7 @@ def load_study(
     Raises:
         StudyError: If the file is missing or invalid.
     """
-    study = _read(source, scale, wrap_problem_object(overrides or {}), seeds)
+    study = read_study_file(source, scale, wrap_problem_object(overrides or {}), seeds)
     study = with_variables(study, variables or {})
     changes = study.changes
     if parts is not None:
@@ -75,16 +74,22 @@ def load_study(
 
 def reload_study(study: Study, scale: str, overrides: Settings, path: Path | None = None) -> Study:
     """Read a study again with another scale, more overrides or another file, and keep the rest."""
-    default = load_study(study.path, study.scale, parts=study.selected or None)
-    has_custom_seeds = any(study.seeds_of(name) != default.seeds_of(name) for name in study.parts)
     return load_study(
         path or study.path,
         scale,
         overrides=overrides | study.overrides,
-        seeds=study.seeds if has_custom_seeds else None,
+        seeds=chosen_seeds(study),
         variables=study.variables,
         parts=study.selected or None,
     )
+
+
+def chosen_seeds(study: Study) -> int | None:
+    """Return the number of seeds that the user chose instead of the file's, if any."""
+    default = load_study(study.path, study.scale, parts=study.selected or None)
+    shared = study.parts.keys() & default.parts.keys()
+    is_chosen = any(study.seeds_of(name) != default.seeds_of(name) for name in shared)
+    return study.seeds if is_chosen else None
 
 
 def with_fallback(study: Study) -> Study:
@@ -111,20 +116,10 @@ def _without_linux_parts(study: Study) -> Study:
     return study.model_copy(update={"changes": [note, *study.changes]})
 
 
-def earlier_designs(study: Study) -> Iterator[Study]:
-    """Yield a built-in study as earlier releases defined it, with the same scale and choices."""
-    if study.path.parent != CATALOG:
-        return
-    overrides = dict(study.overrides)
-    if study.fallback and overrides.get("problem") == study.fallback.problem:
-        del overrides["problem"]  # `with_fallback` chose it, not the user.
-    study = study.model_copy(update={"overrides": overrides})
-    for path in sorted(CATALOG.glob(f"earlier/*/{study.path.name}"), reverse=True):
-        with suppress(StudyError):  # It may lack a part or variable that the user chose.
-            yield reload_study(study, study.scale, {}, path)
-
-
-def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None) -> Study:
+def read_study_file(
+    source: str | Path, scale: str, overrides: Settings, seeds: int | None
+) -> Study:
+    """Read a study at one scale, without applying variables or a choice of parts."""
     if scale not in SCALES:
         raise unknown("scale", scale, SCALES)
     if isinstance(seeds, int) and not 1 <= seeds <= MAX_SEEDS:

@@ -1,7 +1,8 @@
 """Write and read a study's result files, which reproduce its report without the saved runs.
 
 results.csv has a row per reported run, tuning.csv a row per trial, and curves.csv the evaluations
-that figures show. results.json records what is needed to validate and interpret them.
+that figures show. results.json records what is needed to validate and interpret them, and
+results-design.yaml is the study as it ran.
 """
 
 from __future__ import annotations
@@ -17,19 +18,28 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from ..experiments.config_diff import COUNTS_SETTING
 from ..experiments.run_files import versions
 from ..grid.search import Score
 from ..migrations.studies import STUDY_RESULTS
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
 from ..util.files import write_text
+from ..util.notices import say
+from ..util.version import __version__
 from .adapting.own_problem import for_own_problem
-from .cells import Planner, digest, parse_if_number
+from .cells import Planner, parse_if_number
 from .claims import decide
 from .curves import FIT_SCORES, column
+from .design import (
+    DESIGN_FILE,
+    catalog_designs,
+    choices_digest,
+    design_digest,
+    save_design,
+    with_stored_design,
+)
 from .grid import points, select
-from .loading import earlier_designs, load_study
+from .loading import load_study
 from .measures import Measurements, Observation
 from .results import StudyResult
 from .runners.base import Record
@@ -50,20 +60,22 @@ class Manifest(BaseModel):
     """The contents of `MANIFEST`.
 
     Args:
-        design: A digest of everything in the study that determines the runs and their measures.
+        design: The study's `design_digest`.
+        choices: Its `choices_digest`, or None if the results do not store a built-in design.
         rows: The length of each table, by which a truncated file is detected.
         measures: The columns of results.csv that hold evaluated measures, by part.
         caveats: The reasons to distrust a result, by `_point_key` and then by measure.
-        directions: `Record.directions`, by part. Releases up to 0.16 neither used nor saved them.
+        directions: `Record.directions`, by part.
     """
 
     design: str
+    choices: str | None
     versions: dict[str, str]
     cpu_seconds: float
     rows: dict[str, int]
     measures: dict[str, list[str]]
     caveats: dict[str, dict[str, list[str]]]
-    directions: dict[str, dict[str, bool]] = {}
+    directions: dict[str, dict[str, bool]]
 
 
 def save_results(result: StudyResult) -> None:
@@ -89,8 +101,10 @@ def save_results(result: StudyResult) -> None:
     tables = {"results": rows, "tuning": trials, "curves": _curve_rows(data)}
     for name, table in (tables | {"verdicts": result.verdict_rows()}).items():
         write_table(result.directory / f"{name}.csv", table)
+    save_design(result.study, result.directory)
     manifest = Manifest(
-        design=_design(result.study),
+        design=design_digest(result.study),
+        choices=choices_digest(result.study),
         versions=versions(),
         cpu_seconds=round(result.cpu_seconds, 1),
         rows={name: len(table) for name, table in tables.items()},
@@ -132,8 +146,7 @@ def load_results(study: Study | str | Path, directory: Path | str | None = None)
     folder = INCLUDED_RESULTS / study.name if directory is None else Path(directory)
     try:
         manifest = _read_manifest(folder / MANIFEST)
-        earlier = () if directory is None else map(for_own_problem, earlier_designs(study))
-        study = _with_design(itertools.chain([study], earlier), manifest.design)
+        study = _as_it_ran(study, manifest, folder)
         planner, data = Planner(study), Measurements(study)
         tuned = _load_searches(planner, _read_csv(study, manifest, folder / "tuning.csv"))
         _load_runs(planner, data, manifest, folder)
@@ -165,26 +178,20 @@ def _read_manifest(path: Path) -> Manifest:
         raise ValueError(f"{path.name} is corrupt") from error
 
 
-def _design(study: Study) -> str:
-    """Return a digest of a study without its text, claims and figures, which users may edit."""
-    prose = {"measures": {"__all__": {"label", "unit"}}}
-    without_rule = {
-        field: {k: v for k, v in getattr(study, field).items() if k != COUNTS_SETTING}
-        for field in ("settings", "overrides")
-    }
-    content = study.model_copy(update=without_rule).model_dump(
-        include={"seeds", "first_seed", "settings", "measures", "parts", "overrides", "variables"},
-        exclude={**prose, "parts": {"__all__": {**prose, "title": True}}},
-        exclude_defaults=True,
-    )
-    return digest(content)
-
-
-def _with_design(candidates: Iterable[Study], design: str) -> Study:
-    """Return the first study whose digest is `design`."""
-    for study in candidates:
-        if _design(study) == design:
-            return study
+def _as_it_ran(study: Study, manifest: Manifest, folder: Path) -> Study:
+    """Return the study with the design of its results, which differs if a release revised it."""
+    if design_digest(study) == manifest.design:
+        return study
+    is_other_release = manifest.versions.get("offbeat") != __version__
+    if manifest.choices is None:
+        for revised in catalog_designs(study):
+            if design_digest(revised) == manifest.design:
+                return revised
+    elif is_other_release and manifest.choices == choices_digest(study):
+        revised = with_stored_design(study, folder)
+        if design_digest(revised) == manifest.design:
+            say(f"{study.name} has been revised; using the study file {folder / DESIGN_FILE}")
+            return revised
     raise ValueError("they are of another scale, or of other settings, seeds or measures")
 
 

@@ -108,6 +108,6 @@ def _render(text: str, context: Settings) -> str:
     try:
         return " ".join(_JINJA.from_string(text).render(context).split())
     except (TemplateError, ArithmeticError, KeyError, TypeError, ValueError) as error:
-        # Files written for earlier releases may contain these braces as plain text.
+        # A file may contain these braces as plain text.
         say(f"cannot fill in {text!r:.60}, which is shown as written: {error}")
         return text
