@@ -24,7 +24,7 @@ def _remove_underscores(name: str, fields: Fields) -> None:
     """Version 1 stored private attributes under their own names."""
     mappings = [fields]
     if name == ROOT:
-        mappings = [*fields["parts"].values(), fields["evaluation"]]
+        mappings = list(fields["parts"].values())
     elif name == "Log":
         mappings.append(fields["membership"])
     for mapping in mappings:

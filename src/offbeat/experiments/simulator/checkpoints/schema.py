@@ -28,7 +28,6 @@ from ....runtime.engine.clock import VirtualClock
 from ....runtime.engine.mailbox import Mailbox
 from ....runtime.engine.scheduler import Scheduler
 from ....tensors.parameters import SparseVector
-from ...training.evaluation import Evaluation
 from ..coordinator import Coordinator
 from ..delivery import Link, Post
 from ..fault_schedule import FaultSchedule
@@ -123,7 +122,6 @@ declare(
 declare(Scheduler, "nodes tasks mailboxes receivers=_receivers next_id=_next_id")
 declare(VirtualClock, "now heap=_heap counter=_counter ties=_ties")
 declare(Trace, "kinds kind_numbers=_kind_numbers")
-declare(Evaluation, "checks_left=_checks_left batch_size=_batch_size")
 declare(
     FaultSchedule,
     "departed leaving slowed quota=_budget.quota lives=_lives requests=_requests",
