@@ -244,7 +244,7 @@ def test_a_users_folder_named_journals_is_kept(tmp_path: Path):
     journals = Journals(tmp_path / "journals")
     journals.make()
     journals.delete_backup()
-    assert (tmp_path / "journals.kept-1" / "papers").is_dir()
+    assert (tmp_path / "earlier" / "1" / "journals" / "papers").is_dir()
 
 
 def test_a_full_disk_leaves_no_partial_set_of_survivor_markers(tmp_path: Path, monkeypatch):

@@ -72,13 +72,10 @@ def test_ctrl_c_saves_and_raises_with_the_partial_run(samples, tmp_path):
 
 
 @pytest.mark.slow
-def test_only_a_whole_run_replaces_a_saved_one_and_warns_if_it_differs(tmp_path, capsys):
-    for _ in range(2):
-        simulate(directory=tmp_path)
-    assert "replace" not in capsys.readouterr().err
+def test_only_a_whole_run_replaces_a_saved_one(tmp_path):
+    simulate(directory=tmp_path)
     with pytest.raises(KeyboardInterrupt):
         simulate(directory=tmp_path, seed=1, progress=interrupt_at(16))
-    assert f"{tmp_path}, which differs in seed\n" in capsys.readouterr().err
     assert offbeat.load_run(tmp_path).description.seed == 0
     assert offbeat.load_run(tmp_path / "partial").description.seed == 1
     simulate(directory=tmp_path, seed=2)

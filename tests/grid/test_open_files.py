@@ -59,12 +59,14 @@ def test_the_same_run_can_be_saved_while_its_metrics_are_open(opened):
 
 
 def test_open_metrics_neither_stall_training_nor_lose_the_model(opened):
-    Path("run").mkdir()
-    Path("run/metrics.csv").touch()
-    opened.hold("run/metrics.csv")
+    def open_metrics(row):
+        Path("run/metrics.csv").write_bytes(b"")  # So that the save must replace it.
+        opened.hold("run/metrics.csv")
+        waited.append(opened.now)
+
     waited = []
     with pytest.raises(OSError, match=r"metrics\.csv is open") as caught:
-        simulate(0, directory="run", progress=lambda row: waited.append(opened.now))
+        simulate(0, directory="run", progress=open_metrics)
     assert set(waited) == {0}
     assert torch.equal(kept_run(caught).vector, caught.value.run.vector)
 

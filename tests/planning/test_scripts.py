@@ -3,6 +3,7 @@
 import contextlib
 import io
 import math
+import os
 import re
 import shlex
 import sys
@@ -125,6 +126,34 @@ def test_only_timing_independent_methods_get_predicted_step_times(launches, caps
     assert "There is one seed" in output
     assert compare(options.replace("4", "2")) == 2
     assert "--workers differs from that of the jobs" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_reports_for_other_clusters_are_kept_once_and_the_users_files_stay(launches):
+    options = "AllReduceSGD 'SGP(overlap=1)' --workers 4 --script train.py"
+    predicted = f"{options} --step_seconds 0.5"
+    assert compare(predicted) == 0
+    summary = Path("out/summary.csv").read_bytes()
+    notes = [Path("out", part, "AllReduceSGD/notes.md") for part in ("", "this-machine")]
+    for path in notes:
+        path.touch()
+    for each in (predicted, options, predicted, options):
+        assert compare(each) == 0
+    assert all(path.exists() for path in notes)
+    assert sorted(os.listdir("out/earlier")) == ["1", "2"]
+    assert Path("out/earlier/1/summary.csv").read_bytes() == summary
+    assert offbeat.load_run("out/earlier/1/AllReduceSGD").mode == "predicted"
+    assert [len(run_directories(Path("out", part))) for part in ("", "this-machine")] == [2, 0]
+
+
+def test_what_an_unfinished_job_wrote_is_kept(launches):
+    weights = Path("jobs/AllReduceSGD,seed=0/out/model.pt")
+    ("out" / weights).parent.mkdir(parents=True)
+    ("out" / weights).touch()
+    Jobs(command="train.py", workers=1, metrics=[], directory=Path("out")).run(
+        "AllReduceSGD", None, 0
+    )
+    assert [*Path("out").rglob("model.pt")] == ["out/earlier/1" / weights]
 
 
 @pytest.mark.slow

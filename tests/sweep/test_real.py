@@ -65,16 +65,6 @@ def test_the_command_drops_journals_and_advises_inject_once(tmp_path, capsys):
     assert not [*tmp_path.rglob("journals"), *tmp_path.rglob("trace.npz")]
 
 
-@pytest.mark.slow
-def test_run_warns_before_it_replaces_an_equal_run(tmp_path, capsys):
-    settings = {"cluster": Cluster(workers=1), "budget": Budget(samples=32), "directory": tmp_path}
-    warned = []
-    for train in (offbeat.run, offbeat.run, offbeat.simulate, offbeat.simulate):
-        train(AsyncSGD(), **settings)
-        warned.append("will replace" in capsys.readouterr().err)
-    assert warned == [False, True, True, False]
-
-
 @pytest.mark.parametrize(
     ("error", "faults", "is_kept"),
     [

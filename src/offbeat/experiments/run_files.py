@@ -15,7 +15,7 @@ import shutil
 import zlib
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 from zipfile import BadZipFile
@@ -33,8 +33,7 @@ from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
-from ..util.files import PARTIAL_PREFIX, atomic_write, partial_name, write_text
-from ..util.replacing import keeping_run, replace_files
+from ..util.files import PARTIAL_PREFIX, atomic_write, write_text
 from ..util.version import __version__
 from .description import describe_saved
 from .frozen import Frozen
@@ -69,26 +68,7 @@ class _Result(History, Protocol):
 def write_run(
     directory: Path, run: _Result, directions: Mapping[str, bool], frozen: Frozen
 ) -> None:
-    """Implement `Run.save`. `directions` holds the `higher_is_better` of the run's metrics."""
-    write = partial(_write_files, run=run, directions=directions, frozen=frozen)
-    if run.description.is_script:
-        write(directory)
-        return
-    with keeping_run(directory, write):
-        if not (directory / "run.json").exists():
-            write(directory)
-            return
-        draft = directory / partial_name()
-        try:
-            write(draft)
-            replace_files(draft, directory, RUN_FILES, ["run.json"])
-        finally:
-            shutil.rmtree(draft, ignore_errors=True)
-
-
-def _write_files(
-    directory: Path, run: _Result, directions: Mapping[str, bool], frozen: Frozen
-) -> None:
+    """Write a run's files, replacing any. `directions` has the metrics' `higher_is_better`."""
     directory.mkdir(parents=True, exist_ok=True)
     is_script = run.description.is_script
     config = run.description.config | run.resolved
@@ -130,7 +110,7 @@ def _write_files(
 
 
 class MetricsFile:
-    """The metrics.csv of a run in progress. It replaces any earlier run in the directory."""
+    """The metrics.csv of a run in progress. It replaces the state from which the run resumed."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "metrics.csv"

@@ -6,7 +6,6 @@ comparisons can read it like any other run. The four strings below are notes for
 
 from __future__ import annotations
 
-import itertools
 import math
 import sys
 from collections.abc import Generator
@@ -19,7 +18,7 @@ from torch.optim import Optimizer
 from ..core.method import Method
 from ..core.trace import Trace
 from ..tensors.parameters import Layout
-from ..util.files import move
+from ..util.earlier import keep_earlier
 from ..util.labels import label
 from .description import SCRIPT_SPLIT, Description
 from .locks import lock_run_directory
@@ -97,14 +96,7 @@ def script_directory(folder: Path) -> Generator[Path | None]:
     """Lock a directory, and move any earlier job's record to earlier/N. Yield that path or None."""
     require_recordable(folder)
     with lock_run_directory(folder):
-        earlier = None
-        if existing := [name for name in _JOB_FILES if (folder / name).exists()]:
-            places = (folder / "earlier" / str(number) for number in itertools.count(1))
-            earlier = next(place for place in places if not place.exists())
-            earlier.mkdir(parents=True)
-            for name in existing:
-                move(folder / name, earlier / name)
-        yield earlier
+        yield keep_earlier(folder, [folder / name for name in _JOB_FILES])
 
 
 def earlier_metrics(folder: Path | None, run: Run) -> list[Metrics]:

@@ -9,9 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from ..experiments.earlier_runs import move_run_in, read_record
 from ..experiments.run_files import RUN_FILES
-from ..util.files import PARTIAL_PREFIX, content_names, move, set_aside
-from ..util.replacing import keeping_run, replace_files
+from ..util.earlier import keep_earlier
+from ..util.files import PARTIAL_PREFIX, content_names, move
+from ..util.replacing import keeping_run
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
 CHECKPOINTS_PREFIX = ".checkpoints-"
@@ -22,7 +24,8 @@ CHECKPOINTS_PREFIX = ".checkpoints-"
 def atomic_folder(folder: Path) -> Generator[Path]:
     """Yield a temporary folder whose files replace the cell in `folder` if the block succeeds.
 
-    The user's other files in `folder` stay. If the block writes nothing, so does the cell.
+    The user's other files in `folder` stay, and an earlier result moves to its `earlier/N`. If the
+    block writes nothing, the cell stays as it is.
     """
     partial = folder.with_name(f"{PARTIAL_PREFIX}{folder.name}")
     partial.mkdir(parents=True)
@@ -32,12 +35,17 @@ def atomic_folder(folder: Path) -> Generator[Path]:
         return
     # Keep a copy, because Windows cannot rename a folder while one of its files is open.
     with keeping_run(partial, lambda kept: shutil.copytree(partial, kept)):
-        if is_foreign(folder):
-            set_aside(folder)
-        if folder.exists():
-            replace_files(partial, folder, RUN_FILES, ["run.json", RESULT_FILE])
+        if folder.is_dir():
+            move_run_in(partial, folder, _failed_attempt(folder), ["run.json", RESULT_FILE])
         else:
+            keep_earlier(folder.parent, [folder])
             move(partial, folder)
+
+
+def _failed_attempt(folder: Path) -> list[Path]:
+    """Return the paths of a cell that has no result to keep: it failed, or it saved no run."""
+    has_no_run = (folder / RESULT_FILE).exists() and not (folder / "run.json").exists()
+    return [*folder.iterdir()] if has_no_run or read_record(folder).get("error") else []
 
 
 def is_foreign(path: Path) -> bool:
@@ -48,14 +56,6 @@ def is_foreign(path: Path) -> bool:
     # A user's own folder can have a metrics.csv or a model.safetensors.
     is_run = not names.isdisjoint(["run.json", RESULT_FILE]) or len(names & {*RUN_FILES}) > 2
     return bool(names) and not is_run
-
-
-def make_room(folder: Path) -> None:
-    """Delete an earlier run's folder. Anything else of that name is set aside."""
-    if is_foreign(folder):
-        set_aside(folder)
-    else:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def drop_partial(parent: Path) -> None:

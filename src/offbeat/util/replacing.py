@@ -1,4 +1,4 @@
-"""Replace a saved run without losing either run, even if another program holds a file open."""
+"""Replace saved results without losing the old or the new ones, even if a file is held open."""
 
 from __future__ import annotations
 
@@ -6,13 +6,49 @@ import itertools
 import os
 import shutil
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
-from .files import PARTIAL_PREFIX, are_equal, move
+from .earlier import earlier_folders, keep_earlier, move_all
+from .files import PARTIAL_PREFIX, are_equal, partial_name
 
 UNSAVED_FOLDER = ".unsaved"
 """It holds the runs that could not be moved into place. Nothing deletes it or searches it."""
+
+
+@contextmanager
+def draft_in(directory: Path) -> Generator[Path]:
+    """Yield a new, empty folder in `directory`, and delete what is left of it afterwards."""
+    draft = directory / partial_name()
+    draft.mkdir(parents=True)
+    try:
+        yield draft
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+
+
+@contextmanager
+def replacing_results(
+    directory: Path, results: Sequence[str], others: Iterable[str] = ()
+) -> Generator[Path]:
+    """Yield a folder for files that then replace those in `directory`, which move to `earlier/N`.
+
+    Args:
+        results: the names of the files that hold the results. If they are equal to the new ones, or
+            to kept ones, nothing is kept.
+        others: the names of more files that belong to the earlier results.
+    """
+
+    def has_same_results(folder: Path) -> bool:
+        names = [name for name in results if os.path.lexists(directory / name)]
+        return all(are_equal(directory / name, folder / name) for name in names)
+
+    with draft_in(directory) as draft:
+        yield draft
+        if not any(map(has_same_results, [draft, *earlier_folders(directory)])):
+            names = [*results, *others, *sorted(os.listdir(draft))]
+            keep_earlier(directory, [directory / name for name in names])
+        replace_files(draft, directory, results, markers=[])
 
 
 def replace_files(draft: Path, folder: Path, names: Iterable[str], markers: Sequence[str]) -> None:
@@ -27,14 +63,7 @@ def replace_files(draft: Path, folder: Path, names: Iterable[str], markers: Sequ
     old = draft / "replaced"
     moves = [(folder / name, old / name) for name in reversed(changed)]
     moves += [(draft / name, folder / name) for name in changed]
-    with ExitStack() as rollback:
-        old.mkdir()
-        rollback.callback(old.rmdir)
-        for source, target in moves:
-            if os.path.lexists(source):
-                move(source, target)
-                rollback.callback(move, target, source)
-        rollback.pop_all()
+    move_all(moves)
     shutil.rmtree(draft, ignore_errors=True)
 
 

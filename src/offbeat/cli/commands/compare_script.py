@@ -7,7 +7,6 @@ describe a cluster, the measured times are replaced by predicted ones where a me
 from __future__ import annotations
 
 import math
-import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -24,18 +23,20 @@ from ...compare.rows.target import Target
 from ...compare.tuning.search import RateSearch, rate_search
 from ...compare.tuning.tasks import run_label
 from ...core.method import Method
+from ...experiments.earlier_runs import is_kept, is_same_run, result_files
 from ...experiments.run_files import run_directories
 from ...experiments.runs import Run
 from ...experiments.scripts import ESTIMATED_LOSS_NOTE
-from ...grid.storage import make_room
 from ...planning.scripts import comparison
 from ...planning.scripts.comparison import Result
 from ...planning.scripts.jobs import MANIFEST, Jobs, final_value
 from ...system.shell import quote
 from ...textio.csv_output import write_rows
+from ...util.earlier import keep_earlier
 from ...util.labels import file_name
 from ...util.notices import say
 from ...util.progress import counting_progress
+from ...util.replacing import draft_in
 from ..directories import lock_directory
 from ..errors import UsageError
 from ..grid_options import grid_directory
@@ -47,6 +48,7 @@ SCRIPT_OPTIONS = ("script", "step_seconds", "metric", "share_batches", "balance_
 """The options of `offbeat compare` that apply only with `--script`."""
 MEASURED_FOLDER = "this-machine"
 """The folder for a report of measured times, written if only some methods have predicted times."""
+_REPORT_FILES = ("report.html", "summary.csv")
 # The options that ask for predicted times, that need {lr} in the command, and that need {seed}.
 _CLUSTER = ("cluster", "step_seconds")
 _TUNING = ("rates", "tune", "trials", "extend")
@@ -131,7 +133,6 @@ def compare_script(
             results = comparison.with_predicted_times(measured, cluster, parsed.step_seconds)
         goal = comparison.resolve_target(goal, results)
         rows = _rows(results, goal, metrics)
-        _write_summary(rows, goal, directory)
         _print(rows, _notes(results, parsed.script, goal))
         print(f"saved in {directory}")
         _write_reports(results, measured, seeds, goal, metrics, directory)
@@ -271,37 +272,51 @@ def _write_reports(
     A report ranks by time, so it must not mix the two. If only some methods have predicted times,
     a second report in a subfolder has the measured times of all.
     """
-    _delete_earlier_reports(directory)
     predicted = [result for result in results if result.is_predicted]
-    _write_report(predicted or measured, seeds, goal, directory)
+    reports = {directory: _runs_by_label(predicted or measured, seeds)}
     methods_with_runs = sum(bool(result.runs) for result in results)
     if predicted and len(predicted) < methods_with_runs:
-        _write_report(measured, seeds, goal, directory / MEASURED_FOLDER)
-        _write_summary(_rows(measured, goal, metrics), goal, directory / MEASURED_FOLDER)
+        reports[directory / MEASURED_FOLDER] = _runs_by_label(measured, seeds)
+    _keep_earlier_reports(directory, reports)
+    for folder, runs in reports.items():
+        _write_report(runs, goal, folder)
+        summarized = results if folder == directory else measured
+        _write_summary(_rows(summarized, goal, metrics), goal, folder)
 
 
-def _delete_earlier_reports(directory: Path) -> None:
-    """Delete what was reported before, possibly for another cluster. The user's files stay."""
+def _runs_by_label(results: Sequence[Result], seeds: Sequence[int]) -> dict[str, Run]:
+    runs = (run for result in results for run in result.runs)
+    return {run_label(run.description.label, run.description.seed, seeds): run for run in runs}
+
+
+def _keep_earlier_reports(directory: Path, reports: Mapping[Path, Mapping[str, Run]]) -> None:
+    """Move away the reported runs that the new `reports` lack, as those of another cluster."""
     measured = directory / MEASURED_FOLDER
-    if earlier := run_directories(measured):
-        for name in ("report.html", "summary.csv"):
-            (measured / name).unlink(missing_ok=True)
-    for run in (*run_directories(directory), *earlier):
-        shutil.rmtree(run, ignore_errors=True)
-    with suppress(OSError):  # Removes the folder only if it is empty.
-        measured.rmdir()
+    had_measured = bool(run_directories(measured))
+    with draft_in(directory) as draft:
+        for folder, runs in reports.items():
+            for label, run in runs.items():
+                run.save(draft / folder.relative_to(directory) / file_name(label))
+        saved = [*run_directories(directory), *run_directories(measured)]
+        stale = [run for run in saved if not is_same_run(run, draft / run.relative_to(directory))]
+    folders = [directory, measured] if had_measured else [directory]
+    summaries = [folder / name for folder in folders for name in _REPORT_FILES]
+    files = [path for run in stale for path in result_files(run)]
+    if not all(is_kept(run, directory) for run in stale):
+        keep_earlier(directory, [*files, *summaries])
+    for path in (*files, *summaries):
+        path.unlink(missing_ok=True)
+    for folder in (*stale, measured):
+        with suppress(OSError):  # Removes the folder only if it is empty.
+            folder.rmdir()
 
 
-def _write_report(
-    results: Sequence[Result], seeds: Sequence[int], goal: Target, directory: Path
-) -> None:
+def _write_report(runs: Mapping[str, Run], goal: Target, directory: Path) -> None:
     from ...report.html import write_report
 
-    saved: dict[str, Path] = {}
-    for run in (run for result in results for run in result.runs):
-        label = run_label(run.description.label, run.description.seed, seeds)
-        saved[label] = directory / file_name(label)
-        make_room(saved[label])
+    saved = {label: directory / file_name(label) for label in runs}
+    keep_earlier(directory, filter(Path.is_file, saved.values()))
+    for label, run in runs.items():
         run.save(saved[label])
     if saved:
         write_report(saved, directory / "report.html", target=str(goal))

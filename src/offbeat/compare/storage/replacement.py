@@ -1,15 +1,18 @@
-"""Announce that a call replaces finished final runs, and mark its directory until it has."""
+"""Keep the final runs that a call replaces, and mark its directory until it has."""
 
 from __future__ import annotations
 
+import shutil
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ...experiments.earlier_runs import is_kept, run_paths
 from ...experiments.serialization import to_config
 from ...grid.manifest import config_changes, read_document
+from ...util.earlier import new_earlier_folder
 from ...util.files import write_text
 from ...util.notices import say
 from ..tuning.tasks import FinalRun
@@ -19,7 +22,7 @@ REPLACING_FILE = "replacing.txt"
 
 
 def start_replacing(directory: Path, finals: Sequence[FinalRun]) -> list[FinalRun]:
-    """Say which saved runs have other settings than their tasks. Return the tasks to run."""
+    """Keep the saved runs that have other settings than their tasks. Return the tasks to run."""
     changes = {task: _changes(task) for task in finals}
     counts = Counter((task.name, text) for task, text in changes.items() if text)
     notices = [
@@ -29,8 +32,21 @@ def start_replacing(directory: Path, finals: Sequence[FinalRun]) -> list[FinalRu
     for notice in notices:
         say(notice)
     if notices:
+        _copy_runs(directory, [task.folder for task in finals if task.folder and changes[task]])
         write_text(directory / REPLACING_FILE, "\n".join([*notices, ""]))
     return [replace(task, replaces=bool(text)) for task, text in changes.items()]
+
+
+def _copy_runs(directory: Path, folders: Sequence[Path]) -> None:
+    """Copy runs to `earlier/N`. The comparison shows them until their replacements are saved."""
+    paths = [path for run in folders if not is_kept(run, directory) for path in run_paths(run)]
+    if not paths:
+        return
+    kept = new_earlier_folder(directory)
+    for path in filter(Path.is_file, paths):
+        (kept / path.parent.name).mkdir(exist_ok=True)
+        shutil.copy(path, kept / path.parent.name)
+    say(f"the earlier final runs are kept in {kept}")
 
 
 def has_stale_runs(finals: Sequence[FinalRun]) -> bool:

@@ -324,7 +324,7 @@ class History:
             if self.logger is not None and row.steps > self._logged_steps:
                 self.logger(row)
                 self._logged_steps = row.steps
-        run.save(self._folder)
+        run._write(self._folder)  # In place, so that the directory stays readable.
         rows = sorted(self._worker_rows(), key=lambda row: row[WORKER_COLUMNS.index("seconds")])
         write_rows(self._folder / "workers.csv", WORKER_COLUMNS, rows)
 

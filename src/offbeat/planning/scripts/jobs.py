@@ -11,7 +11,6 @@ import math
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import zlib
@@ -26,7 +25,8 @@ import numpy as np
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
 from ...migrations.grids import SCRIPT_COMPARISON
-from ...util.files import set_aside, write_text
+from ...util.earlier import keep_earlier
+from ...util.files import write_text
 from ...util.labels import file_name
 from ...util.notices import WARNINGS_VARIABLE
 from ..results import BALANCED_SUFFIX
@@ -143,10 +143,8 @@ class Jobs:
         name += ",shared" if method in self.sharing else ""
         folder = self.directory / "jobs" / name
         if not (folder / "finished").exists():
-            if folder.exists() and not (folder / "out").is_dir():
-                set_aside(folder)
-            # Remove any interrupted attempt, so that the script cannot resume from it.
-            shutil.rmtree(folder, ignore_errors=True)
+            # The script must not resume from what it wrote in an interrupted attempt.
+            keep_earlier(self.directory, [folder])
             (folder / "out").mkdir(parents=True)
             self._launch(method, folder, {"{lr}": f"{rate or 0:g}", "{seed}": str(seed)}, seed)
         run = load_run(folder / "run") if (folder / "run" / "run.json").exists() else None

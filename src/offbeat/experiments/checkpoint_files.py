@@ -1,0 +1,59 @@
+"""Tell offbeat's checkpoints from the user's files, which may share the folder `checkpoints`."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from ..util.files import restore_interrupted
+
+CHECKPOINTS_FOLDER = "checkpoints"
+HISTORY_FILE = "history"
+"""The file that a simulation's checkpoints share. A real run has none."""
+_STATE_FILE = re.compile(r"(node-\d+|rounds|simulator)\.safetensors")
+_SUMMARY_FILES = {"checkpoint.json", "experiment.yaml"}
+
+
+def checkpoint_folders(directory: Path) -> list[Path]:
+    """Return the committed checkpoints of a run, even damaged ones, by ascending samples."""
+    folder = directory / CHECKPOINTS_FOLDER
+    if not folder.is_dir():
+        return []
+    restore_interrupted(folder)  # Recover any checkpoint whose replacement was interrupted.
+    found = [path for path in folder.iterdir() if path.name.isdecimal() and _own_files(path)]
+    return sorted(found, key=lambda path: int(path.name))
+
+
+def foreign_paths(path: Path) -> list[Path]:
+    """Return what offbeat did not write at a checkpoint's path: all of it, or some files."""
+    own = _own_files(path)
+    return sorted({*path.iterdir()} - {*own}) if own else [path]
+
+
+def delete_checkpoint(path: Path) -> None:
+    """Delete a checkpoint as far as possible. The user's files in its folder stay."""
+    for file in _own_files(path):
+        with suppress(OSError):
+            file.unlink()
+    with suppress(OSError):
+        path.rmdir()
+
+
+def delete_checkpoints(directory: Path) -> None:
+    """Delete all checkpoints of a simulation, and their folder unless the user has files in it."""
+    for path in checkpoint_folders(directory):
+        delete_checkpoint(path)
+    with suppress(OSError):
+        (directory / CHECKPOINTS_FOLDER / HISTORY_FILE).unlink(missing_ok=True)
+        (directory / CHECKPOINTS_FOLDER).rmdir()
+
+
+def _own_files(path: Path) -> list[Path]:
+    """Return the files of the checkpoint at `path`, or none if it is something else."""
+    names = {file.name for file in path.glob("*")}
+    states = {name for name in names if _STATE_FILE.fullmatch(name)}
+    # Other programs also write a checkpoint.json or an experiment.yaml.
+    if not states and not names >= _SUMMARY_FILES:
+        return []
+    return [path / name for name in sorted(states | (names & _SUMMARY_FILES))]
