@@ -42,6 +42,7 @@ class ReplicaEvaluator(Evaluator):
         self.losses: dict[PendingGradient, list[float]] = {}
         """The loss of every replica, for each computed job."""
         self._train = setup.data.train
+        self._proof = setup.new_proof()
         self._stack = stack
         self._running = running
         self._max_batched_jobs = max(1, BATCH_BYTES // (self._model.working_bytes * stack.replicas))
@@ -71,6 +72,8 @@ class ReplicaEvaluator(Evaluator):
         self.losses.pop(job, None)
 
     def answer(self, job: PendingGradient) -> None:
+        if self._proof is None or self._proof.has_changed():  # Each replica then runs on its own.
+            raise RuntimeError("a value that the model, loss or penalty reads has changed")
         if job in self._started:
             self._started.pop(job).result()
         elif job.vector is None:  # Otherwise, it was computed along with an earlier job.

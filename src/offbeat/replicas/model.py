@@ -7,30 +7,44 @@ k is the number of minibatches, R the number of replicas and b the batch size.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
+from torch.overrides import TorchFunctionMode
 
 from ..experiments.training.batched_terms import FunctionalPenalty
-from ..experiments.training.determinism import seeded
 from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
-from ..experiments.training.trial import MINIBATCHES, Sketch, Trial, sketch
 from ..problems import Problem, Supervised
 from ..problems.batch import IGNORE_INDEX
 from ..problems.classification import Classification
 from ..problems.objective import take_noise_as_input
 from ..problems.supervised import penalty_of
 from ..tensors.batch_norm import drop_running_statistics
-from ..tensors.fast_paths import gradients
 from ..util.torch_private import Convolution, quiet_vmap, tree_leaves
 from .layers import forward, stackable_layers
 
 BATCH_BYTES = 4 << 20
 """The size of the parameters and activations per call, chosen to fit in the CPU cache."""
+
+
+class _FrozenPadding(TorchFunctionMode):
+    """Gives an embedding's `padding_idx` no gradient. `vmap` does so only for the first replica."""
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        if func is not F.embedding or kwargs["padding_idx"] is None:
+            return result
+        indices, weight = args
+        is_padding = indices == kwargs["padding_idx"] % len(weight)
+        return torch.where(is_padding[..., None], result.detach(), result)
 
 
 class StackedModel:
@@ -48,13 +62,11 @@ class StackedModel:
             raise ValueError("replicas require a model that draws no random numbers")
         if setup.model_dtype not in (torch.float32, torch.float64):
             raise ValueError(f"replicas require float32 or float64, got {setup.model_dtype}")
-        if reason := setup.behavior.untraceable or setup.speedups.state:
-            raise ValueError(f"replicas cannot be used: {reason}")
-        if setup.speedups.keeps_tensors():
-            raise ValueError("replicas cannot be used: the objective or penalty keeps its tensors")
+        if not setup.is_proved:
+            raise ValueError(f"replicas require code with a proof: {setup.proof_failure}")
         if unused := setup.behavior.unused:
             raise ValueError(f"replicas cannot skip the unused parameter {unused[0]}")
-        inputs, _ = train.batch(torch.arange(setup.batch_size) % len(train))
+        inputs, targets = train.batch(torch.arange(setup.batch_size) % len(train))
         self.layers = stackable_layers(module, inputs.ndim)
         slow = (*SERIAL_UNDER_VMAP, Convolution)
         if self.layers is None and (
@@ -65,6 +77,8 @@ class StackedModel:
         """Whether to run a convolution, ReLU and pooling as one operation."""
         self._module = module
         self._names = setup.layout.names
+        has_embedding = any("Embedding" in name for name in setup.behavior.operations)
+        self._mode = _FrozenPadding if has_embedding else nullcontext
         self.draw_noise = take_noise_as_input(module)
         penalty = penalty_of(setup.problem)
         self._penalty = None if penalty is None else FunctionalPenalty(module, penalty)
@@ -80,28 +94,11 @@ class StackedModel:
             self.working_bytes = max(self.working_bytes, setup.speedups.saved_bytes() // 8)
         # Drop the statistics only after a forward pass, which may freeze some batch norm layers.
         drop_running_statistics(module)
-        speedups = setup.speedups
-        if not speedups.passes("replicas", lambda: self._agrees(speedups.trial), self.fuse):
-            raise ValueError(f"replicas cannot be used: {speedups.dropped['replicas']}")
-
-    def _agrees(self, trial: Trial) -> bool:
-        """Return whether a replica gets plain PyTorch's gradients beside a different one."""
-        pair = [nn.Parameter(torch.stack([p / 2, p])[None]) for p in trial.parameters()]
-
-        def gradient(losses: Tensor) -> Sketch:
-            return sketch(part[0, 1] for part in gradients(losses.sum(), pair))
-
-        found: list[Sketch] = []
-        for number in MINIBATCHES:
-            inputs, targets = trial.batch(number)
-            if self.draw_noise is not None:
-                with seeded(number, inputs.device):
-                    inputs = self.draw_noise()
-            found.append(gradient(self.losses(pair, inputs[None], targets[None])))
-        if self._penalty is None:
-            return trial.agrees(found)
-        penalties = [gradient(self._penalties(pair))] * len(MINIBATCHES)
-        return trial.agrees(found) and trial.of_penalty().agrees(penalties)
+        # Raise now if `vmap` has no rule for the model, as for a branch on a tensor's value.
+        single = [nn.Parameter(p[None, None]) for p in setup.layout.views(setup.initial)]
+        if self.draw_noise is not None:
+            inputs = torch.zeros_like(single[0][0, 0])
+        self.losses(single, inputs[None], targets[None])
 
     def losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         """Return losses (k, R) for parameters (k, R, ...), and inputs and targets (k, b, ...).
@@ -119,7 +116,7 @@ class StackedModel:
         # Repeat the targets per replica: vmap's mse_loss fails unless both arguments are batched.
         repeated = targets[:, None].expand(-1, parameters[0].shape[1], *targets.shape[1:])
         if self.layers is None:
-            with quiet_vmap():
+            with quiet_vmap(), self._mode():
                 # Map over minibatches, and within each over replicas, which share the inputs.
                 return vmap(vmap(self._loss_of, (0, None, 0)))(parameters, inputs, repeated)
         outputs = forward(self.layers, parameters, inputs, fuse=self.fuse)

@@ -151,8 +151,6 @@ class Evaluations:
         if repeats_last(row, metrics):
             return
         metrics.append(row := self.tracker.extend(row, model, self._tracked(nodes, model)))
-        if any(map(callable, experiment.track)):
-            simulation.gradients.recheck()
         self.due = next_evaluation(experiment, simulation.evaluation, metrics)
         if target:
             self._budget.end(target)

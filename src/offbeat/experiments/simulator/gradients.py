@@ -58,7 +58,7 @@ class Gradients:
         self._setup = setup
         self._device = setup.initial.device
         self._fell_back = False
-        """Whether the serial backend has replaced one that failed on this model."""
+        """Whether the serial backend has replaced `vmap`, which could not continue."""
         self._may_overlap = True
         """Whether the pool may compute gradients on other threads, before they are due."""
         self._is_large = setup.initial.nbytes >= LARGE
@@ -86,6 +86,8 @@ class Gradients:
                 unused=unused,
                 penalty=penalty,
                 expected_batches=batches,
+                proof=setup.new_proof(),
+                requires_proof=setup.experiment.evaluator == "auto",
             )
         if self.evaluator == "pool" and not self._may_overlap:
             return _OnOneThread(setup.serial_evaluator())
@@ -93,7 +95,13 @@ class Gradients:
         # On one thread, the serial backend gives the pool's results without its overhead.
         if self.evaluator == "pool" and (threads > 1 or setup.experiment.threads > 1):
             return PoolEvaluator(
-                setup.models.make, loss, train, threads, marks=setup.marks, penalty=penalty
+                setup.models.make,
+                loss,
+                train,
+                threads,
+                marks=setup.marks,
+                penalty=penalty,
+                proof=setup.new_proof(),
             )
         return setup.serial_evaluator(new_vector if self._is_large else None)
 
@@ -105,20 +113,13 @@ class Gradients:
     def allow_pauses(self) -> None:
         """Prepare for the user's code to run between any two events. Call this before any `ask`.
 
-        Nothing is then computed during a pause, and no value that the loss reads is frozen.
+        Nothing is then computed during a pause.
         """
-        if isinstance(self._evaluator, VmapEvaluator) and self._setup.policy.runs_trial:
-            self._evaluator.never_trace()
         if self.evaluator == "pool":
             self._may_overlap = False
             if self._setup.experiment.threads == 1:
                 self.evaluator = "serial"
             self.renew()
-
-    def recheck(self) -> None:
-        """Call this after a callback of the user's, which may change what their loss reads."""
-        if self._setup.policy.runs_trial:
-            self._evaluator.recheck()
 
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
         """Begin a worker's next gradient and return how many seconds it takes.
@@ -144,11 +145,9 @@ class Gradients:
             return job  # `vmap` computed it before the fallback below, and kept no snapshot.
         try:
             self._evaluator.answer(job)
-        except EvaluatorError as error:
+        except EvaluatorError:
             if self._setup.experiment.evaluator != "auto":
                 raise
-            # The backend passed its trial, but not with minibatches of this size.
-            self._setup.notes.append(f"evaluator serial took over, because {error}")
             self.evaluator, self._fell_back = "serial", True
             self._evaluator = self._make_evaluator()
             self._evaluator.answer(job)
@@ -194,8 +193,12 @@ class Gradients:
 
     def load(self, saved: dict[str, Any]) -> None:
         """Continue from the result of `save`, whose requests must belong to this simulation."""
-        if saved["backend"] != (self.evaluator, self._fell_back):
-            self.evaluator, self._fell_back = saved["backend"]
+        backend = saved["backend"]
+        is_automatic = self._setup.experiment.evaluator == "auto"
+        if is_automatic and backend[0] != "serial" and not self._setup.is_proved:
+            backend = "serial", True  # The release that saved it asked for no proof.
+        if backend != (self.evaluator, self._fell_back):
+            self.evaluator, self._fell_back = backend
             self.renew()
         self._draws = saved["draws"]
         # Advance each worker's sequence of compute times past those that were already drawn.

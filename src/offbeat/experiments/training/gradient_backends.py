@@ -40,7 +40,8 @@ from ...tensors.parameters import (
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
 from ...util.random_state import comparable_random_state
-from ...util.torch_private import Convolution
+from ...util.torch_private import Convolution, has_gradient_hooks
+from .proof import Proof
 from .thread_checks import global_generator_forbidden, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
 
@@ -182,9 +183,6 @@ class Evaluator(ABC):
     def answer(self, job: PendingGradient) -> None:
         """Set `vector` and `loss` of a submitted job."""
 
-    def recheck(self) -> None:
-        """Stop relying on values that the model has read, because they may have changed."""
-
     def close(self) -> None:
         """Release the backend's resources."""
 
@@ -256,7 +254,8 @@ class PoolEvaluator(Evaluator):
 
     Results are bitwise identical to those of `SerialEvaluator` on one core, including dropout
     masks. If the model turns out to depend on process-wide random state, as under activation
-    checkpointing, its gradients are computed one at a time.
+    checkpointing, its gradients are computed one at a time. So are they, including those that
+    threads have begun, once a value that `proof` read has changed.
     """
 
     def __init__(
@@ -268,7 +267,9 @@ class PoolEvaluator(Evaluator):
         *,
         marks: bool = False,
         penalty: Penalty | None = None,
+        proof: Proof | None = None,
     ) -> None:
+        self._proof = proof
         self._make_evaluator = lambda: SerialEvaluator(
             make_module(), loss, train, marks=marks, penalty=penalty
         )
@@ -289,7 +290,7 @@ class PoolEvaluator(Evaluator):
     def ask(self, job: PendingGradient) -> None:
         if not self._started:
             self._run_first_job(job)
-        elif self._serial is None:
+        elif self._may_use_threads():
             self._pending[job] = self._pool.submit(self._evaluate, job)
 
     def drop(self, job: PendingGradient) -> None:
@@ -298,7 +299,7 @@ class PoolEvaluator(Evaluator):
             self._dropped = [other for other in (*self._dropped, future) if not other.done()]
 
     def answer(self, job: PendingGradient) -> None:
-        if self._serial is None:
+        if self._may_use_threads():
             future = self._pending.pop(job)
             if future.exception() is None:
                 # Leave the global generator as a serial run would, in case the method samples.
@@ -310,6 +311,11 @@ class PoolEvaluator(Evaluator):
 
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
+
+    def _may_use_threads(self) -> bool:
+        if self._serial is None and self._proof is not None and self._proof.has_changed():
+            self._fall_back()
+        return self._serial is None
 
     def _run_first_job(self, job: PendingGradient) -> None:
         """Compute the first job alone, to see whether it uses a global generator."""
@@ -384,6 +390,10 @@ def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool
         )
     if evaluator == "vmap" and has_sparse_gradients(module):
         raise ValueError("evaluator vmap cannot batch sparse gradients; use serial, pool or auto")
+    if evaluator == "vmap" and any(
+        map(has_gradient_hooks, [*module.parameters(), *module.modules()])
+    ):
+        raise ValueError("evaluator vmap does not run gradient hooks; use serial, pool or auto")
 
 
 def choose_evaluator(

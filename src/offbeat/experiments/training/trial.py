@@ -1,4 +1,4 @@
-"""Compare ways of computing a model's results with plain PyTorch, on a few minibatches.
+"""Run a problem on a few minibatches before training, to refuse what no backend can train.
 
 The reference is the user's unchanged model with `loss.backward()`. Every comparison uses new
 instances of the model and private random state, so a trial does not affect the run. Each batch is
@@ -11,13 +11,13 @@ import copy
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from ...problems import Data, Objective, Problem, call_model
+from ...problems import Data, Problem, call_model
 from ...problems.batch import Batch, leaves
 from ...problems.supervised import penalty_of
 from ...tensors.fast_paths import gradients
@@ -26,7 +26,7 @@ from ...tensors.vectors import LARGE
 from .determinism import seeded
 from .loading import BatchLoader
 from .models import Models
-from .side_effects import gradient_leaves, keeps_results
+from .side_effects import gradient_leaves
 from .thread_checks import is_compiled
 from .validation import minibatch_indices
 
@@ -43,18 +43,6 @@ SKETCH_SIZE = 1021
 
 Sketch = list[Tensor]
 """A short linear summary of each of several tensors. It takes their place to save memory."""
-
-
-class Findings(NamedTuple):
-    """What a trial found out about a model, whichever backend runs it.
-
-    Args:
-        keeps_state: whether a gradient depends on earlier calls.
-        outside: the shapes of the trainable tensors that the loss uses and the model does not own.
-    """
-
-    keeps_state: bool = False
-    outside: Sequence[tuple[int, ...]] = ()
 
 
 class _DetachedCopies(TorchFunctionMode):
@@ -77,19 +65,9 @@ class Trial:
         self.problem, self.models, self.data = problem, models, data
         self.layout, self.initial = layout, initial
         self.loss, self.penalty = problem.loss, penalty_of(problem)
-        self._batches: dict[int | str, Batch] = {}
+        self._batches: dict[int, Batch] = {}
         self._outside: list[set[Tensor]] = []
         """For each backward pass, the tensors outside the model that it would train."""
-
-    def of_penalty(self) -> Trial:
-        """Return a trial whose gradients are those of the penalty alone.
-
-        Beside the loss, a weak penalty would pass for rounding even if it were left out.
-        """
-        trial = Trial(self.problem, self.models, self.data, self.layout, self.initial)
-        trial.loss = lambda outputs, targets: 0 * self.loss(outputs, targets)
-        trial._batches = self._batches
-        return trial
 
     def parameters(self) -> Generator[Tensor]:
         """Yield copies of the initial parameters, with noise in place of tensors of zeros.
@@ -104,9 +82,9 @@ class Trial:
                 yield torch.rand(value.shape, generator=generator).mul_(0.1).to(value)
 
     @contextmanager
-    def model(self, *, plain: bool = True) -> Generator[nn.Module]:
+    def model(self) -> Generator[nn.Module]:
         """Yield a new instance with the trial's parameters."""
-        module = self.models.make(plain=plain)
+        module = self.models.make(plain=True)
         for parameter, value in zip(_trained(module), self.parameters(), strict=True):
             parameter.data = value.to(parameter.dtype)
         yield module
@@ -118,16 +96,13 @@ class Trial:
         return minibatch_indices(self.problem, self.data.train, number * self.problem.batch_size)
 
     def batch(self, number: int) -> Batch:
-        loader = BatchLoader(self.data, str(self.initial.device))
-        return self._read_once(number, lambda: loader.read(self.indices(number), seed=0))
-
-    def _read_once(self, name: int | str, read: Callable[[], Batch]) -> Batch:
-        """Return a new copy of a batch, since the model may modify it."""
-        if name not in self._batches:
-            self._batches[name] = read()
+        """Return a new copy of a minibatch, since the model may modify it."""
+        if number not in self._batches:
+            loader = BatchLoader(self.data, str(self.initial.device))
+            self._batches[number] = loader.read(self.indices(number), seed=0)
         with suppress(Exception), _DetachedCopies():
-            return copy.deepcopy(self._batches[name])
-        return self._batches.pop(name)  # It cannot be copied, so it has to be read again.
+            return copy.deepcopy(self._batches[number])
+        return self._batches.pop(number)  # It cannot be copied, so it has to be read again.
 
     @cached_property
     def reference(self) -> list[Sketch]:
@@ -140,24 +115,10 @@ class Trial:
         with seeded(number, self.initial.device):
             return sketch(gradients(self._loss(module, number), _trained(module)))
 
-    def outputs(self, module: nn.Module, meanwhile: Callable[[], object] = lambda: None) -> Sketch:
-        """Return the loss and the outputs in eval mode. `meanwhile` runs before the loss."""
-        module.eval()
-        batches = self.data.test.batches(self.problem.batch_size)
-        with seeded(0, self.initial.device):
-            inputs, targets = self._read_once("test", lambda: next(batches))
-        with seeded(0, self.initial.device), torch.no_grad():
-            outputs = call_model(module, inputs)
-            with seeded(1, self.initial.device):
-                meanwhile()
-            values = [self.problem.loss(outputs, targets), *leaves(outputs)]
-            found = sketch(v for v in values if isinstance(v, Tensor) and v.is_floating_point())
-        module.train()
-        return found
-
-    def agrees(self, found: Sequence[Sketch], tolerance: float = GRADIENT_TOLERANCE) -> bool:
-        """Return whether these gradients of `MINIBATCHES` equal the reference up to rounding."""
-        return all(are_close(*pair, tolerance) for pair in zip(self.reference, found, strict=True))
+    def _agrees(self, found: Sequence[Sketch]) -> bool:
+        """Return whether these gradients of `MINIBATCHES` repeat the reference."""
+        pairs = zip(self.reference, found, strict=True)
+        return all(are_close(*pair, REPEAT_TOLERANCE) for pair in pairs)
 
     def saved_bytes(self) -> int:
         """Return the size of a minibatch, and of what its gradient saves for backward.
@@ -175,19 +136,8 @@ class Trial:
             self._loss(module, 0)
         return sum(sizes)
 
-    def keeps_tensors(self) -> bool:
-        """Return whether an objective or a penalty stores tensors, which `vmap` makes unusable."""
-        if isinstance(problem := self.problem, Objective):
-            start = torch.as_tensor(problem.start).detach().to(self.initial.device)
-            return keeps_results(lambda: problem.function(start.clone().requires_grad_()))
-        if (penalty := self.penalty) is None:
-            return False
-        with self.model() as module:
-            self._loss(module, 0)
-            return keeps_results(lambda: penalty(module))
-
-    def examine(self) -> Findings:
-        """Compare the serial backend with the reference, and explain any difference.
+    def examine(self) -> list[tuple[int, ...]]:
+        """Return the shapes of the trainable tensors that the loss uses and the model does not own.
 
         Raises:
             ValueError: if no backend would train the model as a plain loop does.
@@ -201,14 +151,13 @@ class Trial:
             if "use_reentrant" not in str(error):
                 raise
             raise self._needs_backward("the model") from error
-        if self.agrees(found, REPEAT_TOLERANCE):
-            return Findings(outside=outside)
-        if self.agrees(self._in_reverse(self._backward), REPEAT_TOLERANCE):
-            if not are_close(first, found[0], GRADIENT_TOLERANCE):
-                raise self._needs_backward("the model")
-            return Findings(outside=outside)
-        self._require_equal_instances()
-        return Findings(keeps_state=True, outside=outside)
+        if self._agrees(found):
+            return outside
+        if not self._agrees(self._in_reverse(self._backward)):
+            self._require_equal_instances()
+        elif not are_close(first, found[0], GRADIENT_TOLERANCE):
+            raise self._needs_backward("the model")
+        return outside
 
     def _in_reverse(self, compute: Callable[[nn.Module, int], Sketch]) -> list[Sketch]:
         """Compute the last minibatch first, which changes the results of a model with state."""

@@ -33,6 +33,7 @@ from .gradient_backends import (
     PendingGradient,
     read_losses,
 )
+from .proof import Proof
 
 TRACE_COST = 128
 """The number of batches after which tracing a program has saved as much time as it took."""
@@ -47,7 +48,8 @@ class Programs:
     """Traced programs and counts of untraced calls, by the shapes and dtypes of their arguments."""
 
     def __init__(self) -> None:
-        self.traced: dict[Hashable, Program] = {}
+        self.traced: dict[Hashable, tuple[Program, Proof]] = {}
+        """Each trace, with the proof that has the values which it froze."""
         self.uses = Counter[Hashable]()
 
 
@@ -73,6 +75,9 @@ class VmapEvaluator(Evaluator):
     it is used often, and `programs` may be shared with other instances. A trace is used only if it
     gives bitwise the untraced results, so it does not matter when it takes over.
 
+    A trace freezes the values that the code reads, so it needs a `proof`, and serves only until one
+    of those values changes. With `requires_proof`, such a change is an `EvaluatorError`.
+
     Snapshots are copied straight into the rows of one reused matrix, which is evaluated when it is
     full or a result is due. After an `EvaluatorError`, unanswered jobs hold their own snapshots.
 
@@ -93,6 +98,8 @@ class VmapEvaluator(Evaluator):
         unused: Collection[str] | None = None,
         penalty: Penalty | None = None,
         expected_batches: int = 0,
+        proof: Proof | None = None,
+        requires_proof: bool = False,
     ) -> None:
         self.layout = layout = Layout.of(module)
         spans = dict(zip(layout.names, layout.spans, strict=True))
@@ -113,7 +120,8 @@ class VmapEvaluator(Evaluator):
         self._programs: dict[Hashable, Program | None] = {}
         """The final program for each key that has occurred, or None while it may yet be traced."""
         self._traced_from = RECURRING if expected_batches >= TRACE_COST else TRACE_COST
-        self._unchecked: set[Hashable] = set()
+        self._proof = proof
+        self._requires_proof = requires_proof
         self._asked: list[PendingGradient] = []
         self._matrix = torch.empty(0)
         self._rows: Sequence[Tensor] = ()
@@ -142,13 +150,6 @@ class VmapEvaluator(Evaluator):
             if self._error is not None:
                 raise self._error
 
-    def recheck(self) -> None:
-        self._unchecked = set(self._programs)
-
-    def never_trace(self) -> None:
-        """Always run the model's present code, which costs less than a `recheck` of each batch."""
-        self._traced_from = math.inf
-
     def _make_room(self, like: Tensor) -> None:
         """Grow the matrix to the next size, or evaluate its rows if it has the largest size."""
         count = len(self._asked)
@@ -172,6 +173,7 @@ class VmapEvaluator(Evaluator):
                 by_size.setdefault(len(job.samples), []).append(row)
         self._dropped.clear()
         try:
+            self._check_proof()
             for rows in by_size.values():
                 parameters = self._batched_parameters(rows, is_every_row=len(rows) == len(asked))
                 self._evaluate_batch([asked[row] for row in rows], parameters)
@@ -179,6 +181,13 @@ class VmapEvaluator(Evaluator):
             self._error = error
             for job, snapshot in zip(asked, self._rows, strict=False):
                 job.snapshot = snapshot.clone()
+
+    def _check_proof(self) -> None:
+        """Forget the proof if a value has changed. Untraced programs read the present values."""
+        if self._proof is not None and self._proof.has_changed():
+            self._proof = None
+            if self._requires_proof:
+                raise EvaluatorError("a value that the model, loss or penalty reads has changed")
 
     def _batched_parameters(self, rows: list[int], *, is_every_row: bool) -> dict[str, Tensor]:
         """Return the snapshots in `rows` by parameter name, padded with copies of the last."""
@@ -256,18 +265,15 @@ class VmapEvaluator(Evaluator):
         key = (inputs.shape, inputs.dtype, targets.shape, targets.dtype, self._dtype)
         # The device matters, because a trace holds the module's buffers.
         key += (self._matrix.device, self.layout.names, self.layout.shapes)
-        if key in self._unchecked:
-            self._unchecked.remove(key)
-            program = self._programs.get(key) or self._batched
-            if program is not self._batched and not self._is_exact(program, *arguments):
-                self._programs, self._traced_from = {}, math.inf
         if key not in self._programs:
             self._prepare_module(*arguments)
             self._programs[key] = None
+        if self._proof is None:
+            return self._batched
         if self._programs[key] is None:
             self._shared.uses[key] += 1
             if self._shared.uses[key] >= self._traced_from:
-                self._programs[key] = self._reuse_or_trace(key, arguments)
+                self._programs[key] = self._reuse_or_trace(key, arguments, self._proof)
         return self._programs[key] or self._batched
 
     def _prepare_module(
@@ -278,16 +284,18 @@ class VmapEvaluator(Evaluator):
         self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone())
         drop_running_statistics(self._module)
 
-    def _reuse_or_trace(self, key: Hashable, arguments: Arguments) -> Program:
+    def _reuse_or_trace(self, key: Hashable, arguments: Arguments, proof: Proof) -> Program:
         """Return a shared or a new trace, or the untraced program if neither gives its results."""
-        traced = self._shared.traced.get(key)
         try:
-            if traced is not None and self._is_exact(traced, *arguments):
-                return traced
+            if key in self._shared.traced:
+                traced, earlier = self._shared.traced[key]
+                is_current = not earlier.has_changed() and earlier.reads_same(proof)
+                if is_current and self._is_exact(traced, *arguments):
+                    return traced
             parameters, inputs, targets = arguments
             traced = make_fx(self._batched)(parameters, inputs.clone(), targets.clone()).forward
             if self._is_exact(traced, *arguments):
-                self._shared.traced[key] = traced
+                self._shared.traced[key] = traced, proof
                 return traced
         except Exception as error:
             if is_out_of_memory(error):
@@ -298,7 +306,7 @@ class VmapEvaluator(Evaluator):
         self, traced: Program, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
     ) -> bool:
         """Return whether a trace gives bitwise the results of the model's present code."""
-        # Move the parameters, since zeros would hide a changed weight of a penalty.
+        # Move the parameters, since zeros would hide most differences.
         moved = {name: rows * 0.5 + 0.1 for name, rows in parameters.items()}
         expected, found = (
             torch.column_stack(self._flatten_output(run(moved, inputs.clone(), targets.clone())))

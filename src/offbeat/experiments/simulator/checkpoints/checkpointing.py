@@ -147,8 +147,6 @@ class Checkpointing:
     ) -> bool:
         """Take a first checkpoint now, to report problems early. Return whether to take more."""
         problem = custom_loop_error(simulation)
-        if changed := simulation.setup.behavior.changed:
-            problem = f"the model's forward pass changes its attribute {changed[0]}"
         if problem is None and not (self.is_optional and is_built_in(simulation.method)):
             problem = self._checkpoint(simulation, history, signals, is_trial=True)
             signals.deliver()
@@ -260,10 +258,6 @@ class Checkpointing:
         parts = saved.inputs.get("parts", []), self.inputs.get("parts", [])
         changes = changes or thread_changes(*parts)
         inexact = "the result may differ from that of an uninterrupted run"
-        for name, reason in setup.speedups.failed_in_use(simulation.gradients.evaluator).items():
-            self._note(f"the checkpoint uses {name}, although {reason}; start a new run")
-        if setup.speedups.state is not None:
-            self._note(f"{setup.speedups.state}, and checkpoints omit that state; {inexact}")
         if changes:
             warning = output_warning(*parts)
             self._note(f"the checkpoint was written with {', '.join(changes)}; {inexact}{warning}")
