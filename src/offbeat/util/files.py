@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import filecmp
-import itertools
 import mmap
 import os
 import shutil
@@ -14,8 +13,6 @@ import zlib
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-
-from .notices import say
 
 PARTIAL_PREFIX = ".part-"
 """Name prefix of files and directories that are still being written."""
@@ -132,14 +129,6 @@ def is_read_only(directory: Path) -> bool:
     except OSError as error:
         return error.errno in (errno.EACCES, errno.EPERM, errno.EROFS)
     return False
-
-
-def set_aside(path: Path) -> None:
-    """Rename a user's file or folder whose name is needed, and say so."""
-    names = (path.with_name(f"{path.name}.kept-{k}") for k in itertools.count(1))
-    kept = next(name for name in names if not os.path.lexists(name))
-    move(path, kept)
-    say(f"{path} holds no run, but one needs its name; moved it to {kept}")
 
 
 def write_directory(path: Path, contents: Iterable[tuple[str, Content]]) -> None:

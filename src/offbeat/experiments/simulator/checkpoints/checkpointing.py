@@ -9,7 +9,6 @@ takes on its own for each of its runs (the *cells* of a *grid*).
 from __future__ import annotations
 
 import math
-import shutil
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -24,6 +23,7 @@ from ....system.interrupts import Deferral, deferred_signals
 from ....util.errors import CaptureError
 from ....util.files import Content
 from ....util.notices import Printed, say, say_once
+from ...checkpoint_files import CHECKPOINTS_FOLDER, HISTORY_FILE, delete_checkpoints
 from ...identity.input_record import InputRecord, check_inputs, record_inputs
 from ...identity.other_machines import (
     Uncheckable,
@@ -35,7 +35,6 @@ from ...identity.other_machines import (
 from ...run_files import versions
 from ...serialization import to_config
 from ...training.checkpoint import (
-    HISTORY_FILE,
     Checkpoint,
     CheckpointError,
     LazyContent,
@@ -102,7 +101,7 @@ class Checkpointing:
 
     def remove(self) -> None:
         """Delete the checkpoints, once the results have been saved."""
-        shutil.rmtree(self.directory / "checkpoints", ignore_errors=True)
+        delete_checkpoints(self.directory)
         self.resumed = None
 
     def drive(self, simulation: Simulation) -> None:
@@ -111,7 +110,7 @@ class Checkpointing:
         Raises:
             CheckpointError: if it cannot be resumed, or required checkpoints are impossible.
         """
-        history = History(self.directory / "checkpoints" / HISTORY_FILE, simulation.series())
+        history = History(self.directory / CHECKPOINTS_FOLDER / HISTORY_FILE, simulation.series())
         if not (self.is_optional or self.resumed):  # A grid checks the inputs of its cells itself.
             self.inputs = record_inputs([simulation.experiment])
         with deferred_signals(after=SHORT if self.is_optional else 0.0) as signals:
