@@ -51,7 +51,7 @@ def test_format_versions_are_written_but_optional_on_reading(tmp_path):
     with pytest.raises(ValueError, match="format version 'x'; expected an integer of at least 1"):
         offbeat.load_run(path.parent)
     for _ in range(2):  # The second call resumes.
-        offbeat.run_sweep(run.experiment, {"seed": [0]}, tmp_path / "sweep")
+        offbeat.run_sweep(run.experiment, over={"seed": [0]}, directory=tmp_path / "sweep")
     assert (tmp_path / "sweep" / "sweep.yaml").read_text().startswith(f"format: {GRID.version}\n")
     (tmp_path / "cluster.yaml").write_text("format: 1\ncluster: {workers: 3}")
     assert load_cluster(tmp_path / "cluster.yaml").workers == 3

@@ -158,7 +158,7 @@ def test_a_tuned_baseline_joins_an_untuned_sweep_with_the_values_that_it_used():
     assert [row[1:3] for row in both.table().rows] == [["0.3*", "0"], ["0.3", "2"]]
     assert not baseline.entries[0].at_edge
     result = effect(both, "delay")
-    assert list(result.to_dataframe()["delay"]) == ["0", "2"]
+    assert list(result.to_dataframe()["delay"]) == [0, 2]
     assert "momentum at the edge" in text(result)
     assert "Each row is tuned" not in text(result)
     del vars(baseline.entries[0])["_record"]  # As in a pickle of an earlier release.

@@ -107,7 +107,7 @@ def _selects_problem(name: str) -> bool:
 
 
 def _load(results: Any) -> Rows | Comparison:
-    if isinstance(results, Comparison) or getattr(results, "_is_one_sweep", False):
+    if isinstance(results, Rows | Comparison):
         return results
     is_path = isinstance(results, Path | str)
     if not (is_path and any(Path(results, name).is_file() for name in _MARKERS)):

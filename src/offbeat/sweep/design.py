@@ -14,8 +14,6 @@ from .runs import SweepRuns
 
 
 def design_of_sweep(sweep: Rows) -> Design:
-    if not sweep._is_one_sweep:
-        raise ValueError("effect: these rows are not from one sweep; pass each sweep separately")
     names, variants = recorded_metrics(sweep), list[Variant]()
     for record, group in sweep._recorded_groups():
         outcomes = [

@@ -24,7 +24,6 @@ from ...experiments.config import has_unsaved_data
 from ...experiments.config_diff import without_addresses
 from ...experiments.run_files import versions
 from ...experiments.setting_text import problem_name
-from ...sweep import Rows
 from ...system.shell import command_line
 from ...textio import yaml12
 from ...util.files import write_text
@@ -88,7 +87,7 @@ def write_report(
 
 def _sweep_figure(sweep: Sources) -> dict[str, str] | None:
     """Return the figure that `plot` draws for a sweep, or None unless it is whole and finished."""
-    if not is_sweep(sweep) or (isinstance(sweep, Rows) and not sweep._is_one_sweep):
+    if not is_sweep(sweep):
         return None
     try:
         exhibits = load_sweep(sweep).exhibits()
