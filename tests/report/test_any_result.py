@@ -258,10 +258,6 @@ def test_repeats_of_one_seed_get_a_warning(results, capsys):
 def test_a_sweep_prints_as_its_table(results):
     assert "Ring" in str(results["sweep"])
     assert "Row(" not in str(results["sweep"])
-    for other in (results["sweep"], [replace(results["sweep"][0], values={"delay": "1"})]):
-        joined = copy.copy(results["sweep"])
-        joined += other
-        assert (str(joined), joined._repr_html_()) == (repr(joined), None)
 
 
 def test_a_table_without_a_target_says_how_to_get_one():

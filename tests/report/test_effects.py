@@ -47,9 +47,10 @@ def test_each_condition_has_scipys_paired_interval_and_times_have_ratios():
     accuracy, seconds = (
         np.reshape([r.get(n) for r in sweep], (2, 3, 3)) for n in ("accuracy", "seconds")
     )
-    sweep[3], sweep[5] = sweep[5], sweep[3]  # The seed pairs runs, and not their position.
+    # The seed pairs runs, and not their position.
+    sweep = sweep._with_rows([*sweep[:3], sweep[5], sweep[4], sweep[3], *sweep[6:]])
     frame = effect(sweep, "delay", ["accuracy", "seconds"]).to_dataframe()
-    assert list(frame["delay"]) == ["8", "0", "2"] * 4
+    assert list(frame["delay"]) == [8, 0, 2] * 4
     found = frame[NUMBERS].to_numpy().reshape(2, 2, 3, 3)
     assert np.isnan(found[:, :, 0]).all()
     for rate, delay in [(0, 1), (1, 2)]:
@@ -183,7 +184,7 @@ def test_a_row_without_a_setting_is_left_out_or_matches_each_value(compared):
     for source in (comparison, directory, offbeat.compare_runs(comparison)):
         frame = effect(source, "method", "loss").to_dataframe()
         assert list(frame["method"]) == ["SGD (one machine)", "LocalSGD"] * 2
-        assert list(frame["method.local_steps"]) == ["2", "2", "1", "1"]
+        assert list(frame["method.local_steps"]) == [2, 2, 1, 1]
         np.testing.assert_allclose(frame["estimate"][1::2], [two - alone, one - alone])
     frame = effect(comparison, "method.local_steps", "loss").to_dataframe()
     np.testing.assert_allclose(frame["estimate"], [np.nan, one - two])

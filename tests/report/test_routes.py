@@ -199,9 +199,9 @@ def test_seconds_are_refused_across_batch_sizes_and_explained_across_problem_set
 def test_the_time_to_stop_ranks_a_sweep_that_stops_at_an_accuracy(over, metric):
     options = {"cluster": Cluster(workers=1), "budget": Budget(epochs=9, accuracy=0.3)}
     rows = sweep(SGD(), over, Digits(), **options)
-    rows[0] = replace(rows[0], accuracy=0.9)  # The slower run overshoots.
+    rows = rows._with_rows([replace(rows[0], accuracy=0.9), rows[1]])  # The slower overshoots.
     assert rows[1].get(metric) < rows[0].get(metric)
-    assert (rows.best(), rows.best(by="accuracy")) == ([rows[1]], [rows[0]])
+    assert (rows.best(), rows.best(by="accuracy")) == (rows[1:], rows[:1])
     assert metric in rows.table().head[-1]
     for source in (rows, compare_runs(rows)):
         assert "so they end near it" in text(effect(source, *over))
@@ -209,7 +209,7 @@ def test_the_time_to_stop_ranks_a_sweep_that_stops_at_an_accuracy(over, metric):
 
 def test_best_needs_the_direction_of_an_unknown_metric():
     rows = made_up_sweep({"delay": [0, 1]}, lambda k: {"loss": 1, "extra": {"margin": k}})
-    assert (rows.best(by="min margin"), rows.best(by="max margin")) == ([rows[0]], [rows[1]])
+    assert (rows.best(by="min margin"), rows.best(by="max margin")) == (rows[:1], rows[1:])
     with pytest.raises(ValueError, match='pass by="max margin"'):
         rows.best(by="margin")
 
