@@ -89,7 +89,13 @@ IMPORTED = (
 
 
 @pytest.fixture(scope="session", autouse=True)
-def forks():
+def config_folder(tmp_path_factory):
+    """Keep the default secret out of the real home directory."""
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def forks(config_folder):
     if is_linux():
         start_fork_server(IMPORTED)
 
@@ -155,11 +161,11 @@ def no_figure_layout(monkeypatch):
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """A temporary home directory, with OFFBEAT_DATA and XDG_CACHE_HOME unset."""
+    """A temporary home directory, with OFFBEAT_DATA and the XDG folders unset."""
     for name in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(name, str(tmp_path / "home"))
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    for name in ("OFFBEAT_DATA", "XDG_CACHE_HOME"):
+    for name in ("OFFBEAT_DATA", "XDG_CACHE_HOME", "XDG_CONFIG_HOME"):
         monkeypatch.delenv(name, raising=False)
     return tmp_path / "home"
 

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed import PrefixStore
 
+from ..runtime.rendezvous.endpoints import loopback_ip
 from ..runtime.rendezvous.torchrun import Rank
 from ..system.nccl import nccl_backend
 from ..util.errors import RunError
@@ -37,7 +38,7 @@ class Group:
         with self._translate_errors():
             devices = (
                 [gloo.create_device(interface=name) for name in interfaces.split(",")]
-                if interfaces
+                if interfaces and loopback_ip(address) is None
                 else [gloo.create_device(hostname=address)]
             )
             options = gloo_options(devices, timedelta(seconds=timeout))

@@ -145,7 +145,7 @@ def connect_ranks(
     """
     access = options.access
     # `job.share` returns rank 0's value on every rank, and `job.exchange` the values of all ranks.
-    secret = access.job_secret(job.share("secret", secrets.token_bytes(32)))
+    secret = access.job_secret(job.share("secret", secrets.token_bytes(32)), job.store)
     rank_0_settings = decode(job.share("terms", encode(settings)), types=(JobSettings, Layout))
     try:
         settings.require_equal(rank_0_settings, job.rank)

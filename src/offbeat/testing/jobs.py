@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 from tempfile import TemporaryFile
@@ -48,16 +47,10 @@ def check_job(method: str, device_type: str, ranks: int, *, launches: bool, limi
     Raises:
         AssertionError: With the problem in its first line, followed by the job's output.
     """
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    launcher = ["offbeat", "launch", "--method", method] if launches else ["torch.distributed.run"]
+    torchrun = ["offbeat.runtime.rendezvous.local_launcher"]
+    launcher = ["offbeat", "launch", "--method", method] if launches else torchrun
     command = [sys.executable, "-m", *launcher, f"--nproc-per-node={ranks}", "--nnodes=1"]
-    command += [
-        "--master-addr=127.0.0.1",
-        f"--master-port={port}",
-        "-m",
-        f"{__package__}.job_script",
-    ]
+    command += ["-m", f"{__package__}.job_script"]
     command += [device_type, "" if launches else method, str(limit)]
     with TemporaryFile("w+", encoding="utf-8", errors="replace") as file:
         process, hangs = subprocess.Popen(command, stdout=file, stderr=file), False

@@ -20,6 +20,7 @@ from offbeat.cli import main
 from offbeat.collectives import bucketed
 from offbeat.encoding import encode
 from offbeat.methods import DiLoCo
+from offbeat.runtime.rendezvous.private_store import secret_of
 from offbeat.transport.wire.addresses import listen
 from offbeat.transport.wire.framing import HEADER, Kind, header
 from offbeat.transport.wire.handshake import NONCE_BYTES
@@ -31,6 +32,7 @@ from tests.support.runtime import (
     SERVER,
     Access,
     PrivateStore,
+    Rendezvous,
     claim,
     discard,
     find_store,
@@ -141,8 +143,8 @@ def test_a_client_without_the_secret_can_neither_read_nor_write(serve):
 @pytest.mark.parametrize(
     ("server", "client", "text"),
     [
-        ("secret", "open", "requires a secret; pass secret= to distribute"),
-        ("ours", "open", "requires a secret"),
+        ("secret", "open", "refused this rank's secret; copy .* set OFFBEAT_SECRET to it"),
+        ("ours", "open", "requires TLS"),
         ("secret", "guess", r"refused this rank: handshake refused \(do both ends use the same"),
         ("ours", "secret", "requires TLS; pass tls= to distribute"),
         ("secret", "ours", "does not use TLS, but this rank does"),
@@ -200,7 +202,8 @@ def test_arguments_win_over_the_environment_and_forwarded_ports_keep_their_offse
     assert Access.of().listen("unused") == "tcp:127.0.0.1:7000-7003"
     assert Access.of(port=7100).listen("unused") == "tcp:127.0.0.1:7100"
     assert SECRET not in repr(PRIVATE)
-    assert len({b"job", PRIVATE.secret, PRIVATE.job_secret(b"job"), PRIVATE.job_secret(b"")}) == 4
+    derived = [PRIVATE.job_secret(nonce, HashStore()) for nonce in (b"job", b"")]
+    assert len({b"job", PRIVATE.secret, *derived}) == 4
 
 
 def test_port_range_uses_its_first_free_port_and_a_port_in_use_gives_advice(monkeypatch):
@@ -275,8 +278,7 @@ def train_privately(out, folder, closed_port):
         assert [sock.version() for sock in peer.stream.sock.sockets] == ["TLSv1.3"] * 3
         bucket_count.assert_called_once_with(12, 2, 3)
     torch.save(model.weight, out / f"weight-{rank}.pt")
-    with pytest.raises(RunError, match="requires a secret"):
-        find_store(60, Access())
+    assert secret_of(Rendezvous.of_job(60).store) == PRIVATE.secret
     with pytest.raises(ValueError, match="all_reduce is gloo, which cannot use TLS"):
         start(tls=folder, all_reduce="gloo")
     # Rank 1 advertises a port that is not forwarded.

@@ -75,7 +75,7 @@ def test_rendezvous_runs_alone_if_the_launcher_started_a_single_process(variable
 def test_ranks_without_a_master_address_are_refused(variables, monkeypatch):
     export(monkeypatch, variables)
     with pytest.raises(RunError, match=r"=8, but MASTER_ADDR, MASTER_PORT is not.*WORLD_SIZE=1"):
-        torchrun.join_job(1)
+        rendezvous.Rendezvous.of_job(1)
 
 
 def test_spawner_assigns_consecutive_local_ranks_to_its_processes(monkeypatch):

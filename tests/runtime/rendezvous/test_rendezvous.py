@@ -198,14 +198,14 @@ def test_master_addr_lookup_is_retried_until_it_resolves(monkeypatch: pytest.Mon
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.1", 0))]
 
     monkeypatch.setattr(socket, "getaddrinfo", known_at_last)
-    assert torchrun._resolve_host("rank-0", timeout=60) == "10.0.0.1"
+    assert torchrun.resolve_host("rank-0", timeout=60) == "10.0.0.1"
     assert asked == ["rank-0"] * 3
 
 
 def test_process_can_train_alone_after_joining_a_job(monkeypatch: pytest.MonkeyPatch):
     for name in torchrun.VARIABLES:
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(rendezvous, "_JOINED", [replace(torchrun.join_job(1), size=2)])
+    monkeypatch.setattr(rendezvous, "_JOINED", [replace(rendezvous.join_job(1, Access()), size=2)])
     assert Rendezvous.of_job(1).size == 1
 
 

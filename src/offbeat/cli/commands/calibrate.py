@@ -139,7 +139,9 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
     from ...experiments.training.validation import require_device
     from ...runtime.host.devices import own_device
     from ...runtime.rendezvous import torchrun
+    from ...runtime.rendezvous.rendezvous import join_job
     from ...system.forks import start_fork_server_early
+    from ..machines.credentials import read_access_options
 
     launched = is_launched_rank()
     with usage_errors(RunError):
@@ -164,7 +166,9 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
         say(f"calibrating for up to about {options.seconds:g} s")
 
     if launched:
-        rank = torchrun.join_job(options.timeout)
+        access = read_access_options()
+        rank = join_job(options.timeout, access)
+        rank.require_same_secret(access)
         if "workers" in given and cluster.workers != rank.size:
             raise UsageError(
                 f"--workers is {cluster.workers}, but the launcher started {rank.size} ranks; "

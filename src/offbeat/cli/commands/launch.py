@@ -41,6 +41,7 @@ from ...loggers import require_installed
 from ...methods import AllReduceSGD
 from ...methods.capabilities import runs_in_script
 from ...methods.elastic import min_workers_of
+from ...runtime.rendezvous import local_launcher
 from ...runtime.rendezvous.access import Access
 from ...runtime.rendezvous.launchers import torchrun_variables
 from ...system.platforms import require_linux
@@ -333,7 +334,7 @@ def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
     for name in ("agent.server.api", "multiprocessing.api"):
         logging.getLogger(f"torch.distributed.elastic.{name}").addFilter(_is_not_about_signal)
     try:
-        torchrun.run(parsed)
+        local_launcher.run(parsed)
     except ChildFailedError as error:
         say(_describe_failure(error))
         return 1
@@ -342,7 +343,7 @@ def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
         return 128 + signal.SIGINT
     except (ValueError, AssertionError) as error:
         raise UsageError(f"torchrun rejected its options: {one_line(error)}") from error
-    except (RendezvousError, RuntimeError) as error:
+    except (RendezvousError, RuntimeError, RunError) as error:
         say(f"torchrun could not start the job: {one_line(error)}")
         return 1
     return 0

@@ -8,7 +8,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from ...runtime.rendezvous.access import default_secret_file
+from ...runtime.rendezvous.private_store import StoreServer
 from ...runtime.rendezvous.store import serve_store
+from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError
 from ..machines.credentials import OPTION_HELP, read_access_options
@@ -38,8 +41,10 @@ def store(options: Sequence[str]) -> int:
         raise UsageError(
             f"cannot listen at {address}: {error}; use an address of this machine and a free port"
         ) from error
-    if access.secret is None:
-        say("without --secret, whoever reaches this address can join the job and read its model")
+    except RunError as error:
+        raise UsageError(str(error)) from error
+    if access.secret is None and isinstance(server, StoreServer):
+        say(f"the ranks need the secret in {default_secret_file()}; copy it to their machines")
     print(f"listening at {host}:{server.port}", flush=True)
     try:
         while True:

@@ -95,7 +95,7 @@ def open_executor(
         with coordinate_or_join(parsed, experiment, checkpointing) as execute:
             yield execute
     elif torchrun.has_launcher():
-        yield launch_rank(parsed.patience, experiment, checkpointing, parsed.tls)
+        yield launch_rank(parsed.patience, experiment, checkpointing)
     else:
         with usage_errors(RunError):
             torchrun.require_alone()  # Catch a launcher that set only some of its variables.

@@ -1,6 +1,6 @@
 """`offbeat run` under torchrun or a cluster's launcher, which starts it once per rank.
 
-Rank 0 coordinates the run, and shares a secret and its address through the launcher's store. Every
+Rank 0 coordinates the run, and shares a nonce and its address through the job's store. Every
 other rank becomes an agent, which runs one worker or server for that coordinator.
 """
 
@@ -12,8 +12,7 @@ from ...experiments.experiment import Experiment
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
 from ...experiments.processes.spawning.agent import AgentSettings
 from ...experiments.training.experiment_setup import process_count
-from ...runtime.rendezvous import torchrun
-from ...runtime.rendezvous.access import Access
+from ...runtime.rendezvous.rendezvous import join_job
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
@@ -24,7 +23,7 @@ from .resuming import CheckpointSettings
 
 
 def launch_rank(
-    timeout: float, experiment: Experiment, checkpointing: CheckpointSettings, tls: str | None
+    timeout: float, experiment: Experiment, checkpointing: CheckpointSettings
 ) -> Execute:
     """Return the function that coordinates the run on rank 0.
 
@@ -37,10 +36,9 @@ def launch_rank(
             "together: remove its first join, or run without the launcher"
         )
     needed = process_count(experiment)
-    # Here `tls` can only come from OFFBEAT_TLS, because --tls needs --join.
-    access = Access() if tls is None else read_access_options()
+    access = read_access_options()
     try:
-        job = torchrun.join_job(timeout)
+        job = join_job(timeout, access)
         if job.size != needed:
             workers, servers = experiment.cluster.workers, experiment.method.server_count
             raise UsageError(
@@ -49,7 +47,7 @@ def launch_rank(
                 f"or change --workers"
             )
         nonce = job.share("secret", secrets.token_bytes(32))  # All ranks get rank 0's bytes.
-        secret = access.job_secret(nonce)
+        secret = access.job_secret(nonce, job.store)
         interface = job.interface()
         if job.rank > 0:
             settings = AgentSettings(

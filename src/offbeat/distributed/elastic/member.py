@@ -254,7 +254,7 @@ def _open_host(
     access, machines = options.access, [0] * job.size
     interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
     listen = [f"{new_socket_prefix()}/{job.rank}", interface]
-    secret = access.job_secret(_job_nonce(job, settings))
+    secret = access.job_secret(_job_nonce(job, settings), job.store)
     return RankHost(job, options, listen, machines, secret, record, device, settings.all_reduce)
 
 

@@ -207,8 +207,11 @@ def _worker_mesh(device_type: str, worker_size: int, world: object) -> DeviceMes
     """Return the mesh of this rank's worker. `world` only ties the cache to a process group."""
     from torch.distributed.device_mesh import init_device_mesh
 
+    from ...runtime.rendezvous.launchers import loopback_backends
+
     shape = (dist.get_world_size() // worker_size, worker_size)
-    return init_device_mesh(device_type, shape, mesh_dim_names=("worker", "shard"))["shard"]
+    with loopback_backends(os.environ.get("MASTER_ADDR", "")):
+        return init_device_mesh(device_type, shape, mesh_dim_names=("worker", "shard"))["shard"]
 
 
 @disable_dynamo

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import hmac
 import ipaddress
 import os
 import re
+import secrets
 import socket
 import sys
+import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
+
+from torch.distributed import Store
 
 from ...textio.text import DataError, read_text
 from ...transport.wire.addresses import address_towards
 from ...transport.wire.tls import TLS, TLSError
 from ...util.errors import RunError
 from .endpoints import tcp_address
+from .private_store import secret_of
 
 SECRET_VARIABLE = "OFFBEAT_SECRET"
 MIN_SECRET_LENGTH = 16
@@ -84,9 +90,13 @@ class Access:
         """Whether to avoid Gloo and NCCL, which choose their own ports and do not encrypt."""
         return self.tls is not None or bool(self.ports) or self.public_ip is not None
 
-    def job_secret(self, nonce: bytes) -> bytes:
-        """Derive a job's secret from its `nonce`. Return the nonce itself if no secret is set."""
-        return nonce if self.secret is None else hmac.digest(self.secret, nonce, "sha256")
+    def job_secret(self, nonce: bytes, store: Store) -> bytes:
+        """Derive a job's secret from its `nonce`, and this secret or else the one of its `store`.
+
+        Return the nonce itself if there is neither.
+        """
+        secret = self.secret or secret_of(store)
+        return nonce if secret is None else hmac.digest(secret, nonce, "sha256")
 
     def listen(self, ip: str) -> str:
         """Return the TCP address to listen on, given the interface that leads to the store."""
@@ -138,7 +148,7 @@ def read_secret(file: str | Path | None, option: str) -> bytes | None:
             mode = path.stat().st_mode
         except (OSError, DataError) as error:
             raise ValueError(str(error)) from error
-        if mode & 0o077:
+        if mode & 0o077 and sys.platform != "win32":  # Windows reports these bits as always set.
             raise ValueError(f"{option} {file} is accessible to other users: run chmod 600 {file}")
     else:
         text, origin = os.environ.get(SECRET_VARIABLE, "").strip(), SECRET_VARIABLE
@@ -153,6 +163,47 @@ def read_secret(file: str | Path | None, option: str) -> bytes | None:
         return text.encode()
     except UnicodeEncodeError as error:
         raise ValueError(f"the secret in {origin} is not valid UTF-8") from error
+
+
+def default_secret_file() -> Path:
+    """Return the path of the user's secret for stores beyond loopback."""
+    chosen = Path(os.environ.get("XDG_CONFIG_HOME", ""))
+    folder = chosen if chosen.is_absolute() else Path.home() / ".config"
+    return folder / "offbeat" / "secret"
+
+
+def default_secret() -> bytes:
+    """Return the secret in `default_secret_file`, which is created on first use.
+
+    Raises:
+        RunError: If the file cannot be created, or `read_secret` refuses it.
+    """
+    path = default_secret_file()
+    try:
+        if not path.exists():
+            _create_secret(path)
+        secret = read_secret(path, "the secret file")
+    except OSError as error:
+        raise RunError(
+            f"cannot create the secret file {path}: {error.strerror}; set {SECRET_VARIABLE} to "
+            "the same long, random text on all machines"
+        ) from error
+    except ValueError as error:
+        raise RunError(str(error)) from error
+    assert secret is not None
+    return secret
+
+
+def _create_secret(path: Path) -> None:
+    """Create a private file with a new secret. Of several processes that try, the first wins."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=path.parent, ignore_cleanup_errors=True) as scratch:
+        draft = Path(scratch, path.name)
+        draft.touch(0o600)
+        draft.write_text(f"{secrets.token_hex(32)}\n", encoding="utf-8")
+        # A link shows the whole file at once and never replaces another, also over NFS.
+        with contextlib.suppress(FileExistsError):
+            os.link(draft, path)
 
 
 def read_tls(option: str, folder: str | None) -> TLS | None:

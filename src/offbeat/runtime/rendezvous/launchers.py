@@ -7,6 +7,8 @@ import os
 from collections.abc import Generator, Mapping
 from typing import NamedTuple
 
+from .endpoints import loopback_ip
+
 
 class Launcher(NamedTuple):
     """The names of a launcher's variables."""
@@ -78,6 +80,15 @@ def torchrun_variables() -> dict[str, str]:
     elif tasks := slurm.tasks_on_node():
         values["LOCAL_WORLD_SIZE"] = str(tasks)
     return {name: value for name, value in values.items() if value is not None}
+
+
+def loopback_backends(master: str) -> contextlib.AbstractContextManager[None]:
+    """Make new process groups listen on loopback if `master` is, unless the user chose otherwise.
+
+    By default, Gloo listens at the hostname's address, and NCCL avoids loopback.
+    """
+    names = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME") if loopback_ip(master) else ()
+    return temporary_variables({name: os.environ.get(name) or "lo" for name in names})
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
-from torch.distributed import DistNetworkError, DistStoreError, Store
+from torch.distributed import DistNetworkError, DistStoreError, PrefixStore, Store
 
 from ...encoding import EncodingError, decode, encode
 from ...transport.acceptor import Acceptor
@@ -137,9 +137,13 @@ class StoreServer:
         self.port = int(self._acceptor.addresses[0].rpartition(":")[2])
         self._reactor.start()
 
+    def stop_listening(self) -> None:
+        """Release the port, and keep serving the clients that are connected."""
+        self._reactor.stop()
+
     def close(self) -> None:
         """Stop listening and disconnect all clients."""
-        self._reactor.stop()
+        self.stop_listening()
         for sock in list(self._clients):
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
@@ -185,6 +189,7 @@ class PrivateStore(Store):
     ) -> None:
         super().__init__()
         self._address, self._prefix = address, prefix and f"{prefix}/"
+        self.secret = secret
         self._lock = threading.Lock()
         self._sock = dial(
             address,
@@ -271,6 +276,13 @@ class PrivateStore(Store):
                     raise
                 reason = str(error) or "it closed the connection"
                 raise DistNetworkError(f"the store at {self._address} failed: {reason}") from None
+
+
+def secret_of(store: Store) -> bytes | None:
+    """Return the secret with which a store was opened, or None if it is one of PyTorch's."""
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    return store.secret if isinstance(store, PrivateStore) else None
 
 
 def _bytes(value: str | bytes) -> bytes:

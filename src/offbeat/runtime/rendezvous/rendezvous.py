@@ -7,22 +7,24 @@ and TCP for each pair.
 
 from __future__ import annotations
 
-import functools
 import itertools
 import os
+import secrets
 from collections.abc import Mapping
 from datetime import timedelta
 from pathlib import Path
 
+from torch import distributed
 from torch.distributed import PrefixStore
 
 from ...util.errors import RunError
+from ...util.notices import remind_while_waiting
 from . import separate, torchrun
-from .access import Access
+from .access import SECRET_VARIABLE, Access
 from .endpoints import peer_address
 from .launchers import current_launcher
-from .store import open_private_store
-from .torchrun import Rank, from_process_group, join_job, waiting_for
+from .store import open_job_store
+from .torchrun import Rank, from_process_group, store_for_attempt, waiting_for
 
 _JOINED: list[Rank] = []
 """The cached result of the first rendezvous. As under torchrun, a process has one store."""
@@ -53,9 +55,6 @@ class Rendezvous(Rank):
     def of_job(cls, timeout: float, access: Access | None = None) -> Rendezvous:
         """Join the launcher's ranks or the default process group's; run alone without either.
 
-        With a secret, the ranks use a `PrivateStore`, unless torchrun or the process group has
-        already started a store.
-
         Raises:
             RunError: if the other ranks do not join in time, or the launcher's variables are
                 invalid.
@@ -63,10 +62,7 @@ class Rendezvous(Rank):
         if (job := from_process_group(timeout)) is not None:
             return cls(rank=job.rank, size=job.size, store=job.store)
         is_alone = os.environ.get(current_launcher().size, "1") == "1"
-        open_store = None
-        if access is not None and access.secret is not None and not torchrun.has_shared_store():
-            open_store = functools.partial(open_private_store, timeout=timeout, access=access)
-        job = _JOINED[0] if _JOINED and not is_alone else join_job(timeout, open_store)
+        job = _JOINED[0] if _JOINED and not is_alone else join_job(timeout, access or Access())
         if job.size == 1:  # Not cached, since this process may later start ranks of its own.
             return cls(rank=job.rank, size=job.size, store=job.store)
         _JOINED[:] = [job]
@@ -94,11 +90,46 @@ class Rendezvous(Rank):
                 raise RunError(text.removeprefix(_REFUSAL))
         return values
 
+    def require_same_secret(self, access: Access) -> None:
+        """Raise RunError on all ranks if their secrets differ, which an open store does not check.
+
+        Ranks that connect through the transport do not need this, because its handshake does it.
+        """
+        proof = access.job_secret(self.share("challenge", secrets.token_bytes(32)), self.store)
+        proofs = self.exchange("proof", proof.hex())
+        for rank, other in proofs.items():
+            if other != proofs[0]:
+                raise RunError(
+                    f"ranks 0 and {rank} have different secrets; set the same {SECRET_VARIABLE} on "
+                    "all ranks"
+                )
+
     def refuse(self, key: str, reason: str) -> None:
         """Make `exchange` of `key` fail on the other ranks with `reason`."""
         with waiting_for(self.rank, f"the {key} of all ranks"):
             self.store.set(f"{key}/{self.rank}/read", "")
             self.store.set(f"{key}/{self.rank}", f"{_REFUSAL}{reason}")
+
+
+def join_job(timeout: float, access: Access) -> Rendezvous:
+    """Rendezvous with the launcher's other ranks, if any, waiting up to `timeout` seconds.
+
+    Raises:
+        RunError: if the other ranks do not join in time, or the launcher's variables are invalid.
+    """
+    rank, size = torchrun.rank_and_size()
+    if size == 1:
+        return Rendezvous(rank=rank, size=size, store=distributed.HashStore())  # Windows lacks it.
+    # Validate first, since PyTorch would wait until the timeout or print a long error.
+    torchrun.master_port()
+    master = os.environ["MASTER_ADDR"]
+    with remind_while_waiting(f"rank {rank} is waiting for MASTER_ADDR {master!r} to resolve"):
+        torchrun.resolve_host(master, timeout)
+    with (
+        waiting_for(rank, "the ranks of the job"),
+        open_job_store(rank, size, timeout, access) as store,
+    ):
+        return Rendezvous(rank=rank, size=size, store=store_for_attempt(store, rank, size, timeout))
 
 
 def machine() -> str:

@@ -1,4 +1,7 @@
-"""Serve and find a job's store: PyTorch's `TCPStore`, or a private store if there is a secret.
+"""Serve and find a job's store.
+
+offbeat serves PyTorch's `TCPStore` only on loopback and without a secret. Otherwise, it serves a
+private store, which requires the secret that was set, or else the user's default one.
 
 `claim`, `set_once`, `follow` and `discard` work on either kind. A job with `min_workers` uses them
 to keep its membership log, whose entries are the keys `name/0`, `name/1` and so on.
@@ -13,25 +16,26 @@ import ipaddress
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from datetime import timedelta
 from typing import Any
 
 import torch
 from torch.distributed import PrefixStore, Store, TCPStore
+from torch.distributed.rendezvous import rendezvous
 
 from ...transport.wire.framing import Kind, header
 from ...transport.wire.handshake import NONCE_BYTES, HandshakeError
 from ...util.errors import RunError
 from ...util.notices import remind_while_waiting, say
-from .access import SECRET_VARIABLE, Access
-from .endpoints import tcp_address
+from .access import SECRET_VARIABLE, Access, default_secret, default_secret_file
+from .endpoints import loopback_ip, tcp_address
 from .private_store import SERVER, PrivateStore, StoreServer
-from .torchrun import master_port
+from .torchrun import has_shared_store, master_port
 
 PROBE_TIMEOUT = 5.0
-_KEPT_ALIVE: list[PrivateStore | StoreServer] = []
-"""Keeps the objects created by `open_private_store` alive until the process exits."""
+_KEPT_ALIVE: list[PrivateStore] = []
+"""Keeps the connections of `open_job_store` alive, which a `PrefixStore` does not."""
 
 
 def serve_store(host: str, port: int, access: Access | None = None) -> TCPStore | StoreServer:
@@ -39,14 +43,30 @@ def serve_store(host: str, port: int, access: Access | None = None) -> TCPStore 
 
     Raises:
         OSError: If the address is in use or is not local.
+        RunError: If the default secret is needed and unusable.
     """
+    access = access or Access()
     family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    if access is not None and access.secret is not None:
-        return StoreServer(tcp_address(str(address[0]), port), access.secret, access.tls)
+    ip = str(address[0])
+    if access.secret is not None or not ipaddress.ip_address(ip).is_loopback:
+        return StoreServer(tcp_address(ip, port), access.secret or default_secret(), access.tls)
     listener = socket.create_server(address[:2], family=family)
-    port, fd = listener.getsockname()[1], listener.detach()
+    return _shared_tcp_store(ip, listener.getsockname()[1], listener.detach())
+
+
+def _shared_tcp_store(host: str, port: int, listener: int) -> TCPStore:
+    """Return the `TCPStore` that this process serves at `port`, or start it on a descriptor.
+
+    torchrun and `init_process_group` use the same store if they later ask for this port.
+    """
     start = functools.partial(
-        TCPStore, host, port, is_master=True, wait_for_workers=False, master_listen_fd=fd
+        TCPStore,
+        host,
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        multi_tenant=True,
+        master_listen_fd=listener,
     )
     try:
         return start()
@@ -72,23 +92,49 @@ def find_store(timeout: float, access: Access) -> Callable[[str], Store]:
     return _wait_for_store(host, port, timeout, access, problem)
 
 
-def open_private_store(rank: int, timeout: float, access: Access) -> Store:
-    """Connect to the store at MASTER_ADDR and MASTER_PORT. Rank 0 starts it if necessary."""
-    host, port = os.environ["MASTER_ADDR"], master_port()
-    if rank == 0:
-        try:
-            server = serve_store(_listening_host(host), port, access)
-            assert isinstance(server, StoreServer)
-            _KEPT_ALIVE.append(server)
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE:
-                raise RunError(f"rank 0 cannot serve the store: {error.strerror}") from error
-    problem = f"rank {rank} cannot reach the store at MASTER_ADDR {host}, MASTER_PORT {port}"
-    connect = _wait_for_store(host, port, timeout, access, problem)
-    store = connect("")  # Keys get no prefix.
-    assert isinstance(store, PrivateStore)
-    _KEPT_ALIVE.append(store)
-    return store
+@contextlib.contextmanager
+def open_job_store(rank: int, size: int, timeout: float, access: Access) -> Generator[Store]:
+    """Connect to the store at MASTER_ADDR and MASTER_PORT. All ranks must join within the block.
+
+    Rank 0 serves the store, unless torchrun or the default process group does.
+    """
+    limit = timedelta(seconds=timeout)
+    if has_shared_store():
+        yield next(rendezvous("env://", rank, size, timeout=limit))[0]
+        return
+    host = os.environ["MASTER_ADDR"]
+    port = master_port()
+    server = _serve_job(host, port, access) if rank == 0 else None
+    if isinstance(server, TCPStore):
+        server.set_timeout(limit)
+        yield PrefixStore("", server)  # The keys must match those of `_connect`.
+        return
+    try:
+        problem = f"rank {rank} cannot reach the store at MASTER_ADDR {host}, MASTER_PORT {port}"
+        store = _wait_for_store(host, port, timeout, access, problem)("")
+        if isinstance(store, PrivateStore):
+            _KEPT_ALIVE.append(store)
+        yield store
+    finally:
+        if server is not None:  # The script may need the port for `init_process_group`.
+            server.stop_listening()
+
+
+def _serve_job(host: str, port: int, access: Access) -> TCPStore | StoreServer | None:
+    """Start rank 0's store. If a secret is set and the port is in use, return None."""
+    try:
+        return serve_store(_listening_host(host), port, access)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            if access.secret is not None:
+                return None  # It may be `offbeat store`.
+            # A destroyed process group keeps its store for as long as the script refers to it.
+            with contextlib.suppress(RuntimeError):
+                return _shared_tcp_store(host, port, listener=-1)
+        reason = os.strerror(error.errno or 0)
+        raise RunError(
+            f"rank 0 cannot serve the store at MASTER_PORT {port}: {reason}; choose another port"
+        ) from error
 
 
 def claim(store: Store, name: str, start: int, value: bytes) -> list[bytes]:
@@ -132,9 +178,9 @@ def discard(store: Store, keys: list[str]) -> None:
 
 def _listening_host(master: str) -> str:
     """Return where rank 0 listens: everywhere, as `TCPStore` does, unless the job is local."""
-    with contextlib.suppress(ValueError):
-        if master == "localhost" or ipaddress.ip_address(master).is_loopback:
-            return master
+    ip = loopback_ip(master)
+    if ip is not None:
+        return ip
     family = socket.getaddrinfo(master, None, type=socket.SOCK_STREAM)[0][0]
     return "::" if family == socket.AF_INET6 else "0.0.0.0"
 
@@ -155,9 +201,11 @@ def _wait_for_store(
         while True:
             try:
                 with socket.create_connection((host, port), min(timeout, PROBE_TIMEOUT)) as probe:
-                    address = tcp_address(probe.getpeername()[0], port)
-                    _require_same_security(probe, access, f"the store at {host}:{port}")
-                return functools.partial(_connect, address, host, port, timeout, access)
+                    ip = probe.getpeername()[0]
+                    is_private = _asks_for_secret(probe, access, f"the store at {host}:{port}")
+                if is_private:
+                    return functools.partial(_connect_privately, ip, host, port, timeout, access)
+                return functools.partial(_connect, ip, port, timeout)
             except (OSError, UnicodeError) as error:
                 if time.monotonic() > deadline:
                     raise RunError(f"{problem} ({error})") from None
@@ -167,10 +215,11 @@ def _wait_for_store(
                 time.sleep(0.1)
 
 
-def _require_same_security(probe: socket.socket, access: Access, store: str) -> None:
-    """Check that the store's security settings match ours, from its reply to an empty request.
+def _asks_for_secret(probe: socket.socket, access: Access, store: str) -> bool:
+    """Return whether a store is private, and check that its security settings match ours.
 
-    A `TCPStore` sends nothing. A private store sends a challenge, or another frame if it uses TLS.
+    A `TCPStore` does not reply to an empty request. A private store sends a challenge, or another
+    frame if it uses TLS.
     """
     probe.shutdown(socket.SHUT_WR)
     challenge = header(Kind.CHALLENGE, SERVER, NONCE_BYTES)
@@ -180,11 +229,7 @@ def _require_same_security(probe: socket.socket, access: Access, store: str) -> 
     except OSError:
         if access.secret is not None:
             raise
-        return  # A proxy may not forward the half-close.
-    if reply and access.secret is None:
-        raise RunError(
-            f"{store} requires a secret; pass secret= to distribute() or set {SECRET_VARIABLE}"
-        )
+        return False  # A proxy may not forward the half-close.
     if not reply and access.secret is not None:
         raise _NoReply(
             f"{store} has not started behind a port forwarder, or it has no secret, but this rank "
@@ -194,16 +239,27 @@ def _require_same_security(probe: socket.socket, access: Access, store: str) -> 
         raise RunError(f"{store} does not use TLS, but this rank does; give it certificates too")
     if reply not in (b"", challenge) and access.tls is None:
         raise RunError(f"{store} requires TLS; pass tls= to distribute() or set OFFBEAT_TLS")
+    return bool(reply)
 
 
-def _connect(
-    address: str, host: str, port: int, timeout: float, access: Access, prefix: str
+def _connect(ip: str, port: int, timeout: float, prefix: str) -> Store:
+    return PrefixStore(prefix, TCPStore(ip, port, timeout=timedelta(seconds=timeout)))
+
+
+def _connect_privately(
+    ip: str, host: str, port: int, timeout: float, access: Access, prefix: str
 ) -> Store:
-    if access.secret is None:
-        return PrefixStore(prefix, TCPStore(host, port, timeout=timedelta(seconds=timeout)))
+    address = tcp_address(ip, port)
     try:
-        return PrivateStore(address, access.secret, access.tls, timeout, prefix)
+        return PrivateStore(address, access.secret or default_secret(), access.tls, timeout, prefix)
     except ConnectionError as error:
-        verb = "refused this rank" if isinstance(error, HandshakeError) else "cannot be reached"
+        is_refused = isinstance(error, HandshakeError)
+        if is_refused and access.secret is None:
+            raise RunError(
+                f"the store at {host}:{port} refused this rank's secret; copy the file "
+                f"{default_secret_file()} from the store's machine to this one, or, if the store "
+                f"was given a secret, set {SECRET_VARIABLE} to it"
+            ) from None
+        verb = "refused this rank" if is_refused else "cannot be reached"
         reason = str(error).partition(f"{address}: ")[2]
         raise RunError(f"the store at {host}:{port} {verb}: {reason}") from None
