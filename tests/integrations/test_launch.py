@@ -444,7 +444,8 @@ def work(rank, size):
     print(f"rank {rank} has {model.weight.item()}\\n", end="")
 
 if __name__ == "__main__":
-    print(sys.argv[1:], os.environ["SET_BEFORE_TORCH"], os.environ["CUSTOMIZED"])
+    seen = sys.argv[1:], os.environ["SET_BEFORE_TORCH"], os.environ["CUSTOMIZED"]
+    print("%s %s %s\\n" % seen, end="")  # One write, so that the ranks' lines do not mix.
     if "RANK" in os.environ:
         work(int(os.environ["RANK"]), 2)
     else:

@@ -108,7 +108,8 @@ def distribute(
         patience: Seconds after which a fault-tolerant method continues without a silent rank on
             another machine. Defaults to 30, or to `timeout` if `tolerate_failures` is False.
         secret: A private file with the secret that all ranks and `offbeat store` share. Defaults
-            to the value of OFFBEAT_SECRET. Without one, anyone with access to the store can join.
+            to the value of OFFBEAT_SECRET. Without either, a store that offbeat serves beyond
+            loopback uses ~/.config/offbeat/secret, and any other store admits whoever reaches it.
         tls: A directory with `cert.pem`, `key.pem` and `ca.pem`, to encrypt connections between
             machines. Requires a secret. Defaults to OFFBEAT_TLS.
         port: The port to listen on, or a range such as "29600-29607" with one port for each rank

@@ -25,7 +25,8 @@ def store(options: Sequence[str]) -> int:
         "address",
         type=str,
         help="HOST:PORT to listen on: the ranks' MASTER_ADDR and MASTER_PORT. Behind NAT, use the "
-        "private address or 0.0.0.0.",
+        "private address or 0.0.0.0. Beyond loopback, the store requires a secret, by default "
+        "~/.config/offbeat/secret.",
     )
     for name in ("secret", "tls"):
         parser.add_argument(f"--{name}", type=str | None, help=OPTION_HELP[name])
