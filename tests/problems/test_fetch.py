@@ -145,24 +145,6 @@ def unchecked(base):
     return PublishedFile(name="plain", urls=(base + "plain",), sha256=None)
 
 
-def test_file_without_a_published_checksum_is_verified_against_its_first_download(site, home):
-    folder, base = site
-    (folder / "plain").write_bytes(b"1 2:3")
-    file, cache = unchecked(base), home / ".cache" / "offbeat" / "tiny"
-    with pytest.warns(UserWarning, match="no published checksum") as caught:
-        [path] = obtain_files("tiny", [file])
-    assert str(caught[0].message) == (
-        f"{base}plain has no published checksum, so the download is unverified; its sha256 "
-        f"{sha256(b'1 2:3')} is saved in plain.sha256 and verified on later reads"
-    )
-    assert path == cache / "plain"
-    assert sorted(p.name for p in cache.iterdir()) == ["plain", "plain.sha256"]
-    assert obtain_files("tiny", [file]) == [path]
-    path.write_bytes(b"1 2:4")
-    with pytest.raises(DataError, match=f"failed checksum .* expected {sha256(b'1 2:3')}"):
-        obtain_files("tiny", [file])
-
-
 def test_local_file_without_a_published_checksum_is_accepted(tmp_path):
     file = unchecked("http://127.0.0.1:9/")
     with pytest.raises(DataError) as caught:

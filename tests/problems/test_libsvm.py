@@ -2,6 +2,7 @@ import bz2
 import gzip
 import math
 import tracemalloc
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -13,6 +14,8 @@ from offbeat.experiments.serialization import to_config
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.models import SparseLinear
 from offbeat.problems import LIBSVM, DataError
+from offbeat.problems.fetch import obtain_files
+from offbeat.problems.libsvm import DATASETS
 from offbeat.problems.svmlight import RaggedSplit, pack, read_svmlight_files
 from tests.support.experiments import NEVER
 from tests.support.published import REAL_DATA, needs_data, one_line
@@ -163,6 +166,45 @@ def test_missing_file_of_a_named_dataset_is_reported_with_its_url(tmp_path, home
     (tmp_path / "a9a.t").write_text(LINES)
     assert LIBSVM(data_dir=str(tmp_path)).available()
     assert LIBSVM(data_dir=str(tmp_path)).model().weights.weight.shape == (123, 1)
+
+
+def samples(rows):
+    return b"+1 1:1 5:1\n" + b"-1 2:1\n" * (rows - 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "index", "rows"),
+    [
+        ("a9a", 0, 32_561),
+        ("a9a", 1, 16_281),
+        ("w8a", 0, 49_749),
+        ("w8a", 1, 14_951),
+        ("rcv1", 0, 20_242),
+    ],
+)
+def test_a_download_is_kept_only_if_it_parses_and_has_its_rows(name, index, rows, site, home):
+    folder, base = site
+    file = DATASETS[name].files[index]
+    file = replace(file, urls=(base + file.name,))
+    encode = bz2.compress if name == "rcv1" else bytes
+    whole = encode(samples(rows))
+    cache = home / ".cache" / "offbeat" / "libsvm"
+    replies = {
+        b"<html>Please log in</html>": f"the reply is not the dataset: .*{file.name}",
+        b"": "the reply is not the dataset",
+        whole[:-3]: "the reply is not the dataset",
+        encode(samples(rows - 1)): f"received {rows - 1:,} rows, expected {rows:,}",
+    }
+    for reply, text in replies.items():
+        (folder / file.name).write_bytes(reply)
+        with pytest.raises(DataError, match=f"cannot download .*{text}.* download it manually"):
+            obtain_files("libsvm", [file])
+        assert not list(cache.iterdir())
+    (folder / file.name).write_bytes(whole)
+    assert obtain_files("libsvm", [file]) == list(cache.iterdir())
+    assert (cache / file.name).read_bytes() == whole
+    (cache / file.name).write_bytes(encode(samples(2)))  # The user's own copy.
+    assert obtain_files("libsvm", [file]) == [cache / file.name]
 
 
 def test_byte_order_marks_and_zero_based_indices_are_accepted(tmp_path):

@@ -3,8 +3,7 @@
 If a directory is given, only that directory is searched and nothing is downloaded. Otherwise
 OFFBEAT_DATA is searched, then ~/.cache/offbeat/<dataset>, and then the same folder in
 XDG_CACHE_HOME, if that is set. Missing files are downloaded to the last of these. Files must match
-their published SHA-256. If none is published, the first download records its checksum next to the
-file, with a warning, and later reads verify it.
+their published SHA-256. If none is published, a download must pass the data set's own check.
 """
 
 import hashlib
@@ -14,8 +13,7 @@ import os
 import tempfile
 import urllib.error
 import urllib.request
-import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,8 +24,6 @@ from offbeat.util.notices import Routine, say
 from offbeat.util.progress import progress_bar
 
 DATA_VARIABLE = "OFFBEAT_DATA"
-CHECKSUM_SUFFIX = ".sha256"
-"""The suffix of the file that records a download's SHA-256 if none is published."""
 FailedDownloads = dict[tuple[str, ...], str]
 """The error message of each failed download, by its URLs."""
 FAILED_DOWNLOADS = ContextVar[FailedDownloads]("failed_downloads")
@@ -46,12 +42,15 @@ class PublishedFile:
         sha256: the file's checksum in hexadecimal, or None if none is published.
         unpacked_sha256: the checksum of a decompressed copy, named without ".gz". If None, such
             a copy is not accepted.
+        check_download: raises DataError if a downloaded file is not this one. It takes the place of
+            a checksum, but does not apply to the user's own copies.
     """
 
     name: str
     urls: tuple[str, ...]
     sha256: str | None
     unpacked_sha256: str | None = None
+    check_download: Callable[[Path], None] | None = None
 
     def copies(self) -> list[tuple[str, str | None]]:
         """Return the name and SHA-256 of each accepted form of the file."""
@@ -118,7 +117,7 @@ def find(file: PublishedFile, folders: Sequence[Path]) -> Path | None:
     if located is None:
         return None
     path, expected = located
-    _verify_checksum(path, expected or _recorded_checksum(path), file.urls)
+    _verify_checksum(path, expected, file.urls)
     return path
 
 
@@ -179,27 +178,11 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
                     show(size / (content_length or math.inf), f"{size / 1e6:.0f} MB")
         if content_length is not None and size != content_length:
             raise DataError(f"received {size} of {content_length} bytes")
-        if file.sha256 is None:
-            _record_checksum(digest.hexdigest(), url, folder / file.name)
-        elif digest.hexdigest() != file.sha256:
+        if file.sha256 not in (None, digest.hexdigest()):
             raise DataError(f"received {size} bytes with sha256 {digest.hexdigest()}")
+        if file.check_download is not None:
+            file.check_download(part)
         move(part, folder / file.name)
-
-
-def _record_checksum(sha256: str, url: str, path: Path) -> None:
-    path.with_name(path.name + CHECKSUM_SUFFIX).write_text(
-        f"{sha256}  {path.name}\n", encoding="utf-8"
-    )
-    warnings.warn(
-        f"{url} has no published checksum, so the download is unverified; its sha256 {sha256} "
-        f"is saved in {path.name}{CHECKSUM_SUFFIX} and verified on later reads",
-        stacklevel=2,
-    )
-
-
-def _recorded_checksum(path: Path) -> str | None:
-    checksum_file = path.with_name(path.name + CHECKSUM_SUFFIX)
-    return checksum_file.read_text(encoding="utf-8").split()[0] if checksum_file.is_file() else None
 
 
 def _locate(file: PublishedFile, folders: Sequence[Path]) -> tuple[Path, str | None] | None:

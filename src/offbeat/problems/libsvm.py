@@ -2,10 +2,11 @@
 
 Each line has a label and `index:value` pairs, with increasing indices. Source: Chang, Lin,
 "LIBSVM Data: Classification" (https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary.html).
-That page publishes no checksums; see `offbeat.problems.fetch` for how such files are verified.
+That page publishes no checksums, so a download is kept if it parses and has its number of rows.
 """
 
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import ClassVar, Literal
 
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 from offbeat.models.linear import SparseLinear
 from offbeat.problems.fetch import PublishedFile, files_exist, obtain_files, search_folders
 from offbeat.problems.holdout import check_fraction, hold_out
-from offbeat.problems.problem import Data, Problem, Summary
+from offbeat.problems.problem import Data, DataError, Problem, Summary
 from offbeat.problems.svmlight import as_split, read_svmlight_files
 from offbeat.problems.tasks.common import note
 from offbeat.util.fields import Default, choices_from
@@ -38,16 +39,35 @@ class LIBSVMSet:
     features: int
 
 
-def _describe_dataset(features: int, *names: str) -> LIBSVMSet:
-    files = [PublishedFile(name=name, urls=(BASE_URL + name,), sha256=None) for name in names]
+def _describe_dataset(features: int, rows_by_file: dict[str, int]) -> LIBSVMSet:
+    files = [
+        PublishedFile(
+            name=name,
+            urls=(BASE_URL + name,),
+            sha256=None,
+            check_download=partial(_check_download, features=features, rows=rows),
+        )
+        for name, rows in rows_by_file.items()
+    ]
     return LIBSVMSet(files=tuple(files), features=features)
 
 
+def _check_download(path: Path, *, features: int, rows: int) -> None:
+    """Raise DataError if a reply is not the dataset's file, such as a login page or a cut one."""
+    try:
+        (samples,) = read_svmlight_files([path], features, binary=True)
+    except DataError as error:
+        reason = str(error).replace(str(path), path.name)  # Its folder is temporary.
+        raise DataError(f"the reply is not the dataset: {reason}") from error
+    if len(samples.classes) != rows:
+        raise DataError(f"received {len(samples.classes):,} rows, expected {rows:,}")
+
+
 DATASETS: dict[Name, LIBSVMSet] = {
-    "a9a": _describe_dataset(123, "a9a", "a9a.t"),
-    "w8a": _describe_dataset(300, "w8a", "w8a.t"),
+    "a9a": _describe_dataset(123, {"a9a": 32_561, "a9a.t": 16_281}),
+    "w8a": _describe_dataset(300, {"w8a": 49_749, "w8a.t": 14_951}),
     # rcv1's test file is not used, because its 677,399 documents take 6.6 GB once `pack` pads them.
-    "rcv1": _describe_dataset(47_236, "rcv1_train.binary.bz2"),
+    "rcv1": _describe_dataset(47_236, {"rcv1_train.binary.bz2": 20_242}),
 }
 
 
