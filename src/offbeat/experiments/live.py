@@ -131,7 +131,7 @@ class LiveSimulation:
     def model(self, vector: Tensor) -> nn.Module:
         """Return a new module with these parameters (d,), in eval mode."""
         with self._inside():
-            return self._simulation.tracker.model(vector, independent=True)
+            return self._simulation.tracker.model(vector)
 
     def named(self, vector: Tensor) -> dict[str, Tensor]:
         """Return views of any vector (d,), such as a gradient, by parameter name."""

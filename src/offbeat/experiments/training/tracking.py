@@ -138,11 +138,11 @@ class Tracker:
         vector = self._whole(vector, "evaluate").detach().to(self._setup.initial)
         return self._setup.evaluation.columns(vector)
 
-    def model(self, vector: Tensor, *, independent: bool = False) -> nn.Module:
+    def model(self, vector: Tensor) -> nn.Module:
         vector = self._whole(vector, "model").detach().to(self._setup.initial)
         buffers = self._setup.evaluation.buffers(vector)
         state = self.named(vector) | buffers
-        return self._setup.models.trained(state, plain=True, independent=independent)
+        return self._setup.models.trained(state, plain=True, independent=True)
 
     def named(self, vector: Tensor) -> dict[str, Tensor]:
         layout = self._setup.layout
