@@ -121,3 +121,21 @@ def test_a_nan_evaluation_before_the_first_step_names_ignored_labels():
     first_only = torch.stack([LABELS, torch.full_like(LABELS, -100)], dim=1)
     two_heads = problem(loss=two_terms, train=both, test=first_only)
     assert "only ignored labels" in offbeat.simulate(AsyncSGD(), two_heads, **settings()).error
+
+
+class Masked(nn.Linear):
+    def forward(self, inputs):
+        return super().forward(inputs.softmax(1))
+
+
+def test_a_mask_of_minus_infinity_is_not_taken_for_bad_data():
+    def run_with(value, **options):
+        inputs = torch.cat([3 * INPUTS, torch.full((96, 1), value)], dim=1)
+        test = Split(inputs.nan_to_num(-1e9, -1e9, -1e9), LABELS)
+        masked = replace(problem(inputs), model_factory=partial(Masked, 5, 4), test=test)
+        return offbeat.simulate(AsyncSGD(), masked, **settings(**options))
+
+    assert_trained_on(run_with(-torch.inf))
+    too_fast = partial(torch.optim.SGD, lr=torch.inf)
+    assert "lower the learning rate" in run_with(-torch.inf, optimizer=too_fast).error
+    assert "NaN or infinity" in run_with(torch.inf).error

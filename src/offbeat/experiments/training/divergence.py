@@ -43,7 +43,8 @@ def require_finite(
     a different slice. A value that is missed usually makes the next loss non-finite.
 
     A NaN loss passes if the whole gradient, the minibatch and the `parameters` (by default the
-    job's) are finite. A mean over no labels gives that, and a plain loop trains on.
+    job's) are finite. A mean over no labels gives that, and a plain loop trains on. The inputs may
+    contain -inf, as an additive mask does.
 
     Raises:
         Diverged: if either is not finite. The message names the worker and the step, and blames
@@ -57,10 +58,13 @@ def require_finite(
         return
     parameters = job.snapshot if parameters is None else parameters
     advice = "lower the learning rate" if step else "check the model, the loss and the data"
-    if train is not None and _has_non_finite_data(job, train):
+    inputs, targets = ([], []) if train is None else _non_finite_data(job, train)
+    if targets or not all(values.eq(-math.inf).all() for values in inputs):
         advice = "its minibatch contains NaN or infinity, so check the training data"
     elif math.isnan(job.loss) and _is_finite(job.vector) and are_finite(parameters):
         return
+    elif inputs:
+        advice = f"its inputs contain -inf; if that is a mask, {advice}"
     raise Diverged(
         f"{Failure.DIVERGED}: worker {rank} had {what} at gradient {step}, "
         f"{seconds:.6g} s into the run; {advice}"
@@ -75,10 +79,14 @@ def _is_finite(gradient: Values | None) -> bool:
     return all(map(are_finite, parts))
 
 
-def _has_non_finite_data(job: PendingGradient, train: Samples) -> bool:
-    batches = [job.batch] if job.batch else map(train.batch, job.indices.split(1024))
-    tensors = (leaf for batch in batches for leaf in leaves(batch) if isinstance(leaf, Tensor))
-    return any(t.layout == torch.strided and not t.isfinite().all() for t in tensors)
+def _non_finite_data(job: PendingGradient, train: Samples) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the non-finite values of each tensor that has any, for the inputs and the targets."""
+    found: tuple[list[Tensor], list[Tensor]] = ([], [])
+    for batch in [job.batch] if job.batch else map(train.batch, job.indices.split(1024)):
+        for part, values in zip(batch, found, strict=True):
+            dense = (t for t in leaves(part) if isinstance(t, Tensor) and t.layout == torch.strided)
+            values += [t[~t.isfinite()] for t in dense if not t.isfinite().all()]
+    return found
 
 
 def _slice_to_check(vector: Values | None, step: int) -> Sequence[Tensor]:
