@@ -52,9 +52,25 @@ def only_head(parameters):
     return optim.SGD(parameters[-1:], lr=0.01)
 
 
+class FasterHead(optim.SGD):
+    def __init__(self, parameters, lr=0.01):
+        *body, head = parameters
+        super().__init__([{"params": body}, {"params": [head], "lr": 10 * lr}], lr)
+
+
+def numbered(parameters, kind=optim.SGD):
+    return kind([{"params": [p], "index": i} for i, p in enumerate(parameters)], lr=0.01)
+
+
+class Own(optim.SGD):
+    """The user's class may read any entry of a group."""
+
+
 @pytest.mark.parametrize(
     ("factory", "difference"),
     [
+        (FasterHead, "lr 0.01 in the whole model, but 0.1 "),
+        (partial(numbered, kind=Own), "index 3.0 in the whole model, but 0.0 "),
         (faster_head, "lr 0.01 in the whole model, but 0.1 "),
         (partial(faster_head, lr=0.1), "lr 0.1 in the whole model, but 1.0 "),
         (other_betas_for_head, "betas 0.9, 0.999 in the whole model, but 0.5, 0.999 "),
@@ -82,7 +98,7 @@ def by_shape_and_value(parameters):
     return optim.SGD(groups)
 
 
-@pytest.mark.parametrize("factory", [head_by_name, by_shape_and_value])
+@pytest.mark.parametrize("factory", [head_by_name, by_shape_and_value, numbered, Own])
 def test_other_factories_train_the_same_model_on_any_number_of_servers(factory):
     torch.testing.assert_close(train(factory).vector, train(factory, servers=1).vector)
 

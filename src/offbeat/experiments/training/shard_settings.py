@@ -1,4 +1,4 @@
-"""Refuse an optimizer factory whose result depends on how the model is split among servers.
+"""Refuse an optimizer class or function that depends on how the model is split among servers.
 
 Each server calls the factory with its own shard. If the factory picks parameters by position, every
 shard then has a "last layer".
@@ -7,7 +7,6 @@ shard then has a "last layer".
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -16,6 +15,7 @@ from ...optim.combined import Combined
 from ...optim.delayed import Delayed
 from ...problems.batch import leaves
 from ...problems.means import is_number
+from ...tensors.fast_paths import is_user_factory
 from .determinism import seeded
 from .experiment_setup import ExperimentSetup
 from .optimizers import takes_names
@@ -29,10 +29,8 @@ def require_same_on_shards(setup: ExperimentSetup) -> None:
 
     Call this where a new run starts. A replay or a resumed run keeps the settings it began with.
     """
-    factory = function = setup.experiment.optimizer
-    while isinstance(function, partial):
-        function = function.func
-    if len(setup.servers) < 2 or isinstance(function, type) or takes_names(factory):
+    factory = setup.experiment.optimizer
+    if len(setup.servers) < 2 or not is_user_factory(factory) or takes_names(factory):
         return
     whole = _settings_by_name(setup, setup.layout.names)
     for layout in setup.server_layouts:
@@ -64,10 +62,13 @@ def _settings_by_parameter(optimizer: Optimizer) -> dict[Tensor, Settings]:
         for part in optimizer.optimizers:
             found |= _settings_by_parameter(part)
         return found
+    # PyTorch's classes read only their own settings. Any other entry of a group is a label.
+    is_stock = type(optimizer).__module__.startswith("torch.optim.")
     for group in optimizer.param_groups:
         settings = {"optimizer": type(optimizer).__name__}
         for key, value in group.items():
-            if key != "params" and all(map(is_number, leaves(value))):
+            is_setting = key in optimizer.defaults if is_stock else key != "params"
+            if is_setting and all(map(is_number, leaves(value))):
                 settings[key] = ", ".join(str(float(number)) for number in leaves(value))
         found |= dict.fromkeys(group["params"], settings)
     return found
