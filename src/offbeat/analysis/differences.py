@@ -128,7 +128,8 @@ class BatchLoss(nn.Module):
 
     def at(self, parameters: dict[str, Tensor]) -> Tensor:
         """Return the loss with these parameters, leaving the model unchanged."""
-        overrides = {f"model.{name}": tensor for name, tensor in parameters.items()}
+        # Copy them, so that each begins its own storage, as `as_strided` expects.
+        overrides = {f"model.{name}": tensor.clone() for name, tensor in parameters.items()}
         model_tensors = dict((*self.named_parameters(), *self.named_buffers()))
         with self.mode:
             model_tensors = cast_nested(model_tensors, torch.float32, self.dtype)

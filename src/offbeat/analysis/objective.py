@@ -36,6 +36,7 @@ from ..problems.means import (
     combine,
 )
 from ..problems.supervised import Penalty
+from ..tensors.parameters import with_own_storage
 from ..util.arguments import require_at_least
 from ..util.devices import is_out_of_memory
 from ..util.patches import replace
@@ -163,7 +164,7 @@ class Objective:
     def _indexed_means(self, point: Tensor) -> Iterator[tuple[int, BatchMean[Tensor]]]:
         """Move the model to `point`, and yield the index and loss of each batch that has weight."""
         for name, view in self.views(point).items():
-            self.parameters[name].data = view.to(self.parameters[name].dtype)
+            self.parameters[name].data = with_own_storage(view.to(self.parameters[name].dtype))
         empty = True
         for index, batch in enumerate(self.batches):
             inputs, targets = to_device(batch, str(point.device))

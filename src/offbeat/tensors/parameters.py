@@ -57,6 +57,21 @@ def equally_aligned(vector: Tensor) -> Tensor:
     return vector.new_empty(offset + len(vector))[offset:]
 
 
+def with_own_storage(view: Tensor) -> Tensor:
+    """Return a contiguous view as a tensor that begins its own storage, as a parameter does.
+
+    `as_strided` and `view_as_complex` depend on that. The result shares the view's memory, except
+    on devices that cannot do so, and where a pair of its numbers would be a misaligned complex one.
+    """
+    # A CPU only needs 16-byte numbers to be aligned.
+    needs_pairs = view.dtype is torch.float64 if view.is_cpu else view.shape[-1:] == (2,)
+    is_misaligned = needs_pairs and view.storage_offset() % 2 == 1
+    if is_misaligned or not (view.is_cpu or view.is_cuda):
+        return view.clone()
+    memory = view.untyped_storage()[view.storage_offset() * view.itemsize :][: view.nbytes]
+    return view.new_empty(0).set_(memory, 0, view.shape)
+
+
 def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
     """Return the named parameters that require gradients. Frozen ones are treated like buffers."""
     return [(name, p) for name, p in module.named_parameters() if p.requires_grad]
