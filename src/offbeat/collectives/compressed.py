@@ -6,6 +6,7 @@ which a method with error feedback adds to its next vector.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
 
@@ -21,6 +22,7 @@ from ..tensors.parameters import Layout
 from .algorithm import Tag, mean_in_order
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds
+from .unused import exchange_with_unused
 
 
 @message
@@ -109,12 +111,20 @@ async def sparse_mean(node: Node, x: Tensor, compressor: BlockTopK) -> tuple[Ten
 
     Each entry is averaged over only those workers whose Q(x) includes it.
     """
+    mean, residual, _ = await sparse_mean_of_used(node, x, compressor, ())
+    return mean, residual
+
+
+async def sparse_mean_of_used(
+    node: Node, x: Tensor, compressor: BlockTopK, unused: Sequence[int]
+) -> tuple[Tensor, Tensor, list[int]]:
+    """Like `sparse_mean`, but also return which of the `unused` parameters no worker used."""
     compressed = compress(node, compressor, x, node.layout)
     residual = x - decompress(node, compressor, compressed, node.layout)
-    messages = await exchange(node, compressed, node.workers)
+    messages, skipped = await exchange_with_unused(node, compressor, compressed, unused)
     for _ in messages[1:]:  # Count the simulated time to decompress each peer's message.
         charge(node, "decompress")
-    return compressor.mean_of_senders(messages, node.layout), residual
+    return compressor.mean_of_senders(messages, node.layout), residual, skipped
 
 
 def _encode(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from ..core.costs import TimedModel, charge, timed_model
+from ..core.costs import charge, timed_model
 from ..core.node import Node
 from ..tensors.parameters import Layout
 from .block_top_k import BlockTopK
@@ -29,15 +29,17 @@ def compress(node: Node, compressor: Compressor, x: Tensor, layout: Layout) -> C
     compressed = compressor.compress(x, layout, node.rng)
     if not isinstance(compressor, Identity):
         charge(node, "compress", layout.size)
-    if model := timed_model(node):
-        _declare_timed_size(model, compressor, compressed, layout)
+    declare_timed_size(node, compressor, compressed, layout)
     return compressed
 
 
-def _declare_timed_size(
-    model: TimedModel, compressor: Compressor, compressed: Compressed, layout: Layout
+def declare_timed_size(
+    node: Node, compressor: Compressor, compressed: Compressed, layout: Layout
 ) -> None:
-    """Tell the simulator the bytes that `compressed` would take for the timed model."""
+    """Tell the simulator the bytes that `compressed` would take for the timed model, if any."""
+    model = timed_model(node)
+    if model is None:
+        return
     # The vector may be a part of the trained model. It then stands for the same share of `model`.
     size = model.elements(layout.size)
     tensor_count = max(1, round(len(model.layout.shapes) * size / model.layout.size))

@@ -7,7 +7,8 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..collectives import exchange, ring_mean
+from ..collectives import ring_mean
+from ..collectives.unused import exchange_with_unused, mark_unused, unused_in
 from ..compression import Compressed, Compressor, Identity, TopK, compress, decompress
 from ..compression.compressor import check_error_feedback
 from ..core.method import Method
@@ -40,7 +41,8 @@ class CompressedAllReduceSGD(Method):
     algorithm 1.
     Differences: e_i accumulates gradients instead of updates lr * g_i, which is equivalent at a
     constant learning rate. Momentum is applied to the mean. The summation order matches
-    `AllReduceSGD`, so `Identity` gives bitwise identical results.
+    `AllReduceSGD`, so `Identity` gives bitwise identical results. A worker sends its error for a
+    parameter only in steps in which it uses that parameter.
     """
 
     compressor: Compressor = field(default_factory=TopK)
@@ -67,12 +69,18 @@ class CompressedAllReduceSGD(Method):
         gradient = await node.gradient()
         memory = node.state(ErrorMemory)
         corrected = gradient.vector if memory.error is None else gradient.vector + memory.error
-        sent = compress(node, self.compressor, corrected, node.layout)
-        gathered = await exchange(node, sent, node.workers)
+        unused = unused_in(node, gradient.vector)
+        # Hold back the errors of unused parameters, which would be lost if the step skips them.
+        offered = mark_unused(node, corrected.clone(), unused) if unused else corrected
+        sent = compress(node, self.compressor, offered, node.layout)
+        gathered, skipped = await exchange_with_unused(node, self.compressor, sent, unused)
         vectors = [decompress(node, self.compressor, each, node.layout) for each in gathered]
         if self.error_feedback:
-            memory.error = corrected - vectors[node.rank]
-        node.apply(ring_mean(vectors), taken_at=gradient.version)
+            memory.error = corrected - mark_unused(node, vectors[node.rank], skipped)
+        mean = ring_mean(vectors)
+        if node.skips_missing:  # Adding 0.0 removes any -0.0 to which the compressor has rounded.
+            mark_unused(node, mean.add_(0.0), skipped)
+        node.apply(mean, taken_at=gradient.version)
 
     def agreed(self, round: int) -> bool:
         return True

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from ..collectives.unused import mark_unused, unused_in
 from ..core.node import Node
 from ..util.arguments import require_momentum
 from .async_sgd import AsyncSGD, Pull, Push
@@ -72,6 +73,9 @@ class DANA(AsyncSGD):
         for gone in sorted(node.departed):
             momenta.forget(gone)
         direction = momenta.update_momentum(worker, push.gradient, self.momentum)
+        unused = unused_in(node, push.gradient)
+        if unused:
+            direction = mark_unused(node, direction.clone(), unused)
         node.apply(direction, taken_at=push.taken_at)
         assert momenta.total is not None
         look_ahead = node.parameters - node.optimizer.rates * self.momentum * momenta.total

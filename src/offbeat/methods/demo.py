@@ -7,7 +7,8 @@ from typing import Any, ClassVar
 
 import torch
 
-from ..collectives import sparse_mean
+from ..collectives.compressed import sparse_mean_of_used
+from ..collectives.unused import mark_unused, unused_in
 from ..compression import BlockTopK, Compressed
 from ..core.method import Method
 from ..core.node import Node
@@ -34,7 +35,7 @@ class DeMo(Method):
     Reference: Peng et al., "DeMo: Decoupled Momentum Optimization", 2024.
     Differences: the sign is the inner optimizer's gradient. SGD without momentum, optionally with
     weight decay, gives the authors' rule. Convolution kernels and scalars are supported, and
-    indices are packed.
+    indices are packed. A parameter that no worker used is skipped, and keeps its momentum.
     """
 
     k: int = 32
@@ -70,9 +71,15 @@ class DeMo(Method):
         momentum = gradient.vector * node.optimizer.rates
         if memory.error is not None:
             momentum.add_(memory.error, alpha=self.momentum)
-        mean, memory.error = await sparse_mean(node, momentum, self.sparsifier())
+        unused = unused_in(node, gradient.vector)
+        mean, error, skipped = await sparse_mean_of_used(node, momentum, self.sparsifier(), unused)
+        for index in skipped:
+            span = node.layout.spans[index]
+            error[span] = 0 if memory.error is None else memory.error[span]
+        memory.error = error
         # Keep NaN, because `sign` would turn it into 0 and hide a divergence.
-        node.apply(mean.where(mean.isnan(), mean.sign()), taken_at=gradient.version)
+        signs = mean.where(mean.isnan(), mean.sign())
+        node.apply(mark_unused(node, signs, skipped), taken_at=gradient.version)
 
     def agreed(self, round: int) -> bool:
         return True

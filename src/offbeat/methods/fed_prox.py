@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ..collectives.unused import mark_unused, unused_in
 from ..core.node import Node
 from ..core.suspensions import Gradient
 from .fed_avg import FedAvg
@@ -50,7 +51,8 @@ class FedProx(FedAvg):
     def local_step(self, node: Node, gradient: Gradient) -> None:
         theta = node.state(Anchor).theta
         assert theta is not None
-        node.apply(gradient.vector + self.mu * (node.parameters - theta), gradient.version)
+        proximal = gradient.vector + self.mu * (node.parameters - theta)
+        node.apply(mark_unused(node, proximal, unused_in(node, gradient.vector)), gradient.version)
 
     def finish(self, node: Node) -> Any:
         node.state(Anchor).theta = None

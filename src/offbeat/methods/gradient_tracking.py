@@ -64,6 +64,7 @@ class GradientTracking(DPSGD):
     over Time-Varying Graphs", SIAM Journal on Optimization 2017 (DIGing).
     Differences: uses stochastic gradients like DSGT (Pu and Nedić 2021), which averages x after the
     step instead of before. W need not be symmetric. Momentum is applied to y on each worker.
+    The optimizer's gradient is y, so it skips a parameter only until some worker has used it.
     """
 
     messages: ClassVar[tuple[type, ...]] = (WeightedPair,)

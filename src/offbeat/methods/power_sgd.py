@@ -9,9 +9,11 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from ..collectives.unused import unused_in
 from ..core.costs import charge, timed_model
 from ..core.method import Method
 from ..core.node import Node, stable_hash
+from ..tensors.missing import mark_missing, missing_tensors
 from ..tensors.parameters import Layout
 
 
@@ -66,7 +68,8 @@ class PowerSGD(Method):
     Differences: adds min_compression_rate, like PyTorch's hook. Momentum comes from the inner
     optimizer. The hook subtracts P Q^T to compute E_i, so E_i here exceeds the hook's by the sum of
     P (Q - Q_i)^T over all steps. Updates depend only on the mean of E_i, which is the same.
-    Subtracting P Q_i^T also removes the differences between workers within the span of P.
+    Subtracting P Q_i^T also removes the differences between workers within the span of P. A
+    worker that did not use a matrix adds nothing to its P.
     """
 
     rank: int = 2
@@ -129,6 +132,14 @@ class PowerSGD(Method):
             for matrix, error in zip(matrices, state.errors, strict=True)
         ]
         Ps = [M @ Q for M, Q in zip(Ms, state.factors, strict=True)]
+        if node.skips_missing:
+            # Mark the P of an unused matrix, and no other. Its mean is marked if nobody used it.
+            unused = [node.layout.spans[index] for index in unused_in(node, mean)]
+            for matrix, P in zip(matrices, Ps, strict=True):
+                if matrix.span in unused:
+                    mark_missing(P)
+                else:
+                    P.add_(0.0)
         # The simulator may time the messages of a larger model than the one being trained. That
         # model then decides the sizes of the two all-reduces, and whether there is a second one.
         model = timed_model(node)
@@ -140,12 +151,15 @@ class PowerSGD(Method):
         for view in uncompressed:  # Write their means into `mean`, leaving those of the Ps.
             view.copy_(means.pop(0))
         if matrices:
+            skipped = missing_tensors(means) if node.skips_missing else []
             Ps = [orthonormal(P) for P in means]
             Qs = [M.T @ P for M, P in zip(Ms, Ps, strict=True)]
-            state.errors = [M - P @ Q.T for M, P, Q in zip(Ms, Ps, Qs, strict=True)]
-            state.factors = await _all_reduce(node, Qs, second_size)
-            for matrix, P, Q in zip(matrices, Ps, state.factors, strict=True):
-                mean[matrix.span] = (P @ Q.T).view(-1)
+            mean_Qs = await _all_reduce(node, Qs, second_size)
+            for i, matrix in enumerate(matrices):
+                if i not in skipped:  # Otherwise, it stays marked, and keeps its E and Q.
+                    state.errors[i] = Ms[i] - Ps[i] @ Qs[i].T
+                    state.factors[i] = mean_Qs[i]
+                    mean[matrix.span] = (Ps[i] @ mean_Qs[i].T).view(-1)
         elif compresses:  # Only the timed model has matrices, so reduce a placeholder.
             await _all_reduce(node, [mean[:1]], second_size)
         if compresses:

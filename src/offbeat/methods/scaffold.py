@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from ..collectives.unused import mark_unused, unused_in
 from ..core.messages import message
 from ..core.node import Node
 from ..core.suspensions import Gradient
@@ -77,7 +78,8 @@ class SCAFFOLD(FedAvg):
     def local_step(self, node: Node, gradient: Gradient) -> None:
         local = node.state(Correction)
         local.gradients, local.steps = local.gradients + gradient.vector, local.steps + 1
-        node.apply(gradient.vector + local.drift, gradient.version)
+        corrected = gradient.vector + local.drift
+        node.apply(mark_unused(node, corrected, unused_in(node, gradient.vector)), gradient.version)
 
     def finish(self, node: Node) -> Any:
         local = node.state(Correction)

@@ -8,11 +8,12 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from ..collectives.unused import mark_unused, unused_in
 from ..compression.timed import index_bytes
 from ..core.costs import timed_model
 from ..core.messages import message
 from ..core.node import Node
-from ..tensors.missing import mark_missing
+from ..tensors.missing import is_marked, mark_missing
 from .async_sgd import AsyncSGD, Pull, pull_parameters
 
 INT32 = torch.iinfo(torch.int32)
@@ -41,6 +42,15 @@ def dense(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
     return mark_missing(torch.empty_like(like)).index_copy_(0, indices.long(), values)
 
 
+def _with_marks(indices: Tensor, values: Tensor, starts: list[int]) -> tuple[Tensor, Tensor]:
+    """Return a sparse vector whose only -0.0 are at `starts`, where the unused parameters begin."""
+    if not starts:
+        return indices, values + 0.0
+    kept = ~is_marked(values)
+    indices, order = torch.cat([indices[kept], indices.new_tensor(starts)]).sort()
+    return indices, torch.cat([values[kept], mark_missing(values.new_empty(len(starts)))])[order]
+
+
 @dataclass(frozen=True, kw_only=True)
 class SparseAsyncSGD(AsyncSGD):
     """Asynchronous SGD with gradients sent as indices and values.
@@ -62,12 +72,19 @@ class SparseAsyncSGD(AsyncSGD):
     async def serve(self, node: Node) -> None:
         worker, push = await node.recv(SparsePush)
         gradient = dense(push.indices, push.values, node.parameters)
+        if node.skips_missing:  # An omitted entry is then a zero; see `_with_marks`.
+            marked = set(push.indices[is_marked(push.values)].tolist())
+            unused = [i for i, span in enumerate(node.layout.spans) if span.start in marked]
+            mark_unused(node, gradient.add_(0.0), unused)
         node.apply(gradient, taken_at=push.taken_at)
         node.send(worker, Pull(node.parameters, node.version))
 
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
         indices, values = gradient.sparse()
+        if node.skips_missing:
+            unused = [node.layout.spans[i].start for i in unused_in(node, gradient.vector)]
+            indices, values = _with_marks(indices, values, unused)
         for shard in node.shards:
             taken_at = gradient.versions[shard.index]
             shard_indices, shard_values = part_of(indices, values, shard.span)

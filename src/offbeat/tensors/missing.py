@@ -6,9 +6,7 @@ mean is therefore marked exactly where no worker had a gradient, without any ext
 and the mark survives parameter servers, checkpoints and recordings. The optimizer then skips the
 marked parameters, so that momentum and weight decay do not move them.
 
-A run uses these marks if its model leaves a parameter unused on a first batch, or can branch on
-tensor values, counters or random draws. In compressed or sparse gradients, the gradient of an
-unused parameter counts as zero.
+A method that compresses or corrects gradients restores the marks with `collectives.unused`.
 """
 
 from __future__ import annotations
