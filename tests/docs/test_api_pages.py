@@ -21,7 +21,7 @@ def test_reference_starts_with_the_entry_points_and_describes_each_name_once():
     assert titles[:3] == ["simulate", "compare", "Sweeps"]
     described = re.findall(r"^::: (\S+)", "\n".join(pages.values()), re.MULTILINE)
     assert len(described) == len(set(described))
-    for name in offbeat.__all__:
+    for name in set(offbeat.__all__) - set(api.UNLISTED):
         assert f"offbeat.{name}" in described or not api.is_definition(getattr(offbeat, name))
 
 
@@ -30,7 +30,7 @@ def test_the_committed_lists_of_names_and_commands_are_current():
     stale = [path.name for path, text in files.items() if path.read_text("utf-8") != text]
     assert not stale, "run `python -m website.reference`"
     listed = "".join(files.values())
-    for name in offbeat.__all__:
+    for name in set(offbeat.__all__) - set(api.UNLISTED):
         assert f"[`offbeat.{name}`]" in listed or not api.is_definition(getattr(offbeat, name))
 
 
