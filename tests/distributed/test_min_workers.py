@@ -184,6 +184,10 @@ def assert_equal(results, key):
 )
 def test_a_killed_rank_rejoins(method, victim, sync, launcher, tmp_path, request):
     options = {"sync_gradients": True} if sync else {"record": tmp_path / "record"}
+    earlier = {"start.pt", "node-0.journal", "node-1-1.verdicts", "node-3.gradients"}
+    (tmp_path / "record").mkdir()
+    for name in earlier:
+        (tmp_path / "record" / name).touch()
     store = launcher.store
     if isinstance(method, DiLoCo):
         options["secret"] = secret = tmp_path / "secret"
@@ -208,6 +212,7 @@ def test_a_killed_rank_rejoins(method, victim, sync, launcher, tmp_path, request
         assert_equal(results, "own")
     assert int(store.get("offbeat/elastic/0/floor")) > store.num_keys()
     if not sync:
+        assert {path.name for path in tmp_path.glob("record/earlier/1/*")} == earlier
         model, optimizer = build()
         replayed = replay_loop(options["record"], model, optimizer, method=method, workers=3)
         names = [name for name, p in model.named_parameters() if p.requires_grad]

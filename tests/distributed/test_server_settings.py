@@ -70,6 +70,26 @@ def test_recorded_server_follows_the_schedule_of_each_sender_and_replays(tmp_pat
     torch.testing.assert_close(final, flat(model))
 
 
+def record_twice(out):
+    dist.init_process_group("gloo")
+    for steps in (3, 1):
+        model = weights()
+        sgd, scheduler = cycling(model)
+        with distribute(model, sgd, method=methods.AsyncSGD(), record=out / "job") as optimizer:
+            train(model, optimizer, scheduler, steps)
+        if dist.get_rank() == 0:
+            torch.save(flat(model), out / "job" / f"after-{steps}.pt")
+    destroy_group()
+
+
+def test_an_earlier_record_is_kept_and_replays(tmp_path):
+    assert_fine(run_ranks(record_twice, 2, tmp_path))
+    job = tmp_path / "job"
+    assert [*job.glob("earlier/*")] == [job / "earlier" / "1"]
+    assert replayed(job / "earlier" / "1").equal(torch.load(job / "after-3.pt"))
+    assert replayed(job).equal(torch.load(job / "after-1.pt"))
+
+
 def test_recording_from_release_0_3_0_still_replays(tmp_path):
     released = unpack("0.3.0", tmp_path) / "async-recording"
     torch.testing.assert_close(replayed(released), torch.load(released / "final.pt"))

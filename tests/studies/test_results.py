@@ -80,6 +80,20 @@ def test_result_files_reproduce_the_report_without_the_saved_runs(ran, files):
     assert len(read_rows(files / "verdicts.csv")) == 5
 
 
+def test_a_revised_study_keeps_the_earlier_tables_and_report(ran, tmp_path):
+    out = shutil.copytree(ran.directory, tmp_path / "out")
+    path = tmp_path / "mine.yaml"
+    path.write_text(STUDY.replace("2 * loss", "3 * loss").replace("  curve:", "  renamed:"))
+    for _ in range(2):
+        revised = run_study(path, out)
+    kept = out / "earlier" / "1"
+    assert [*out.glob("earlier/*")] == [kept]
+    assert exhibits(load_results(ran.study, kept)) == exhibits(ran)
+    assert exhibits(load_results(path, out)) == exhibits(revised)
+    assert (kept / "report.html").read_bytes() == (ran.directory / "report.html").read_bytes()
+    assert {*out.rglob("*.png")} == {out / "renamed.png", kept / "curve.png"}
+
+
 def test_saved_results_load_after_edits_to_claims_or_titles_but_not_to_settings(ran, files):
     path = files / "edited.yaml"
     path.write_text(STUDY.replace("Tuned", "Other").replace("measure: gain", "measure: accuracy"))

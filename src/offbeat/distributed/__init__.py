@@ -87,7 +87,8 @@ def distribute(
             reduced when a synchronous method skips a step because another rank overflowed.
         clip_norm: If given, clip each rank's gradient to this L2 norm.
         seed: The seed for the method's random choices. Must be the same on all ranks.
-        record: A directory in which to record journals and gradients for `replay_loop`.
+        record: A directory in which to record journals and gradients for `replay_loop`. An earlier
+            record there moves to `earlier/N`.
         timeout: Seconds to wait for other ranks to connect or to take a step, and for a silent
             rank that the method needs.
         all_reduce: The all-reduce algorithm or backend. By default, synchronous methods use "nccl"

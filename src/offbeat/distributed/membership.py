@@ -48,6 +48,11 @@ class FixedMembership(Membership):
         if algorithm in BACKENDS and options.allows_backend:
             algorithm = "ring"  # A placeholder, since the backend will compute all means.
         settings, device = trainer.job_settings, trainer.trained.device
+        if trainer.record is not None:
+            from .step.gradient_log import keep_earlier_records  # It imports the code for replay.
+
+            # No rank writes before all are connected.
+            keep_earlier_records(trainer.job, trainer.record)
         rank_host = connect_ranks(trainer.job, options, settings, trainer.record, algorithm, device)
         try:
             if trainer.size > 1 and options.allows_backend:

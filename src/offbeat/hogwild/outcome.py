@@ -24,7 +24,8 @@ from ..charts.model import Table
 from ..migrations.format import FormatError
 from ..migrations.reports import HOGWILD
 from ..system.cores import available_cores
-from ..util.files import atomic_write, write_text
+from ..util.files import write_text
+from ..util.replacing import replacing_results
 from .hypergraph import Sparsity
 from .schemes import Settings
 
@@ -189,19 +190,20 @@ def _from_json(data: dict[str, Any], arrays: dict[str, Any]) -> Outcome:
 
 
 def save(outcomes: list[Outcome], directory: Path | str) -> None:
-    """Write hogwild.json and collisions.npz to an existing directory."""
-    directory = Path(directory)
+    """Write hogwild.json and collisions.npz to an existing directory.
+
+    Earlier outcomes there move to `earlier/N`.
+    """
     arrays = {
         f"{name}_{k}": getattr(outcome.collisions, name)
         for k, outcome in enumerate(outcomes)
         for name in _COLLISION_ARRAYS
         if outcome.collisions is not None
     }
-    # The file is moved into place only if the write succeeds.
-    with atomic_write(directory / ARRAYS_FILE) as partial, partial.open("wb") as file:
-        np.savez_compressed(file, **arrays)
     saved = [HOGWILD.entry() | _to_json(outcome) for outcome in outcomes]
-    write_text(directory / JSON_FILE, json.dumps(saved, indent=1))
+    with replacing_results(Path(directory), [JSON_FILE]) as draft:
+        np.savez_compressed(draft / ARRAYS_FILE, **arrays)
+        write_text(draft / JSON_FILE, json.dumps(saved, indent=1))
 
 
 def load(directory: Path | str) -> list[Outcome]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..cluster import Cluster
 from ..textio.csv_output import write_rows
+from ..util.replacing import replacing_results
 from .bottlenecks import CAUSES
 from .deployment import Deployment, is_baseline
 from .loss import LossEstimate
@@ -300,9 +301,14 @@ class Plan:
         return DataFrame(self.records())
 
     def save(self, directory: Path | str) -> None:
-        """Write plan.csv, and baselines.csv and map.csv if there are baselines and a winner map."""
-        directory = Path(directory)
-        directory.mkdir(parents=True, exist_ok=True)
+        """Write plan.csv, and baselines.csv and map.csv if there are baselines and a winner map.
+
+        An earlier plan in the directory moves to `earlier/N`.
+        """
+        with replacing_results(Path(directory), ["plan.csv", "baselines.csv", "map.csv"]) as draft:
+            self._write(draft)
+
+    def _write(self, directory: Path) -> None:
         _write_records(directory / "plan.csv", self.records())
         if self.baselines:
             records = replace(self, rows=self.baselines).records()

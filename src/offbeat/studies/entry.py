@@ -21,6 +21,7 @@ from ..util.progress import count_runs
 from .adapting.parts import with_parts
 from .budget_rule import rule_of
 from .cells import Planner, mapping_in
+from .earlier_tables import replacing_tables
 from .execute import run_part
 from .formatting import number, setup_caption, summarize
 from .grid import describe_point, select
@@ -145,9 +146,9 @@ def run_entry(
         )
         with locate_errors(study, "measures"):
             tables = {f"ranking-{k}": table for k, table in enumerate(ranking(result), 1)}
-        result.directory.mkdir(exist_ok=True)
-        Exhibits({}, tables).save(result.directory)
-        save_results(result)
+        with replacing_tables(result) as draft:
+            Exhibits({}, tables).save(draft.directory)
+            save_results(draft)
     return result
 
 

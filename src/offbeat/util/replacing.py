@@ -41,7 +41,7 @@ def replacing_results(
 
     def has_same_results(folder: Path) -> bool:
         names = [name for name in results if os.path.lexists(directory / name)]
-        return all(are_equal(directory / name, folder / name) for name in names)
+        return bool(names) and all(are_equal(directory / name, folder / name) for name in names)
 
     with draft_in(directory) as draft:
         yield draft

@@ -145,6 +145,10 @@ class Member:
         if self.rank == 0:
             if state.starts:
                 say("all ranks were lost, so training restarts from rank 0's model")
+            elif self._host.records.folder is not None:
+                from ..step.gradient_log import keep_earlier_record  # It imports replay.
+
+                keep_earlier_record(self._host.records.folder)  # No rank writes before the start.
             self.log.append("start")
         self._await_barrier(what)
 

@@ -25,6 +25,7 @@ from ...runtime.recording.verdicts import files_of
 from ...runtime.rendezvous import torchrun
 from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...runtime.rendezvous.store import find_store
+from ...util.earlier import keep_earlier
 from ...util.errors import RunError, TrainingFinished
 from ...util.notices import say
 from ..checkpointing.optimizer_state import OptimizerStates, broadcast_states
@@ -120,8 +121,8 @@ class ElasticMembership(Membership):
             with self._raising_if_finished():
                 member.enter()
             if record is not None and member.rank_host.host.records.incarnation == 0:
-                for path in files_of(record, trainer.rank):
-                    path.unlink()  # Otherwise replay would include an earlier job's restarts.
+                # Rank 0 has moved an earlier job's files, unless this machine has its own folder.
+                keep_earlier(record, sorted(files_of(record, trainer.rank)))
             trainer.cleanup.push(cleanup.pop_all())
         return member.rank_host
 

@@ -22,13 +22,17 @@ from ...core.node import Node
 from ...core.suspensions import GradientRequest
 from ...methods.elastic import min_workers_of
 from ...runtime.recording.elastic_replay import executor_type
-from ...runtime.recording.journal import journal_name
+from ...runtime.recording.journal import journal_name, node_files
 from ...runtime.recording.replay_executor import ReplayExecutor
+from ...runtime.rendezvous.torchrun import Rank, waiting_for
 from ...tensors.missing import missing_parameters
+from ...util.earlier import keep_earlier
 from ..model.inner_optimizer import InnerOptimizer
 from ..model.trained_parameters import TrainedParameters
 from ..protocol.unused import compresses_gradients
 from .nodes import LoopNode, NodeFactory
+
+START_FILE = "start.pt"
 
 
 class GradientLog:
@@ -47,7 +51,7 @@ class GradientLog:
 
     def begin(self, start: Tensor) -> None:
         if self._rank == 0:
-            torch.save(start, self._folder / "start.pt")
+            torch.save(start, self._folder / START_FILE)
 
     def write(self, step: int, vector: Tensor) -> None:
         """Record the gradient of a request. A cancelled request may have none."""
@@ -64,6 +68,22 @@ class GradientLog:
     def close(self) -> None:
         self._file.close()
         self._settings.close()
+
+
+def keep_earlier_record(folder: Path) -> None:
+    """Move the record of an earlier job to `earlier/N`, before any rank writes to the folder."""
+    keep_earlier(folder, [folder / START_FILE, *node_files(folder)])
+
+
+def keep_earlier_records(job: Rank, folder: Path) -> None:
+    """Call `keep_earlier_record` on one rank after another, since some may share the folder."""
+    with waiting_for(job.rank, "the other ranks"):
+        if job.rank > 0:
+            job.store.wait([f"record/{job.rank - 1}"])
+    try:
+        keep_earlier_record(folder)
+    finally:
+        job.store.set(f"record/{job.rank}", "")
 
 
 def replay_loop(
@@ -89,7 +109,7 @@ def replay_loop(
     """
     folder = Path(directory)
     trained = TrainedParameters(model, optimizer)
-    start = torch.load(folder / "start.pt", weights_only=True)
+    start = torch.load(folder / START_FILE, weights_only=True)
     factory = NodeFactory(trained, optimizer, method, workers, seed, is_recorded=True)
 
     @functools.cache
