@@ -40,7 +40,7 @@ def live(program, run, folder):
 
 
 def resumed(program, run, folder):
-    """A run that is interrupted and resumed is the same."""
+    """A run that is interrupted and resumed is the same, and keeps no unfinished state."""
     rows = []
 
     def interrupt(row):
@@ -53,6 +53,7 @@ def resumed(program, run, folder):
     with suppress(KeyboardInterrupt):
         simulate(program, directory=folder, checkpoint=1000, progress=interrupt)
     assert_same(run, simulate(program, directory=folder, checkpoint=1000, resume=True))
+    assert not (folder / "earlier").exists()
 
 
 def swept(program, run, folder):
