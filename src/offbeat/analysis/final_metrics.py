@@ -14,11 +14,16 @@ from ..experiments.training.determinism import seeded
 from ..problems import CSV, Samples, Split, Supervised
 from ..problems.evaluation import evaluate_model
 from ..problems.tasks.tabular import in_target_units
-from .runs import final_model
+from .runs import final_loss_state, final_model
 
 
 def final_metrics(run: Run, metrics: Mapping[str, Any], device: str) -> dict[str, float]:
     """Return the values that the run would have recorded for these `Supervised.metrics`."""
+    with final_loss_state(run, device):
+        return _metrics(run, metrics, device)
+
+
+def _metrics(run: Run, metrics: Mapping[str, Any], device: str) -> dict[str, float]:
     model, experiment = final_model(run, device), experiment_for_model(run)
     problem = experiment.problem
     split: Samples = getattr(problem.data(), experiment.evaluate_on).to(device)

@@ -27,6 +27,7 @@ from safetensors.torch import load_file, save, save_file
 from torch import Tensor
 
 from ..core.trace import Trace
+from ..encoding import decode, encode
 from ..migrations.runs import RUN, SavedRun
 from ..system.shell import quote
 from ..tensors.parameters import Layout
@@ -45,7 +46,9 @@ from .saved import (
     SavedExperiment,
 )
 
-RUN_FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors")
+PYTHON_STATE_FILE = "python_state.safetensors"
+"""A run has this file only if training changed an attribute of its model or loss."""
+RUN_FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors", PYTHON_STATE_FILE)
 """The files of a run directory, apart from run.json, which is written last."""
 
 
@@ -60,6 +63,7 @@ class _Result(History, Protocol):
     fused_conv: bool
     summary: str
     inputs: InputRecord | None
+    _python_state: list[Any]
 
     @property
     def state_dict(self) -> dict[str, Tensor]: ...
@@ -79,6 +83,9 @@ def write_run(
             _save_tensors(run.state_dict, path)
             # safetensors makes the file private to its owner. Give it the other files' mode.
             shutil.copymode(directory / "experiment.yaml", path)
+    if run._python_state:
+        with atomic_write(directory / PYTHON_STATE_FILE) as path:
+            path.write_bytes(encode(run._python_state))
     # The trace comes after the model, which matters more if the disk fills up.
     with atomic_write(directory / "trace.npz") as path:
         run.trace.save(path)
@@ -105,7 +112,8 @@ def write_run(
         record |= {"evaluations": 0, "bytes": None}
         record |= {"dtype": str(run.vector.dtype), "summary": run.summary}
     else:
-        record["bytes"] = {name: (directory / name).stat().st_size for name in RUN_FILES}
+        names = [name for name in RUN_FILES if run._python_state or name != PYTHON_STATE_FILE]
+        record["bytes"] = {name: (directory / name).stat().st_size for name in names}
     write_text(directory / "run.json", json.dumps(record, indent=2) + "\n")
 
 
@@ -170,6 +178,9 @@ def read_run(folder: Path) -> dict[str, Any]:
     with _reading(folder / "trace.npz", sizes) as path:
         trace = Trace.load(path)
     vector, buffers = _load_model(folder, record, layout, is_script=description.is_script)
+    if sizes and PYTHON_STATE_FILE in sizes:
+        with _reading(folder / PYTHON_STATE_FILE, sizes) as path:
+            outcome["_python_state"] = decode(path.read_bytes(), device="cpu")
     return {
         "experiment": experiment,
         "metrics": [Metrics.from_dict(row) for row in rows],

@@ -42,6 +42,11 @@ def _add_correction(name: str, fields: Fields) -> None:
         fields["correction"] = 0.0
 
 
+def _add_python_states(name: str, fields: Fields) -> None:
+    if name == ROOT:
+        fields["gradients"]["python_states"] = None
+
+
 def current_reference(reference: tuple[Any, ...], version: int) -> tuple[Any, ...] | None:
     """Return today's form of a reference in the graph, or None if its target is no longer used."""
     if version > 1 or reference[0] not in ("class", "method"):
@@ -61,7 +66,8 @@ def as_fields(state: Any, names: list[str]) -> Fields:
     return state
 
 
-CHECKPOINT = Format(version=2, first=2)
+CHECKPOINT = Format(version=3, first=2)  # From 3 on, a node may have a `PythonState`.
 SIMULATOR = Format(
-    version=8, steps={2: _remove_underscores, 3: _add_loss_checks, 6: _add_correction}
+    version=9,
+    steps={2: _remove_underscores, 3: _add_loss_checks, 6: _add_correction, 9: _add_python_states},
 )

@@ -32,7 +32,13 @@ class ReplicaEvaluation(Evaluation):
 
     def __init__(self, setup: ExperimentSetup, model: StackedModel) -> None:
         super().__init__(
-            setup.experiment, setup.policy, setup.models, setup.data, setup.initial, setup.notes
+            setup.experiment,
+            setup.policy,
+            setup.models,
+            setup.states,
+            setup.data,
+            setup.initial,
+            setup.notes,
         )
         self._layout = setup.layout
         self._fuse = model.fuse

@@ -64,9 +64,12 @@ class Baseline:
         for root in roots.items():
             self._walk(*root)
         self._places = self._containers | self._others
+        self._hook_count = sum(map(len, self._hooks))
+        self._note_contents()
+
+    def _note_contents(self) -> None:
         self._lengths = list(map(len, self._views))
         self._items = list(chain.from_iterable(self._views))
-        self._hook_count = sum(map(len, self._hooks))
 
     def changes(self) -> Changes:
         """Return what differs from the baseline."""
@@ -92,6 +95,8 @@ class Baseline:
         """Return to the baseline, and return what had changed."""
         changes = self.changes()
         self.restore(changes)
+        if not self._lengths:
+            self._note_contents()
         return changes
 
     def written_uncopied(self) -> list[str]:
@@ -115,7 +120,7 @@ class Baseline:
         if count == self._hook_count:
             return changes
         self._hook_count = count
-        self._lengths = []  # From now on, compare each container with what its place has kept.
+        self._lengths = []  # They no longer describe the baseline, until `undo` has returned to it.
         for (path, key), value in list(changes.items()):
             place = self._places[path]
             is_flag = isinstance(value, bool) or not is_storable(value, self.paths)

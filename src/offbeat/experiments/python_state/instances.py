@@ -37,14 +37,29 @@ def roots_of(problem: Problem, module: nn.Module | None, device: torch.device) -
 @contextmanager
 def leaving_no_state(
     problem: Problem, module: nn.Module | None, device: torch.device, state: Packed | None = None
-) -> Generator[None]:
+) -> Generator[Baseline]:
     """Put `state` in place, and afterwards undo it, and what the block has changed."""
     baseline = Baseline(roots_of(problem, module, device))
     try:
         baseline.put(unpack(state or [], baseline.objects))
-        yield
+        yield baseline
     finally:
         baseline.undo()
+
+
+def repeat_state(problem: Problem, module: nn.Module, device: torch.device) -> None:
+    """Begin every later pass of `module` with the state that it and the loss have now."""
+    baseline = Baseline(roots_of(problem, module, device))
+
+    def restore(*_: object) -> None:
+        # The caller may change the mode, and swap tensors, as `functional_call` does.
+        baseline.restore(
+            (path, key)
+            for path, key in baseline.changes()
+            if key != "training" and not path.endswith(("._parameters", "._buffers"))
+        )
+
+    module.register_forward_pre_hook(restore)
 
 
 def give_state(problem: Problem, module: nn.Module, other: nn.Module, state: Packed) -> None:

@@ -53,6 +53,8 @@ class WorkerStates:
         self._problem = problem
         self._device = device
         self._may_change = may_change
+        self.has_shown_state = False
+        """Whether the checks before training saw a change, such as that of a counter."""
         self._roots: dict[str, Any] = {}
         self._baseline: Baseline | None = None
         self._changes: dict[int, Changes] = {}
@@ -60,18 +62,23 @@ class WorkerStates:
         self._is_shown = False
         self._of_nodes: dict[int, PythonState | None] = {}
         """In a real run or a replay, the `PythonState` that each entry of `_changes` equals."""
-        self._adopted: Packed | None = None
+        self.adopted: Packed | None = None
+        """The leader's state, if it is known from the snapshots of nodes."""
+
+    @contextmanager
+    def probing(self, module: nn.Module) -> Generator[None]:
+        """Like `lent_to`, for the passes in training mode that set `has_shown_state`."""
+        with self.lent_to(module) as baseline:
+            yield
+            for value in baseline.changes().values() if baseline else ():
+                # Stored features belong to the pass that computed them.
+                self.has_shown_state |= not getattr(value, "requires_grad", False)
 
     def attach(self, module: nn.Module) -> None:
         """Name the instance that computes the gradients."""
         if self._may_change:
             self._roots = roots_of(self._problem, module, self._device)
             self._baseline = Baseline(self._roots)
-
-    def detach(self) -> None:
-        self._roots = {}
-        self._baseline = None
-        self._changes.clear()
 
     def compute(self, rank: int, gradient: Callable[[], None]) -> None:
         """Call `gradient` with a worker's state in place.
@@ -106,7 +113,16 @@ class WorkerStates:
         self._baseline.written_uncopied()
         if edits or not all(map(is_, roots.values(), self._roots.values())):
             self._forget(edits)
+            objects = self._baseline.objects
             self.attach(module)
+            # An object may have moved to another path, or have been replaced.
+            paths = self._baseline.paths
+            for rank, changes in self._changes.items():
+                self._changes[rank] = {
+                    (paths[id(objects[path])], key): value
+                    for (path, key), value in changes.items()
+                    if id(objects[path]) in paths
+                }
         return self._baseline
 
     def _forget(self, keys: Iterable[Key]) -> None:
@@ -121,13 +137,13 @@ class WorkerStates:
 
     def leading(self, *, in_memory: bool = False) -> Packed:
         """Return a copy of the leader's state. For `in_memory`, see `pack`."""
-        if self._adopted is not None or self._baseline is None:
-            return self._adopted or []
+        if self.adopted is not None or self._baseline is None:
+            return self.adopted or []
         paths = self._current_baseline().paths
         return pack(self._leaders_changes(), paths, in_memory=in_memory)
 
-    def evaluating(self, module: nn.Module) -> AbstractContextManager[object]:
-        """Give the leader's state to the loss and to another instance, for one block."""
+    def lent_to(self, module: nn.Module) -> AbstractContextManager[Baseline | None]:
+        """Give the leader's state to another instance and the loss, for a check or evaluation."""
         if not self._may_change:
             return nullcontext()
         return leaving_no_state(self._problem, module, self._device, self.leading(in_memory=True))
@@ -157,7 +173,7 @@ class WorkerStates:
 
     def save(self) -> dict[int, PythonState]:
         """Return each worker's state, or raise EncodingError if it cannot be stored."""
-        states = {rank: self._packed(rank) for rank in self._changes}
+        states = {rank: self._packed(rank) for rank in self._gradients}
         for state in states.values():
             state.require_storable()
         return states
@@ -167,8 +183,8 @@ class WorkerStates:
             self._load(rank, state)
 
     def _packed(self, rank: int) -> PythonState:
-        assert self._baseline is not None
-        return PythonState(self._gradients[rank], pack(self._changes[rank], self._baseline.paths))
+        paths = self._current_baseline().paths
+        return PythonState(self._gradients[rank], pack(self._changes[rank], paths))
 
     def _load(self, rank: int, state: PythonState) -> None:
         if self._baseline is not None:
@@ -195,8 +211,8 @@ class WorkerStates:
         return {PythonState: state}
 
     def adopt(self, nodes: Iterable[Snapshot]) -> None:
-        """Let the leader be one of these nodes."""
+        """Let the leader be one of these nodes, unless none of them has computed a gradient."""
         ordered = sorted(nodes, key=lambda node: node.rank)
         states = [node.states[PythonState] for node in ordered if PythonState in node.states]
-        leader = max(states, key=lambda state: state.gradients, default=PythonState(0, []))
-        self._adopted = leader.changes
+        if states:
+            self.adopted = max(states, key=lambda state: state.gradients).changes

@@ -15,7 +15,7 @@ links, up to rounding. `track` sees the latest model for the workers that are be
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -150,13 +150,16 @@ class Evaluations:
             self.last_model = None  # Free it: without faults, the final evaluation replaces it.
         if repeats_last(row, metrics):
             return
-        metrics.append(row := self.tracker.extend(row, model, self._tracked(nodes, model)))
+        with setup.states.shown(may_edit=False) if experiment.track else nullcontext():
+            row = self.tracker.extend(row, model, self._tracked(nodes, model))
+        metrics.append(row)
         self.due = next_evaluation(experiment, simulation.evaluation, metrics)
         if target:
             self._budget.end(target)
         if self.progress is not None:
             try:
-                self.progress(row)
+                with setup.states.shown(may_edit=True):
+                    self.progress(row)
             except StopIteration:
                 self._budget.end("early")
 

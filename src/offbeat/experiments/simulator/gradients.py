@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor
 
 from ...core.suspensions import GradientRequest
+from ...encoding import decode, encode
 from ...problems.supervised import penalty_of
 from ...system.cores import available_cores
 from ...tensors.parameters import PiecewiseVector
@@ -144,7 +146,7 @@ class Gradients:
         if self._fell_back and job.vector is not None:
             return job  # `vmap` computed it before the fallback below, and kept no snapshot.
         try:
-            self._evaluator.answer(job)
+            self._setup.states.compute(request.node.rank, partial(self._evaluator.answer, job))
         except EvaluatorError:
             if self._setup.experiment.evaluator != "auto":
                 raise
@@ -179,10 +181,12 @@ class Gradients:
     def save(self) -> dict[str, Any]:
         """Return the pending gradients, so that `load` can reproduce how they are batched."""
         queued = self._jobs_to_recompute()
+        states = self._setup.states.save()
         requests = {job: request for request, job in self._jobs.items()}
         return {
             "backend": (self.evaluator, self._fell_back),
             "draws": self._draws,
+            "python_states": encode(states) if states else None,
             "queued": [(requests.get(job), snapshot) for job, snapshot in queued.items()],
             "computed": [
                 (request, job.vector, job.loss, job.known_finite)
@@ -201,6 +205,8 @@ class Gradients:
             self.evaluator, self._fell_back = backend
             self.renew()
         self._draws = saved["draws"]
+        if saved["python_states"] is not None:
+            self._setup.states.load(decode(saved["python_states"], device=self._device))
         # Advance each worker's sequence of compute times past those that were already drawn.
         for rank, count in enumerate(self._draws):
             if count:

@@ -77,6 +77,7 @@ class Result:
             layout=setup.layout,
             buffers=buffers,
             _frozen=setup.models.frozen,
+            _python_state=setup.states.leading(),
             seconds=simulation.last_gradient / SECOND,
             stop=stop or "finished",
             error=error,

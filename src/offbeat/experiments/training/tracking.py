@@ -142,7 +142,8 @@ class Tracker:
         vector = self._whole(vector, "model").detach().to(self._setup.initial)
         buffers = self._setup.evaluation.buffers(vector)
         state = self.named(vector) | buffers
-        return self._setup.models.trained(state, plain=True, independent=True)
+        leading = self._setup.states.leading(in_memory=True)
+        return self._setup.models.trained(state, python_state=leading, plain=True, independent=True)
 
     def named(self, vector: Tensor) -> dict[str, Tensor]:
         layout = self._setup.layout
