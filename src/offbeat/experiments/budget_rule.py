@@ -7,18 +7,18 @@ from dataclasses import replace
 from typing import Any
 
 from ..core.method import Method
+from ..migrations.configs import is_saved
 from ..util.notices import say_once
 from .config_diff import COUNTS_SETTING
 from .description import _builtin
 from .experiment import Experiment, finishes_gradients
 from .outcome import History
-from .parsing.config_file import Config, is_saved_without_rule
+from .parsing.config_file import Config
 
 
 def saved_rule(config: Mapping[str, Any]) -> str:
-    """Return the `budget.counts` of a saved experiment."""
-    budget = config.get("budget")
-    return budget.get("counts", "begun") if isinstance(budget, dict) else "begun"
+    """Return the `budget.counts` of a saved experiment. A script's job has no budget."""
+    return (config.get("budget") or {}).get("counts") or "begun"
 
 
 def with_rule(experiment: Experiment, saved: str, source: object) -> Experiment:
@@ -62,7 +62,8 @@ def say_rule_of_files(
     experiment: Experiment, files: Sequence[Config], methods: Sequence[Method] = ()
 ) -> None:
     """Say if a saved config has set the rule "begun" for the experiment's method, or `methods`."""
-    is_kept = experiment.budget.counts == "begun" and any(map(is_saved_without_rule, files))
+    saved_rules = map(saved_rule, filter(is_saved, files))
+    is_kept = experiment.budget.counts == "begun" and "begun" in saved_rules
     if is_kept and not all(map(finishes_gradients, methods or [experiment.method])):
         say_rule_is_kept()
 
@@ -81,7 +82,8 @@ def say_inherited_rule(experiments: Iterable[Experiment], given: Mapping[str, An
 def mixed_rule_notes(runs: Sequence[History]) -> list[str]:
     """Return a note if some runs waited for stale gradients, which the others' rule drops."""
     begun = [run for run in runs if saved_rule(run.description.config) == "begun"]
-    if len(begun) == len(runs) or not (count := sum(map(depends_on_rule, begun))):
+    count = sum(map(depends_on_rule, begun))
+    if not count or len(begun) == sum(not run.description.is_script for run in runs):
         return []
     return [
         f"budget.counts is begun in {count} of the asynchronous runs, so the slowest workers' last "

@@ -1,5 +1,57 @@
-"""Config and cluster files. A step gets the settings."""
+"""Config and cluster files, and the experiments that runs, checkpoints and manifests save.
 
-from .format import Format
+A step gets the settings, with dotted keys nested. In a manifest they may lack the problem.
+"""
 
-CONFIG = Format(version=1)
+from __future__ import annotations
+
+from typing import Any
+
+from .format import FORMAT_KEY, Format
+from .text import add_encoding
+
+Config = dict[str, Any]
+
+_ALWAYS_SAVED = {
+    *("method", "cluster", "optimizer", "budget", "schedule", "partition", "seed"),
+    *("evaluate_every", "evaluate_on", "evaluator", "threads", "device", "inject"),
+}
+
+
+def is_saved(settings: Config) -> bool:
+    """Return whether offbeat wrote these settings. A user's file does not list all defaults."""
+    return settings.keys() >= _ALWAYS_SAVED
+
+
+def pop_config_version(settings: Config, source: object) -> int:
+    """Remove a file's version and return it. A user's file without one has today's."""
+    if FORMAT_KEY in settings or is_saved(settings):
+        return CONFIG.pop_version(settings, source)
+    return CONFIG.version
+
+
+def has_data_version_1(settings: Config) -> bool:
+    """Return whether a file's problem keeps the split of release 0.2.0, which no config states.
+
+    A step cannot write it out: only running a user's function shows whether it returns a problem
+    with a data version. A saved `CSV` or `ImageFolder` also lists a rarely typed setting.
+    """
+    if "data_version" in settings or "problem" not in settings or not is_saved(settings):
+        return False
+    problem = settings["problem"]
+    selected = problem if isinstance(problem, dict) else {"class_path": problem}
+    name = str(selected.get("class_path")).rpartition(".")[2]
+    marker = {"CSV": "delimiter", "ImageFolder": "evaluated"}.get(name)
+    return marker is None or marker in selected.get("init_args", {})
+
+
+def _write_out_defaults(settings: Config) -> None:
+    """Releases up to 0.13 counted begun gradients, and those up to 0.19 omitted that value."""
+    if not is_saved(settings):
+        return
+    if isinstance(settings["budget"], dict):
+        settings["budget"].setdefault("counts", "begun")
+    add_encoding(settings)
+
+
+CONFIG = Format(version=2, steps={2: _write_out_defaults})

@@ -39,13 +39,15 @@ def append_row(path: Path, row: Iterable[object]) -> None:
         csv.writer(file).writerow(map(_escape, row))
 
 
-def read_rows(path: Path, required: Iterable[str] = ()) -> list[dict[str, str]]:
+def read_rows(
+    path: Path, required: Iterable[str] = (), encoding: str | None = None
+) -> list[dict[str, str]]:
     """Read a file that `write_rows` wrote, with the original text of each cell.
 
     Raises:
         DataError: if the file is missing or malformed, or lacks a `required` column.
     """
-    table = read_table(path, header=True)
+    table = read_table(path, header=True, encoding=encoding)
     names = [unescape(name) for name in table.names]
     if missing := [name for name in required if name not in names]:
         raise DataError(f"missing columns {', '.join(missing)}")

@@ -29,6 +29,7 @@ from offbeat.experiments.training.checkpoint import (
 )
 from offbeat.methods import ADPSGD, AsyncSGD
 from offbeat.migrations.checkpoints import CHECKPOINT
+from offbeat.migrations.configs import CONFIG
 from offbeat.problems import Digits
 from offbeat.testing import small_experiment
 
@@ -378,6 +379,5 @@ def test_a_writer_killed_at_any_moment_leaves_a_whole_checkpoint(tmp_path: Path,
 
 def test_experiment_yaml_matches_the_loaded_settings(tmp_path: Path):
     path = save(tmp_path, 64)
-    assert (
-        yaml.safe_load((path / "experiment.yaml").read_text()) == load_checkpoint(path).experiment
-    )
+    saved = yaml.safe_load((path / "experiment.yaml").read_text())
+    assert saved == CONFIG.entry() | load_checkpoint(path).experiment

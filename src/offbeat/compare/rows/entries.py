@@ -44,7 +44,7 @@ class Trial:
     seconds_to_target: float | None = None
     settings: Settings = ()
     _has_rising_loss: bool = field(default=False, repr=False, compare=False)
-    """Whether the loss ended above its start. It is False in the trials of earlier releases."""
+    """Whether the loss ended above its start."""
 
     @property
     def score(self) -> tuple[float, float]:

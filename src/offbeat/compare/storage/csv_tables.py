@@ -18,6 +18,7 @@ from pathlib import Path
 from ...grid.cell_names import COMPARISON_MANIFEST as MANIFEST
 from ...grid.cell_names import current_runs
 from ...grid.manifest import Settings, read_flat
+from ...migrations.grids import table_encoding, was_target_given
 from ...textio.csv_output import unescape
 from ...textio.tables import read_table
 from ...util.errors import failure_of
@@ -25,7 +26,7 @@ from ...util.labels import file_name
 from ..ranking.results import Entry, Trial
 from ..rows.build_provenance import with_record
 from ..rows.provenance import Request
-from ..rows.target import DEFAULT_TARGET, Target
+from ..rows.target import Target
 
 
 def entries_from_tables(folder: Path) -> dict[str, Entry]:
@@ -40,9 +41,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
     goal = _read_target(folder) or Target.parse("accuracy")
     trials = _read_trials(folder, goal)
     errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
-    manifest: Settings = {}
-    with suppress(ValueError):  # There is no valid manifest.
-        manifest = read_flat(folder / MANIFEST)
+    manifest = _valid_manifest(folder)
     # Whether a row tries several rates unless its scheduler overrides them.
     is_searched = "default_rates" in manifest and manifest.get("trials") != 1
     seeds = manifest.get("seeds")
@@ -55,7 +54,7 @@ def entries_from_tables(folder: Path) -> dict[str, Entry]:
         first_seed=seeds[0] if seeds and isinstance(seeds, list) else None,
         evaluator=manifest.get("experiment.evaluator", ""),
     )
-    # Earlier releases sorted the manifest's methods. comparison.csv has the failures last.
+    # A manifest without "rows" has sorted methods. comparison.csv has the failures last.
     listed = manifest.get("methods") if "rows" in manifest else [trial.label for trial in trials]
     order = list(dict.fromkeys([*(listed or ()), *map(_entry_name, rows)]))
     entries: dict[str, Entry] = {}
@@ -154,11 +153,17 @@ def _read_target(folder: Path) -> Target | None:
         raise ValueError(f"{table}: {error}") from error
     if is_given := row.get("target_given", "").lower():
         return replace(target, is_default=is_given == "false")
-    # Up to offbeat 0.9.0, 0.93 is the default unless it was tuned for.
-    is_default = target == Target.parse(DEFAULT_TARGET) and table.name == "comparison.csv"
-    with suppress(ValueError):  # There is no valid manifest.
-        is_default = is_default and read_flat(folder / MANIFEST).get("tune_for") != "time"
-    return replace(target, is_default=is_default)
+    was_given = table.name == "summary.csv" or was_target_given(
+        str(target), _valid_manifest(folder)
+    )
+    return replace(target, is_default=not was_given)
+
+
+def _valid_manifest(folder: Path) -> Settings:
+    """Return a comparison's manifest, or {} if it is missing or damaged."""
+    with suppress(ValueError):
+        return read_flat(folder / MANIFEST)
+    return {}
 
 
 def _entry_name(row: dict[str, str]) -> str:
@@ -181,7 +186,7 @@ def _read_rows(path: Path, *required: str) -> list[dict[str, str]]:
     """
     if not path.is_file():
         return []
-    table = read_table(path, header=True)
+    table = read_table(path, header=True, encoding=table_encoding(path))
     optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
     optional += ("entry", "varied", "target_given")
     names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]

@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from ...experiments.config_diff import settings
 from ...experiments.naming import LR_SETTING
 from ...grid.cell_names import final_folder, final_seeds
-from ...grid.manifest import Settings, read_flat
+from ...grid.manifest import Settings, read_run_config
 from ..tuning.search import best_rate
 from ..tuning.tasks import Plan
 
@@ -31,9 +32,8 @@ def _selected_rate(directory: Path, plan: Plan, name: str) -> float | None:
     rates = set[float]()
     for seed in final_seeds(directory, name):
         with suppress(ValueError, KeyError):  # The run is damaged.
-            rates.add(
-                read_flat(final_folder(directory, name, seed) / "experiment.yaml")[LR_SETTING]
-            )
+            config = read_run_config(final_folder(directory, name, seed))
+            rates.add(settings(config)[LR_SETTING])
     # An interruption, or a call with fewer seeds, can leave the runs of an earlier selection.
     tasks = [plan.trial(name, rate, seed) for rate in rates for seed in plan.tuning_seeds.trials]
     trials = (task.load(task.folder) for task in tasks if task.folder)

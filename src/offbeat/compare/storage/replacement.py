@@ -11,7 +11,7 @@ from pathlib import Path
 
 from ...experiments.earlier_runs import is_kept, run_paths
 from ...experiments.serialization import to_config
-from ...grid.manifest import config_changes, read_document
+from ...grid.manifest import config_changes, read_run_config
 from ...util.earlier import new_earlier_folder
 from ...util.files import write_text
 from ...util.notices import say
@@ -57,6 +57,6 @@ def has_stale_runs(finals: Sequence[FinalRun]) -> bool:
 def _changes(task: FinalRun) -> str:
     if task.folder is not None:
         with suppress(ValueError):  # The run is missing or damaged.
-            saved = read_document(task.folder / "experiment.yaml")
+            saved = read_run_config(task.folder)
             return "; ".join(config_changes(saved, to_config(task.experiment)).values())
     return ""

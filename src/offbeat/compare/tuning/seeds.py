@@ -65,10 +65,8 @@ def choose_seeds(
 
 
 def saved_seeds(manifest: Settings) -> TuningSeeds:
-    """Return a manifest's tuning seeds. Up to offbeat 0.11, they follow from its final seeds."""
-    seeds = manifest["seeds"]
-    trials = manifest.get("tuning_seeds") or tuning_seeds(seeds)
-    return TuningSeeds(trials, manifest.get("sampler_seed", seeds[0]))
+    """Return a manifest's tuning seeds."""
+    return TuningSeeds(manifest["tuning_seeds"], manifest["sampler_seed"])
 
 
 def how_to_repeat(

@@ -22,10 +22,10 @@ from ...charts.model import Chart
 from ...charts.palette import style_of
 from ...experiments.config import has_unsaved_data
 from ...experiments.config_diff import without_addresses
+from ...experiments.parsing.config_file import dump_settings
 from ...experiments.run_files import versions
 from ...experiments.setting_text import problem_name
 from ...system.shell import command_line
-from ...textio import yaml12
 from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import NamedRun, Sources
@@ -172,7 +172,7 @@ def settings_text(named: NamedRun) -> str:
     if named.directory is not None:
         text = (named.directory / "experiment.yaml").read_text(encoding="utf-8")
     else:
-        text = yaml12.dump(named.run.description.config | named.run.resolved)
+        text = dump_settings(named.run.description.config | named.run.resolved)
     return text if named.run.description.has_seed else re.sub(r"(?m)^seed: .*\n", "", text)
 
 
