@@ -26,6 +26,7 @@ from .experiments.experiment import Experiment
 from .experiments.metrics import COLUMNS, Metrics
 from .experiments.serialization import to_config
 from .system.shell import install_command
+from .util.credentials import hide_in_command
 from .util.errors import is_failure
 
 LOGGED_METRICS = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
@@ -154,7 +155,12 @@ class WeightsAndBiases(Logger):
             dir=None if directory is None else str(directory),
             config={} if experiment is None else settings(experiment),
             # System metrics are unrelated to virtual time, and the console belongs to the user.
-            settings=wandb.Settings(silent=True, console="off", x_disable_stats=True),
+            settings=wandb.Settings(
+                silent=True,
+                console="off",
+                x_disable_stats=True,
+                x_disable_meta=hide_in_command(sys.argv) != sys.argv,  # It has the command line.
+            ),
         )
         self._run.define_metric("samples")
         self._run.define_metric("seconds")

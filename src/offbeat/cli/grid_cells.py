@@ -28,6 +28,7 @@ from ..problems import Problem, Split, Supervised
 from ..sweep.cells import Cell, check_cells, check_swept_values
 from ..sweep.results import SEED
 from ..util.call_syntax import call_to_config, did_you_mean, is_call, setting_name
+from ..util.credentials import hide_credentials, hide_named
 from .errors import UsageError
 from .parsers import split_name_and_values
 
@@ -59,7 +60,8 @@ def parse_setting_values(option: str, given: Sequence[str]) -> dict[str, list[st
         if name in over:
             raise UsageError(f"{option} {name} is given twice; list all its values in one option")
         over[name] = list(map(with_class_names, values)) if name == "method" else values
-    check_swept_values(over, option)
+    shown = {name: [hide_named(name, text) for text in over[name]] for name in over}
+    check_swept_values(hide_credentials(shown), option)
     return over
 
 
@@ -110,7 +112,8 @@ def build_cells(
         experiment = dataclasses.replace(
             base, optimizer=for_optimizer.optimizer, seed=for_seed.seed
         )
-        cells.append(Cell(name=cell_name(values), values=values, experiment=experiment))
+        shown = hide_credentials(values)
+        cells.append(Cell(name=cell_name(shown), values=shown, experiment=experiment))
     return check_cells(cells)
 
 

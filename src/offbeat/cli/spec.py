@@ -8,6 +8,7 @@ from ..core.method import Method
 from ..experiments.parsing.assignments import create_from_settings
 from ..methods.names import with_class_names
 from ..util.call_syntax import call_to_config
+from ..util.credentials import hide_credentials
 from ..util.labels import label
 from ..util.userfile import import_references
 from .errors import usage_errors
@@ -31,4 +32,4 @@ def labeled_method(given: object) -> tuple[str, Method]:
     """Return the label and the method for an argument or an entry of a config file."""
     method = build_from_spec(given, Method)
     name = with_class_names(given) if isinstance(given, str) else label(method)
-    return name, method
+    return hide_credentials(name), method

@@ -16,6 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
 
+from ..util.credentials import credentials_in, restore_credentials
 from ..util.notices import say, say_once
 from ..util.userfile import import_references, is_reference
 from .config import UNSAVED_DATA, experiment_of, has_unsaved_data
@@ -96,6 +97,8 @@ def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
     if has_unsaved_data(settings):  # Checked first, since importing a script may run it again.
         raise ValueError(f"{path} is not a valid experiment: {UNSAVED_DATA}")
     announce_imports(path, settings)
+    if credentials_in(settings) and path.is_file():  # The file may have those that `settings` hide.
+        settings = restore_credentials(settings, stored=read_settings(path))
     return experiment_of({**settings, "track": _importable(settings.get("track") or [])}, path)
 
 

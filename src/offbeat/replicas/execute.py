@@ -15,6 +15,7 @@ from pathlib import Path
 from ..core.node import Node
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
+from ..experiments.serialization import safe_message
 from ..experiments.simulator.checkpoints import with_checkpoints
 from ..experiments.simulator.isolation import outside_callers_modes
 from ..experiments.simulator.simulation import Simulation
@@ -146,7 +147,7 @@ def _simulate(
         return stopped.args[0]
     except Exception as error:
         text = f"{type(error).__name__}: {' '.join(str(error).split())}"
-        return text.removesuffix(": ") + user_code_location(error)
+        return safe_message(text.removesuffix(": "), experiment) + user_code_location(error)
     if run.stop == "interrupted":
         raise KeyboardInterrupt
     return run

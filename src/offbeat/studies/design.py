@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from ..experiments.config_diff import COUNTS_SETTING
 from ..experiments.serialization import to_config
 from ..migrations.studies import STUDY
 from ..textio import yaml12
+from ..util.credentials import hide_credentials
 from ..util.files import write_text
 from .adapting.own_problem import for_own_problem
 from .cells import digest
@@ -24,17 +26,25 @@ DESIGN_FILE = "results-design.yaml"
 
 def design_digest(study: Study) -> str:
     """Return a digest of a study without its text, claims and figures, which users may edit."""
+    return digest(hide_credentials(_design(study)))
+
+
+def has_design(study: Study, saved_digest: str) -> bool:
+    """Return whether a saved digest is the study's. It may cover the study's credentials too."""
+    return saved_digest in (design_digest(study), digest(_design(study)))
+
+
+def _design(study: Study) -> dict[str, Any]:
     prose = {"measures": {"__all__": {"label", "unit"}}}
     without_rule = {
         field: {k: v for k, v in getattr(study, field).items() if k != COUNTS_SETTING}
         for field in ("settings", "overrides")
     }
-    content = study.model_copy(update=without_rule).model_dump(
+    return study.model_copy(update=without_rule).model_dump(
         include={"seeds", "first_seed", "settings", "measures", "parts", "overrides", "variables"},
         exclude={**prose, "parts": {"__all__": {**prose, "title": True}}},
         exclude_defaults=True,
     )
-    return digest(content)
 
 
 def choices_digest(study: Study) -> str | None:

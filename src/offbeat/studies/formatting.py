@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from ..charts.summary import Summary
 from ..experiments.outcome import summarize_labels
 from ..util.call_syntax import call_to_config, is_call
+from ..util.credentials import hide_credentials
 from ..util.labels import label
 from .measures import Measurements
 from .schema import Point, Settings
@@ -46,9 +47,10 @@ def problem_text(settings: Settings) -> str:
     for name in ("path", "text", "train"):  # The arguments that can name a data file.
         path = settings.get(f"problem.{name}", arguments.get(name))
         if isinstance(path, str | PurePath):
-            return PurePath(path).name or str(path)
+            return PurePath(hide_credentials(str(path))).name or str(path)
     if isinstance(setting, str):
-        return re.sub(r"^[^()]*\.py:", "", setting)  # "mine.py:make" becomes "make".
+        # "mine.py:make" becomes "make".
+        return re.sub(r"^[^()]*\.py:", "", hide_credentials(setting))
     # Name an object after the function that builds its model, unless that is a lambda.
     problem = getattr(setting, "problem", setting)
     factory = getattr(problem, "model_factory", None)

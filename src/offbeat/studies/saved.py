@@ -35,6 +35,7 @@ from .design import (
     catalog_designs,
     choices_digest,
     design_digest,
+    has_design,
     save_design,
     with_stored_design,
 )
@@ -180,16 +181,16 @@ def _read_manifest(path: Path) -> Manifest:
 
 def _as_it_ran(study: Study, manifest: Manifest, folder: Path) -> Study:
     """Return the study with the design of its results, which differs if a release revised it."""
-    if design_digest(study) == manifest.design:
+    if has_design(study, manifest.design):
         return study
     is_other_release = manifest.versions.get("offbeat") != __version__
     if manifest.choices is None:
         for revised in catalog_designs(study):
-            if design_digest(revised) == manifest.design:
+            if has_design(revised, manifest.design):
                 return revised
     elif is_other_release and manifest.choices == choices_digest(study):
         revised = with_stored_design(study, folder)
-        if design_digest(revised) == manifest.design:
+        if has_design(revised, manifest.design):
             say(f"{study.name} has been revised; using the study file {folder / DESIGN_FILE}")
             return revised
     raise ValueError("they are of another scale, or of other settings, seeds or measures")

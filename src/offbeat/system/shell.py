@@ -9,6 +9,8 @@ import shlex
 import sys
 from pathlib import Path
 
+from ..util.credentials import hide_in_command
+
 Word = str | os.PathLike[str]
 
 
@@ -26,8 +28,8 @@ def quote(word: Word) -> str:
 
 
 def command_line(*words: Word) -> str:
-    """Return the shell command that has these words as its arguments."""
-    return " ".join(map(quote, words))
+    """Return the shell command that has these words as its arguments, but no credentials."""
+    return " ".join(map(quote, hide_in_command(map(os.fspath, words))))
 
 
 def in_folder(folder: Path, command: str) -> str:

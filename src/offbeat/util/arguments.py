@@ -8,6 +8,7 @@ from collections.abc import Collection
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
+from .credentials import hide_credentials
 from .fields import is_built_in
 
 _MAX_REPR_LENGTH = 60
@@ -18,7 +19,8 @@ _MAX_TEXT_LENGTH = 200
 
 def shortened(text: str) -> str:
     """Return a value's text for an error message: on one line, and without its middle if long."""
-    text, half = " ".join(map(str.strip, text.splitlines())), _MAX_TEXT_LENGTH // 2
+    text = " ".join(map(str.strip, hide_credentials(text).splitlines()))
+    half = _MAX_TEXT_LENGTH // 2
     return text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:half]} ... {text[-half:]}"
 
 
@@ -36,7 +38,7 @@ def require_instance(name: str, value: Any, kind: type, example: str) -> None:
         raise ValueError(
             f"{name} is the class {class_name}; pass an instance, such as {name}={class_name}()"
         )
-    description = repr(value)
+    description = hide_credentials(repr(value))
     if len(description) > _MAX_REPR_LENGTH or "\n" in description:
         description = f"an instance of {type(value).__name__}"
     raise ValueError(

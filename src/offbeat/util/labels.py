@@ -11,6 +11,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from .credentials import hide_credentials, hide_named, hide_positional
+
 _MAX_NAME_BYTES = 249
 """File systems allow 255 bytes, and a folder has the prefix ".part-" while it is written."""
 
@@ -25,7 +27,7 @@ def label(
     """Format a value as `Name(setting=value)` with its non-default settings, or by `fallback`.
 
     The dataclass `opaque` is also formatted by `fallback`. A partial's positional arguments are
-    shown only if `positional` is set.
+    shown only if `positional` is set. Credentials are hidden.
     """
     text = functools.partial(label, fallback=fallback, opaque=opaque, positional=positional)
     if type(value) is opaque:
@@ -34,7 +36,8 @@ def label(
         settings: Mapping[str, Any] = value.keywords
         function = optimizer_class(value)  # It may be a callable object, which has no name.
         name = getattr(function, "__name__", type(function).__name__)
-        return _format_call(name, settings, text, value.args if positional else ())
+        arguments = hide_positional(value.func, value.args) if positional else ()
+        return _format_call(name, settings, text, arguments)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _format_call(type(value).__name__, changed_settings(value), text)
     if isinstance(value, type):
@@ -47,8 +50,9 @@ def label(
         # Sorted, because set order differs between processes.
         return f"{{{', '.join(sorted(map(text, value)))}}}"
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{key}: {text(item)}' for key, item in value.items())}}}"
-    return "null" if value is None else fallback(value)
+        items = (f"{key}: {text(hide_named(key, item))}" for key, item in value.items())
+        return f"{{{', '.join(items)}}}"
+    return "null" if value is None else hide_credentials(fallback(value))
 
 
 def changed_settings(value: Any) -> dict[str, Any]:
@@ -77,7 +81,8 @@ def fit_name(name: str) -> str:
 def _format_call(
     name: str, settings: Mapping[str, Any], text: Callable[[Any], str], args: Sequence[Any] = ()
 ) -> str:
-    arguments = [*map(text, args), *(f"{key}={text(item)}" for key, item in settings.items())]
+    keywords = (f"{key}={text(hide_named(key, item))}" for key, item in settings.items())
+    arguments = [*map(text, args), *keywords]
     return f"{name}({', '.join(arguments)})" if arguments else name
 
 

@@ -15,6 +15,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from .credentials import hide_credentials
+
 NOTICE_SECONDS = 10.0
 """Seconds before the first reminder during a wait, and between reminders."""
 WARNINGS_VARIABLE = "OFFBEAT_WARNINGS_FILE"
@@ -55,14 +57,15 @@ def without_advice(notes: Iterable[str]) -> list[str]:
 
 def say(text: str) -> None:
     """Print a status line to standard error, ignoring a closed terminal."""
+    line = hide_credentials(text)
     with suppress(OSError):
         for bar in list(OPEN_BARS.values()):
             bar.clear()  # Its next update draws it again.
         # Use a single write, so that the output of several ranks does not interleave.
-        print(f"offbeat: {text}\n", end="", file=sys.stderr, flush=True)
+        print(f"offbeat: {line}\n", end="", file=sys.stderr, flush=True)
         if not isinstance(text, Routine) and (path := os.environ.get(WARNINGS_VARIABLE)):
             with open(path, "a", encoding="utf-8") as file:
-                file.write(f"{json.dumps(text)}\n")
+                file.write(f"{json.dumps(line)}\n")
 
 
 @functools.cache

@@ -8,6 +8,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from ...problems import Problem, Supervised
+from ...util.credentials import is_credential
 from .digest import Digester
 from .inputs import Inputs
 
@@ -28,7 +29,8 @@ def loss_settings(problem: Problem) -> Inputs:
         for name in sorted(
             {n for cls in bases for n in inspect.signature(cls.__init__).parameters}
         ):
-            if isinstance(value := getattr(module, name, module), _SETTING_TYPES):
+            value = getattr(module, name, module)
+            if isinstance(value, _SETTING_TYPES) and not is_credential(name, value):
                 key = ".".join(filter(None, (type(loss).__name__, path, name)))
                 value = float(value) if isinstance(value, _NUMBERS) else value
                 checksums[key] = Digester().digest(value, files=False)

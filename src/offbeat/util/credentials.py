@@ -1,0 +1,185 @@
+"""Keep passwords and access tokens out of everything that is saved or printed.
+
+A credential is the password in a URL, or text under an argument or key that has one of `NAMES`.
+It is replaced by `PLACEHOLDER`, and restored from the environment when an experiment is rebuilt.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+from urllib.parse import quote
+
+NAMES = (
+    "token",
+    "use_auth_token",
+    "hf_token",
+    "access_token",
+    "auth_token",
+    "api_key",
+    "password",
+    "secret",
+)
+PLACEHOLDER = "<credential>"
+MIN_TOKEN_LENGTH = 16
+"""A shorter `token`, such as "<pad>", is an ordinary setting."""
+_MIN_SEARCHED_LENGTH = 6
+"""A shorter credential would match ordinary words of a message."""
+
+_URL_PASSWORD = re.compile(r"""\w\w://?[^/\s:@]*:(?!\d+[?#])(?P<value>[^/\s'"]+)@""")
+_NOT_TEXT = r"(?i:true|false|none|null|[-+.\d]+(?:e[-+]?\d+)?)(?:[\s,)}&]|$)"
+_NAMED_TEXT = re.compile(
+    rf"""
+    [({{,?&] \s* ['"]? (?P<name>{"|".join(NAMES)}) ['"]? \s* [=:] \s*
+    (?P<quote>['"])?
+    (?P<value>
+        (?(quote)
+            (?: \\. | (?!(?P=quote)) . )+
+        |
+            (?: {PLACEHOLDER} | (?! {_NOT_TEXT} ) [^\s,()\[\]{{}}<>&'"]++ (?! \( ) )
+        )
+    )
+    """,
+    re.VERBOSE,
+)
+"""Text under a name in a `repr`, a call, a mapping or a URL's query. It may lack quotes."""
+_OPTION = re.compile(r"(?P<start>(?:--set=)?-{0,2}(?P<name>[\w.+-]+)=)(?P<value>.*)", re.DOTALL)
+
+_Change = Callable[[str, str], str]
+"""Returns what replaces a credential, given its name and its text."""
+
+
+def is_credential(name: object, value: object) -> bool:
+    """Return whether a value is a credential under this name, such as "problem.token"."""
+    if not (isinstance(name, str) and isinstance(value, str) and value):
+        return False
+    name = _last_name(name)
+    if name == "token":
+        return len(value) >= MIN_TOKEN_LENGTH or value == PLACEHOLDER
+    return name in NAMES
+
+
+def hide_named(name: object, value: Any) -> Any:
+    """Return the placeholder for a credential, and any other value as it is."""
+    return PLACEHOLDER if is_credential(name, value) else value
+
+
+def hide_positional(function: Callable[..., Any], arguments: Sequence[Any]) -> tuple[Any, ...]:
+    """Apply `hide_named` to the positional arguments of a call."""
+    names: dict[int, str] = {}
+    if any(isinstance(argument, str) for argument in arguments):
+        with suppress(TypeError, ValueError):  # A built-in function may have no signature.
+            names = dict(enumerate(inspect.signature(function).bind_partial(*arguments).arguments))
+    return tuple(hide_named(names.get(k), argument) for k, argument in enumerate(arguments))
+
+
+def hide_url_passwords(text: str) -> str:
+    return _change_passwords(text, _placeholder)
+
+
+def hide_credentials(data: Any) -> Any:
+    """Return text, or nested dicts and lists, with the placeholder for every credential."""
+    return _change_all(data, _placeholder)
+
+
+def hide_in_command(words: Iterable[str]) -> list[str]:
+    """Hide the credentials of a command line, as in `--hf-token TEXT` or `data.token=TEXT`."""
+    hidden: list[str] = []
+    previous = ""
+    for word in words:
+        option = _OPTION.fullmatch(word)
+        text = option["start"] + _hide_option(option["name"], option["value"]) if option else word
+        is_value = previous.startswith("-") and "=" not in previous and not word.startswith("--")
+        hidden.append(_hide_option(previous, text) if is_value else text)
+        previous = word
+    return hide_credentials(hidden)
+
+
+def _hide_option(name: str, text: str) -> str:
+    is_switch = text.lower() in ("true", "false")
+    return text if is_switch else hide_named(name.lstrip("-+").replace("-", "_"), text)
+
+
+def hide_in_message(text: str, source: Any) -> str:
+    """Hide a message's credentials, and those of the plain data `source` wherever they appear."""
+    for value in sorted(credentials_in(source), key=len, reverse=True):
+        if len(value) >= _MIN_SEARCHED_LENGTH:
+            text = text.replace(value, PLACEHOLDER)
+    return hide_credentials(text)
+
+
+def credentials_in(data: Any) -> dict[str, str]:
+    """Return the name of each credential in plain data, by its text."""
+    found: dict[str, str] = {}
+    _change_all(data, lambda name, value: found.setdefault(value, name))
+    return found
+
+
+def restore_credentials(data: Any, stored: Any = None) -> Any:
+    """Replace each placeholder by the environment variable with its name in upper case.
+
+    Args:
+        stored: plain data with the credentials to use if their variables are not set.
+
+    Raises:
+        ValueError: if a value is missing.
+    """
+    defaults = {name: text for text, name in credentials_in(stored).items() if text != PLACEHOLDER}
+
+    def restore(name: str, value: str) -> str:
+        if value != PLACEHOLDER:
+            return value
+        restored = os.environ.get(name.upper()) or defaults.get(name)
+        if not restored:
+            raise ValueError(
+                f"the settings have a placeholder for {name}, since credentials are never saved; "
+                f"set the environment variable {name.upper()}"
+            )
+        return restored
+
+    return _change_all(data, restore)
+
+
+def _placeholder(name: str, value: str) -> str:
+    return PLACEHOLDER
+
+
+def _last_name(name: str) -> str:
+    return name.rpartition(".")[2]
+
+
+def _change_all(data: Any, change: _Change, name: object = None) -> Any:
+    if is_credential(name, data):
+        return change(_last_name(str(name)), data)
+    if isinstance(data, dict):
+        return {key: _change_all(value, change, key) for key, value in data.items()}
+    if type(data) in (list, tuple):
+        return type(data)(_change_all(item, change) for item in data)
+    return _change_text(data, change) if isinstance(data, str) else data
+
+
+def _change_text(text: str, change: _Change) -> str:
+    def change_named(match: re.Match[str]) -> str:
+        if not is_credential(match["name"], match["value"]):
+            return match[0]
+        return _with_value(match, change(match["name"], match["value"]))
+
+    return _NAMED_TEXT.sub(change_named, _change_passwords(text, change))
+
+
+def _change_passwords(text: str, change: _Change) -> str:
+    def change_password(match: re.Match[str]) -> str:
+        new = change("password", match["value"])
+        is_restored = match["value"] == PLACEHOLDER != new
+        return _with_value(match, quote(new, safe="%") if is_restored else new)
+
+    return _URL_PASSWORD.sub(change_password, text) if "@" in text else text
+
+
+def _with_value(match: re.Match[str], value: str) -> str:
+    start, end = match.span("value")
+    return match.string[match.start() : start] + value + match.string[end : match.end()]
