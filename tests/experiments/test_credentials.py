@@ -1,6 +1,7 @@
 """No file and no message has a credential, and a new credential is no edit."""
 
 import json
+import signal
 import sys
 from dataclasses import dataclass
 from functools import partial
@@ -39,9 +40,9 @@ def make(token: str, url: str = "", fails: bool = False):
     return offbeat.problems.LeastSquares(dimension=4, samples=64, batch_size=8)
 """
 URL = f"https://me:{MARK}Password@host/data"
-PROBLEM = ["--problem", "mine.py:make", "--problem.token", TOKEN, f"--problem.url={URL}"]
+PROBLEM = ["--problem", "private_hub.py:make", "--problem.token", TOKEN, f"--problem.url={URL}"]
 OPTIONS = [*PROBLEM, "--workers", "2", "--budget.samples", "64"]
-METHOD = f"mine.py:Reporting(api_key={MARK}Key)"
+METHOD = f"private_hub.py:Reporting(api_key={MARK}Key)"
 
 
 @pytest.fixture(autouse=True)
@@ -50,8 +51,9 @@ def nothing_leaks(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     for name in ("TOKEN", "PASSWORD", "API_KEY"):
         monkeypatch.delenv(name, raising=False)
-    Path("mine.py").write_text(USER_FILE)
+    Path("private_hub.py").write_text(USER_FILE)
     yield
+    sys.modules.pop("private_hub", None)
     assert MARK not in "".join(capfd.readouterr())
     paths = [path for path in Path().rglob("*") if path.parts[0] != "shared earlier"]
     assert not [path for path in paths if MARK in str(path)]
@@ -120,15 +122,15 @@ def test_runs_with_different_tokens_are_seeds_of_one_experiment():
 
 def test_a_checkpoint_resumes_with_a_new_token():
     def interrupt(row):
-        if row.samples:
-            raise KeyboardInterrupt
+        if row.samples == 32:
+            signal.raise_signal(signal.SIGINT)
 
     with pytest.raises(KeyboardInterrupt):
-        simulate(checkpoint=1e-9, progress=interrupt)
+        simulate(checkpoint=60, progress=interrupt, evaluate_every=16)
     (settings, *_) = Path("out/checkpoints").rglob("experiment.yaml")
     assert PLACEHOLDER in settings.read_text()
     assert not [p for p in settings.parent.iterdir() if MARK.encode() in p.read_bytes()]
-    assert simulate(NEW_TOKEN) == simulate(directory="whole")
+    assert simulate(NEW_TOKEN, evaluate_every=16) == simulate(directory="whole")
 
 
 def closure(token):
@@ -254,7 +256,8 @@ def test_an_earlier_sweep_is_checked_by_its_own_checksums():
 
 
 def with_report(*command):
-    return [[*command, "--out", "out"], ["report", "out"], ["export", "out", "--out", "figures"]]
+    export = ["export", "out", "--format", "latex", "--out", "figures"]
+    return [[*command, "--out", "out"], ["report", "out"], export]
 
 
 COMMANDS = {
@@ -270,8 +273,8 @@ COMMANDS = {
     "wandb": [["simulate", "--method", METHOD, *OPTIONS, "--log", "wandb"]],
     "sweep": with_report("sweep", *OPTIONS, "--over", f"method={METHOD},AsyncSGD", "--jobs", "1"),
     "compare": with_report("compare", METHOD, *OPTIONS, "--rates", "0.01,0.1", "--jobs", "1"),
-    "study": [["study", "stragglers", "--scale", "smoke", *PROBLEM, "--jobs", "1", "--out", "out"]],
-    "plan": [["plan", "AllReduceSGD", *PROBLEM, "--workers", "2", "--out", "out"]],
+    "study": [["study", "study.yaml", *PROBLEM, "--jobs", "1", "--out", "out"]],
+    "plan": [["plan", "AllReduceSGD", *PROBLEM, "--step_seconds", "1", "--out", "out"]],
 }
 
 

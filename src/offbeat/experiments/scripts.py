@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from ..core.method import Method
 from ..core.trace import Trace
 from ..tensors.parameters import Layout
+from ..util.credentials import hide_in_command
 from ..util.earlier import keep_earlier
 from ..util.labels import label
 from .description import SCRIPT_SPLIT, Description
@@ -49,7 +50,7 @@ def script_run(method: Method, optimizer: Optimizer, workers: int, *, has_resume
     script, *arguments = sys.argv or ["script"]
     config = {
         "method": to_config(method),
-        "problem": {"script": script, "arguments": " ".join(arguments)},
+        "problem": {"script": script, "arguments": " ".join(hide_in_command(arguments))},
         "optimizer": {"name": type(optimizer).__name__, "lr": rate},
         "cluster": {"workers": workers},
         "seed": 0,

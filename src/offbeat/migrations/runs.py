@@ -9,6 +9,7 @@ from typing import Any
 
 from safetensors.torch import load_file
 
+from ..util.credentials import hide_credentials, hide_in_command
 from .format import Format
 
 _DECLARATIONS = {
@@ -50,6 +51,17 @@ def _complete(run: SavedRun) -> None:
             _add_gap(run.config["problem"], row)
     if run.config.get("evaluate_on") == "training" and "dtype" not in record:
         record["dtype"] = _dtype_of_script(run.folder / "model.safetensors")
+    _hide_credentials(run)
+
+
+def _hide_credentials(run: SavedRun) -> None:
+    """They were saved in the settings, in a script's arguments, and in any text about those."""
+    run.record.update(hide_credentials(run.record))
+    problem = run.config.get("problem")
+    if isinstance(problem, dict):
+        for key in problem.keys() & {"script", "arguments"}:
+            problem[key] = " ".join(hide_in_command(str(problem[key]).split(" ")))
+    run.config.update(hide_credentials(run.config))
 
 
 def _method_name(run: SavedRun) -> str:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import inspect
 import os
 import re
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 from urllib.parse import quote
 
@@ -106,16 +106,31 @@ def _hide_option(name: str, text: str) -> str:
 
 def hide_in_message(text: str, source: Any) -> str:
     """Hide a message's credentials, and those of the plain data `source` wherever they appear."""
-    for value in sorted(credentials_in(source), key=len, reverse=True):
+    for value in sorted((value for _, value in credentials_in(source)), key=len, reverse=True):
         if len(value) >= _MIN_SEARCHED_LENGTH:
             text = text.replace(value, PLACEHOLDER)
     return hide_credentials(text)
 
 
-def credentials_in(data: Any) -> dict[str, str]:
-    """Return the name of each credential in plain data, by its text."""
-    found: dict[str, str] = {}
-    _change_all(data, lambda name, value: found.setdefault(value, name))
+@contextmanager
+def hiding_in_errors(source: Any) -> Generator[None]:
+    """Apply `hide_in_message` to an exception of the block, which may be the user's own."""
+    try:
+        yield
+    except Exception as error:
+        error.args = tuple(hide_in_message(a, source) if type(a) is str else a for a in error.args)
+        raise
+
+
+def credentials_in(data: Any) -> list[tuple[str, str]]:
+    """Return the name and the text of each credential in plain data."""
+    found: list[tuple[str, str]] = []
+
+    def note(name: str, value: str) -> str:
+        found.append((name, value))
+        return value
+
+    _change_all(data, note)
     return found
 
 
@@ -128,7 +143,7 @@ def restore_credentials(data: Any, stored: Any = None) -> Any:
     Raises:
         ValueError: if a value is missing.
     """
-    defaults = {name: text for text, name in credentials_in(stored).items() if text != PLACEHOLDER}
+    defaults = {name: text for name, text in credentials_in(stored) if text != PLACEHOLDER}
 
     def restore(name: str, value: str) -> str:
         if value != PLACEHOLDER:

@@ -125,7 +125,7 @@ def _with_description(run: Run, jobs: Jobs, result: Result, seed: int) -> Run:
     """
     info = run.description
     rate = result.rate or info.learning_rate
-    config = info.config | {"problem": {"script": jobs.command}, "seed": seed}
+    config = info.config | {"problem": {"script": jobs.shown}, "seed": seed}
     config |= {"optimizer": info.config["optimizer"] | {"lr": rate}}
     info = replace(info, config=config, label=result.label, seed=seed, learning_rate=rate)
     experiment = SavedExperiment(jobs.directory / "experiment.yaml", info)

@@ -25,6 +25,7 @@ import numpy as np
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
 from ...migrations.grids import SCRIPT_COMPARISON
+from ...util.credentials import hide_in_command
 from ...util.earlier import keep_earlier
 from ...util.files import write_text
 from ...util.labels import file_name
@@ -84,6 +85,8 @@ class Jobs:
     metrics: Sequence[str]
     directory: Path
     sharing: Sequence[str] = ()
+    shown: str = field(init=False)
+    """The command without its credentials."""
     finished: list[Run] = field(default_factory=list[Run])
     warnings: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """The warnings of each method's jobs, keyed by their text with the numbers removed."""
@@ -93,7 +96,9 @@ class Jobs:
         try:
             self._words = words = shlex.split(self.command)
         except ValueError as error:
-            raise ValueError(f"--script {self.command!r} cannot be split: {error}") from None
+            raise ValueError(f"--script cannot be split into words: {error}") from None
+        hidden = hide_in_command(words)
+        self.shown = self.command if hidden == words else shlex.join(hidden)
         if words and words[0].endswith(".py") and not os.path.isfile(words[0]):
             is_example = Path(words[0]).parent == Path("examples")
             hint = (
@@ -104,11 +109,11 @@ class Jobs:
             raise ValueError(f"--script: file not found: {words[0]}; {hint}")
         if not words or not (words[0] == "-m" or os.path.isfile(words[0])):
             raise ValueError(
-                f"--script {self.command!r} must begin with a Python file that exists, or with "
+                f"--script {self.shown!r} must begin with a Python file that exists, or with "
                 "-m; leave out python and torchrun"
             )
         code = b"" if words[0] == "-m" else Path(words[0]).read_bytes()
-        settings = {"--script": self.command, "--workers": self.workers}
+        settings = {"--script": self.shown, "--workers": self.workers}
         self._require_same_settings(
             settings | {"--metric": [*self.metrics], "the script's code": zlib.crc32(code)}
         )
