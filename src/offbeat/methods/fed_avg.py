@@ -176,7 +176,7 @@ class FedAvg(ServerMethod):
         """Tell the sampled workers which part of the learning rate schedule the round covers."""
         steps = sum(self._steps_per_round(node.local_data_of(worker)) for worker in workers)
         samples = steps * node.batch_size
-        # A checkpoint of release 0.7 or earlier has no position, so count its rounds.
+        # If a restored state has no position, count its rounds.
         span = RoundSpan(node.samples or node.version * samples, samples)
         node.samples = span.start + samples
         for worker in workers:

@@ -295,7 +295,7 @@ def save_optimizer(optimizer: ReplicaOptimizer) -> bytes:
 def load_optimizer(optimizer: ReplicaOptimizer, data: bytes) -> ReplicaOptimizer:
     """Return the saved optimizer, which is `optimizer` unless another kind was saved."""
     scale, saved = decode(data, device=optimizer._parameters.device)
-    if isinstance(optimizer, Batched) and isinstance(saved, list):  # With a delay, up to 0.10.0.
+    if isinstance(optimizer, Batched) and isinstance(saved, list):  # Separate ones were saved.
         optimizer = optimizer._separate(optimizer._parameters)
     optimizer.scale(scale)
     if isinstance(optimizer, Batched):

@@ -61,7 +61,7 @@ class Outcome:
 
     @property
     def has_only_penalized_loss(self) -> bool:
-        """Whether it has both losses but no gap, like a run with a penalty up to release 0.15."""
+        """Whether it has both losses but no gap, as its penalty was not recorded."""
         losses = (self.metrics.get(name, math.nan) for name in ("loss", "train_loss"))
         return all(map(math.isfinite, losses)) and math.isnan(self.metrics.get(GAP, math.nan))
 

@@ -330,8 +330,8 @@ class OwnOptimizer(ExternalOptimizer):
         state = self._restored
         if state is None or self._trained.mesh is not None:
             return None
-        # Up to 0.2.0, the state came from an optimizer copy with only the trained parameters. Such
-        # a state lacks `_COUNTERS`, and fits only if all parameters are trained.
+        # A state without `_COUNTERS` is from an optimizer copy with only the trained parameters,
+        # and fits only if all parameters are trained.
         size = sum(len(group["params"]) for group in self.inner.param_groups)
         fits = _COUNTERS in state.groups[0] or size == len(state.buffers)
         return state.own if fits else None

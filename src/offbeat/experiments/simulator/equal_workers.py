@@ -79,8 +79,8 @@ class EqualWorkers:
     def resume(self, versions: Collection[int]) -> None:
         """Prepare to restore workers that have taken these numbers of steps.
 
-        They differ only in a checkpoint of an earlier release. The workers then keep their own
-        vectors until the next step that none of them has taken.
+        If they differ, the workers keep their own vectors until the next step that none of them
+        has taken.
         """
         self._steps = max(versions)
         if min(versions) < self._steps:

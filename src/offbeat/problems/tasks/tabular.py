@@ -2,7 +2,7 @@
 
 `CSV` gets its data from `_fit`, through the cache `_load`. `_fit` reads the table, splits its rows,
 infers the column types (`column_types`) and encodes them (`columns`). Branches on `_version` keep
-the behavior of earlier releases for saved runs; see `user_data`.
+the rules of each data version; see `user_data`.
 """
 
 import copy

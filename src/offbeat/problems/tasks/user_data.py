@@ -13,7 +13,7 @@ from offbeat.problems.holdout import S, hold_out
 from offbeat.util.fields import Default
 
 DataVersion = Literal[1, 2, 3]
-"""The rules for splitting and encoding. Saved runs may need 1 (offbeat 0.2.0) or 2 (0.3.0)."""
+"""The rules for splitting and encoding. A saved model needs those that it was trained with."""
 LATEST_VERSION: DataVersion = 3
 TEST_FRACTION = 0.2
 

@@ -70,7 +70,7 @@ class NodeState:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ServerState(NodeState):
-    """The state of a server. Earlier releases saved a plain `NodeState`."""
+    """The state of a server that knows its senders."""
 
     senders: Senders
 
@@ -239,7 +239,7 @@ def restore(scheduler: Scheduler, state: NodeState) -> None:
     if state.rank not in scheduler.nodes:
         raise CaptureError(f"the state belongs to node {state.rank}, which is not in this process")
     node, mailbox = scheduler.nodes[state.rank], scheduler.mailboxes[state.rank]
-    state = _widen_legacy_state(state, node)
+    state = _widened(state, node)
     restore_training(node, state)
     node.rng.setstate(state.random)
     node.departed = set(state.departed)
@@ -280,8 +280,8 @@ def restore_training(node: Node, state: NodeState) -> None:
     }
 
 
-def _widen_legacy_state(state: NodeState, node: Node) -> NodeState:
-    """Convert a state from a release that kept all vectors in the model's 16-bit dtype."""
+def _widened(state: NodeState, node: Node) -> NodeState:
+    """Convert a state that has all vectors in the model's 16-bit dtype."""
     saved_dtypes = {tensor.dtype for tensor in state.parameters.values()}
     dtype = node.parameters.dtype
     # Convert only if the state has the model's single dtype, and the node uses a wider one.
