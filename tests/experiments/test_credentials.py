@@ -39,6 +39,14 @@ def make(token: str, url: str = "", fails: bool = False):
         raise ValueError(f"{token} was rejected")
     return offbeat.problems.LeastSquares(dimension=4, samples=64, batch_size=8)
 """
+STUDY_FILE = """
+question: Is it private?
+settings: {workers: 2, budget.samples: 64}
+parts:
+  main:
+    arms:
+      ASGD: {method: AsyncSGD}
+"""
 URL = f"https://me:{MARK}Password@host/data"
 PROBLEM = ["--problem", "private_hub.py:make", "--problem.token", TOKEN, f"--problem.url={URL}"]
 OPTIONS = [*PROBLEM, "--workers", "2", "--budget.samples", "64"]
@@ -52,6 +60,7 @@ def nothing_leaks(tmp_path, monkeypatch, capfd):
     for name in ("TOKEN", "PASSWORD", "API_KEY"):
         monkeypatch.delenv(name, raising=False)
     Path("private_hub.py").write_text(USER_FILE)
+    Path("study.yaml").write_text(STUDY_FILE)
     yield
     sys.modules.pop("private_hub", None)
     assert MARK not in "".join(capfd.readouterr())
@@ -274,7 +283,19 @@ COMMANDS = {
     "sweep": with_report("sweep", *OPTIONS, "--over", f"method={METHOD},AsyncSGD", "--jobs", "1"),
     "compare": with_report("compare", METHOD, *OPTIONS, "--rates", "0.01,0.1", "--jobs", "1"),
     "study": [["study", "study.yaml", *PROBLEM, "--jobs", "1", "--out", "out"]],
-    "plan": [["plan", "AllReduceSGD", *PROBLEM, "--step_seconds", "1", "--out", "out"]],
+    "plan": [
+        [
+            "plan",
+            "AllReduceSGD",
+            *PROBLEM,
+            "--step_seconds",
+            "1",
+            "--parameters",
+            "1e6",
+            "--out",
+            "out",
+        ]
+    ],
 }
 
 

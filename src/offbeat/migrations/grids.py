@@ -7,10 +7,12 @@ needs no step here.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ..util.credentials import hide_in_command
 from .configs import CONFIG
 from .format import Format
 from .text import earlier_encoding
@@ -115,5 +117,13 @@ def had_strided_statistics(release: object) -> bool:
     return bool(_STRIDED_STATISTICS.match(str(release)))
 
 
+def _hide_credentials(saved: dict[str, Any]) -> None:
+    """Up to release 0.19, the script's command was saved with its credentials."""
+    words = shlex.split(saved["--script"])
+    hidden = hide_in_command(words)
+    if hidden != words:
+        saved["--script"] = shlex.join(hidden)
+
+
 GRID = Format(version=2, steps={2: _complete})
-SCRIPT_COMPARISON = Format(version=1)
+SCRIPT_COMPARISON = Format(version=2, steps={2: _hide_credentials})
