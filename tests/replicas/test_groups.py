@@ -207,7 +207,7 @@ def test_early_stopped_replicas_match_single_runs_and_compute_no_more_gradients(
     runs = simulate_group(experiments, should_stop=partial(rule, limits))
     assert [run.stop for run in runs] == ["early", "samples", "early"]
     assert [run.experiment for run in runs] == experiments
-    assert list(dict.fromkeys(widths)) == [3, 2, 1]
+    assert list(dict.fromkeys(widths[1:])) == [3, 2, 1]  # The first call checks the model.
     for run, single in zip(runs, singles, strict=True):
         assert_same_run(run, single)
 

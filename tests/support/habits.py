@@ -65,6 +65,7 @@ HABITS = {
     "branch": lambda net, x: x if x.sum() > 0 else 2 * x,
     "checkpoint": lambda net, x: checkpoint(net.middle, x, use_reentrant=False),
 }
+WITH_STATE = (features_for_the_loss, carried, global_skip, late_counter)
 LOSSES = [
     F.cross_entropy,
     nn.CrossEntropyLoss(weight=torch.tensor([0.5, 1.0, 2.0])),
@@ -74,7 +75,7 @@ LOSSES = [
 PENALTIES = [
     None,
     lambda net: 0.1 * sum(p.square().sum() for p in net.parameters()),
-    # Neither of these has its whole gradient under `vmap`, and both would pass for rounding.
+    # `vmap` or replicas would miss a part of these gradients.
     lambda net: 1e-3 * (net.out.bias.square().sum() + net.remembered[0].sum()),
     lambda net: 1e-3 * sum((p.sum() for p in net.parameters() if p.requires_grad), net.out.bias[0]),
 ]
@@ -125,12 +126,16 @@ def objective(function=FUNCTIONS[0], noise=0.1):
     return Objective(function=function, start=IMAGES[0, 0, :2, :3], noise=noise)
 
 
-def simulate(problem, **settings):
+def attempt(problem, **settings):
     size = {
         "cluster": offbeat.Cluster(workers=4),
         "budget": offbeat.Budget(samples=12 * problem.batch_size),
     }
-    run = offbeat.simulate(AsyncSGD(), problem, evaluate_every=48, **size | settings)
+    return offbeat.simulate(AsyncSGD(), problem, evaluate_every=48, **size | settings)
+
+
+def simulate(problem, **settings):
+    run = attempt(problem, **settings)
     assert run.error is None
     return run
 

@@ -237,12 +237,17 @@ def test_every_backend_repeats_bitwise_and_agrees_with_plain_pytorch(seeds, monk
         assert torch.equal(run.vector, again.vector), seed
         assert (run.metrics[-1].loss, run.notes) == (again.metrics[-1].loss, again.notes), seed
         plain, runs = habits.simulate(problem, plain=True), [run]
-        for name in {"vmap", "pool"} - {run.resolved["evaluator"]}:
+        # Selecting a backend declares that the code keeps no state.
+        has_state = getattr(problem.model(), "habit", None) in habits.WITH_STATE
+        for name in set() if has_state else {"vmap", "pool"} - {run.resolved["evaluator"]}:
             try:
-                runs.append(habits.simulate(problem, evaluator=name))
+                selected = habits.attempt(problem, evaluator=name)
             except ValueError as refusal:
                 if not str(refusal).startswith(f"evaluator {name}"):
                     raise
+                continue
+            if not str(selected.error).endswith("use --evaluator serial"):
+                runs.append(selected)
         for each in runs:
             habits.assert_agree(each, plain, f"seed {seed}: {each.resolved}, {each.notes}")
             backends.add(each.resolved["evaluator"])

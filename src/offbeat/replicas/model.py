@@ -94,11 +94,12 @@ class StackedModel:
             self.working_bytes = max(self.working_bytes, setup.speedups.saved_bytes() // 8)
         # Drop the statistics only after a forward pass, which may freeze some batch norm layers.
         drop_running_statistics(module)
-        # Raise now if `vmap` has no rule for the model, as for a branch on a tensor's value.
-        single = [nn.Parameter(p[None, None]) for p in setup.layout.views(setup.initial)]
-        if self.draw_noise is not None:
-            inputs = torch.zeros_like(single[0][0, 0])
-        self.losses(single, inputs[None], targets[None])
+        if setup.policy.runs_trial:
+            # Raise now if `vmap` cannot batch the code, as when it branches on a tensor's value.
+            single = [nn.Parameter(p[None, None]) for p in setup.layout.views(setup.initial)]
+            if self.draw_noise is not None:
+                inputs = torch.zeros_like(single[0][0, 0])
+            self.losses(single, inputs[None], targets[None])
 
     def losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         """Return losses (k, R) for parameters (k, R, ...), and inputs and targets (k, b, ...).

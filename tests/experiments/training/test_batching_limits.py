@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 import offbeat
 from offbeat.experiments.training import gradient_backends, vmap
 from offbeat.methods import AllReduceSGD
-from offbeat.problems import Digits, Objective, Supervised
+from offbeat.problems import Objective, Supervised
 from offbeat.replicas import group_experiments
 from offbeat.testing import small_experiment
 
@@ -48,19 +48,13 @@ def test_a_weight_that_a_callback_changes_reaches_a_traced_program(argument, mon
         weight = 0.0
         monkeypatch.setattr(vmap, "TRACE_COST", trace_cost)
         problem = classifier(penalty=lambda model: weight * model[0].weight.square().sum())
-        return simulate(problem, evaluate_every=48, **{argument: anneal})
+        return simulate(problem, evaluator="vmap", evaluate_every=48, **{argument: anneal})
 
     weight = 0.0
     traced, untraced = trained(1), trained(1000)
     assert traced.resolved["evaluator"] == "vmap"
     assert torch.equal(traced.vector, untraced.vector)
     assert traced.vector[:12].norm() < 0.6 * simulate(classifier()).vector[:12].norm()
-
-
-def test_built_in_problems_and_bars_cause_no_check(monkeypatch):
-    monkeypatch.setattr(vmap.VmapEvaluator, "recheck", None)
-    assert simulate(Digits(hidden=2), progress=lambda row: None).error is None
-    assert simulate(classifier(), progress=True).error is None
 
 
 def test_large_intermediates_rule_out_batching_but_large_constants_do_not(monkeypatch):

@@ -161,8 +161,9 @@ def test_model_that_vmap_cannot_batch_falls_back_to_serial():
     run = trained(problem(make))
     assert run.resolved["evaluator"] == "serial"
     assert torch.equal(run.vector, trained(problem(make), evaluator="serial").vector)
-    with pytest.raises(ValueError, match="evaluator vmap cannot be used: it fails"):
-        trained(problem(make), evaluator="vmap")
+    settings = {"cluster": offbeat.Cluster(workers=4), "budget": offbeat.Budget(samples=64)}
+    failed = offbeat.simulate(AllReduceSGD(), problem(make), evaluator="vmap", **settings)
+    assert str(failed.error).endswith("use --evaluator serial")
 
 
 def test_modules_reused_by_the_model_factory_are_not_modified():

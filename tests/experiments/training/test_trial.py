@@ -1,4 +1,4 @@
-"""A speed-up runs only if it agrees with plain PyTorch, and the seed determines the run."""
+"""What no backend can train is refused, the rest trains as in plain PyTorch, and repeats."""
 
 import random
 import threading
@@ -29,74 +29,9 @@ from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.tensors import conv_pool
 from offbeat.testing import small_experiment
 from offbeat.util.random_state import comparable_random_state
-from offbeat.util.torch_private import without_subclass_overrides
 from tests.support import habits
 from tests.support.habits import assert_agree, convolutional, dense, problem, simulate
 from tests.support.simulator_checkpoints import Saved, SavingOnce
-
-NEEDS_KERNELS = pytest.mark.skipif(not conv_pool.LANES, reason="offbeat.tensors._conv_pool")
-
-
-@pytest.mark.parametrize(
-    ("habit", "body", "backend", "note"),
-    [
-        ("features for the loss", convolutional, "pool", "evaluator pool is not used"),
-        ("global skip", convolutional, "pool", "evaluator pool is not used"),
-        ("carried state", convolutional, "pool", "model: a gradient depends on earlier calls"),
-        ("late counter", dense, "vmap", "model: the forward pass changes calls"),
-    ],
-)
-def test_a_backend_that_differs_is_dropped_unless_it_was_asked_for(habit, body, backend, note):
-    own = problem(habit, body)
-    run = simulate(own)
-    assert run.resolved["evaluator"] == "serial"
-    assert [text.startswith(note) for text in run.notes] == [True]
-    assert_agree(run, simulate(own, plain=True))
-    with pytest.raises(ValueError, match=f"evaluator {backend} cannot be used"):
-        simulate(own, evaluator=backend)
-
-
-def test_threads_are_dropped_if_one_takes_the_features_of_the_other():
-    def loss(outputs, targets):
-        return F.cross_entropy(outputs, targets) + 0 * habits.STORED.pop("features").sum()
-
-    run = simulate(problem(habits.features_for_the_loss, convolutional, loss))
-    assert run.resolved["evaluator"] == "serial"
-    assert "two threads" in run.notes[0]
-
-
-class Reading(nn.Module):
-    """Reads a convolution's result as TorchScript does, without `__torch_function__`."""
-
-    def __init__(self, read):
-        super().__init__()
-        self.conv, self.read = nn.Conv2d(2, 3, 3), read
-
-    def forward(self, x):
-        maps = self.conv(x)
-        with without_subclass_overrides():
-            extra = self.read(self, maps.detach())
-        return F.max_pool2d(F.relu(maps), 2) + extra
-
-
-@NEEDS_KERNELS
-@pytest.mark.parametrize(
-    "read",
-    [
-        lambda layer, maps: F.avg_pool2d((maps > 0).float(), 2),
-        lambda layer, maps: 0 if layer.training else F.avg_pool2d(maps, 2),
-        lambda layer, maps: (
-            torch.distributions.Normal(F.avg_pool2d(maps, 2), 1, validate_args=True).mean
-        ),
-    ],
-    ids=["threshold", "in eval mode", "raises"],
-)
-def test_fusion_that_differs_is_dropped(read):
-    own = problem(body=partial(Reading, read))
-    run = simulate(own)
-    assert not run.fused_conv
-    assert [text.startswith("convolution fusion") for text in run.notes] == [True]
-    assert_agree(run, simulate(own, plain=True))
 
 
 def test_plain_calls_the_model_on_the_main_thread_with_training_batches():
@@ -155,13 +90,13 @@ def test_a_penalty_on_the_last_batch_is_refused():
     [
         (problem(penalty=habits.PENALTIES[1]), "vmap", True),
         (problem(penalty=habits.PENALTIES[2]), "serial", False),
-        (problem(penalty=habits.PENALTIES[3]), "vmap", False),
+        (problem(penalty=habits.PENALTIES[3]), "serial", False),
         (habits.objective(), "vmap", True),
         (habits.objective(habits.FUNCTIONS[3]), "serial", False),
     ],
     ids=["penalty", "remembered parameter", "requires_grad", "noise", "function that draws"],
 )
-def test_a_penalty_or_noise_is_batched_only_where_it_agrees(own, backend, are_replicas):
+def test_a_penalty_or_noise_is_batched_only_with_a_proof(own, backend, are_replicas):
     run, plain = simulate(own), simulate(own, plain=True)
     assert run.resolved["evaluator"] == backend
     assert_agree(run, plain)
@@ -253,7 +188,6 @@ def test_a_loss_that_counts_its_calls_is_not_traced():
 
     run = simulate(problem(loss=Annealed()))
     assert run.resolved["evaluator"] == "serial"
-    assert run.notes[0].startswith("model: the loss changes calls")
 
 
 class Langevin(torch.optim.SGD):

@@ -4,6 +4,7 @@ from torch import nn
 import offbeat
 from offbeat.experiments.training import vmap
 from offbeat.experiments.training.gradient_backends import PendingGradient, SerialEvaluator
+from offbeat.experiments.training.proof import prove
 from offbeat.experiments.training.vmap import Programs, VmapEvaluator
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Digits
@@ -33,6 +34,7 @@ def test_snapshots_may_change_after_a_request_and_batch_sizes_may_differ():
 def gradients(programs, count, penalty=None, **options):
     """Return `count` gradients at zero, at one, and so on, each from a batch of its own."""
     problem = Digits(hidden=4)
+    options["proof"] = prove(problem.model(), penalty)
     backend = VmapEvaluator(
         problem.model(), problem.loss, problem.data().train, programs, penalty=penalty, **options
     )

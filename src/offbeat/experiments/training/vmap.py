@@ -34,6 +34,7 @@ from .gradient_backends import (
     read_losses,
 )
 from .proof import Proof
+from .side_effects import gradient_leaves
 
 TRACE_COST = 128
 """The number of batches after which tracing a program has saved as much time as it took."""
@@ -281,7 +282,9 @@ class VmapEvaluator(Evaluator):
     ) -> None:
         """Run the model without `vmap`, since it may freeze batch norm layers or create a mask."""
         last = {name: nn.Parameter(rows[-1].clone()) for name, rows in parameters.items()}
-        self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone())
+        loss = self._loss_of({**last}, inputs[-1].clone(), targets[-1].clone())
+        if set(gradient_leaves(loss)) & set(self._module.parameters()):
+            raise ValueError("a parameter is read from outside its layer")
         drop_running_statistics(self._module)
 
     def _reuse_or_trace(self, key: Hashable, arguments: Arguments, proof: Proof) -> Program:
@@ -289,8 +292,7 @@ class VmapEvaluator(Evaluator):
         try:
             if key in self._shared.traced:
                 traced, earlier = self._shared.traced[key]
-                is_current = not earlier.has_changed() and earlier.reads_same(proof)
-                if is_current and self._is_exact(traced, *arguments):
+                if earlier.reads_same(proof) and self._is_exact(traced, *arguments):
                     return traced
             parameters, inputs, targets = arguments
             traced = make_fx(self._batched)(parameters, inputs.clone(), targets.clone()).forward
