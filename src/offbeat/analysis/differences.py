@@ -128,8 +128,8 @@ class BatchLoss(nn.Module):
 
     def at(self, parameters: dict[str, Tensor]) -> Tensor:
         """Return the loss with these parameters, leaving the model unchanged."""
-        # Copy them, so that each begins its own storage, as `as_strided` expects.
-        overrides = {f"model.{name}": tensor.clone() for name, tensor in parameters.items()}
+        # A product gives each its own storage, in backward passes too; see `with_own_storage`.
+        overrides = {f"model.{name}": tensor * 1 for name, tensor in parameters.items()}
         model_tensors = dict((*self.named_parameters(), *self.named_buffers()))
         with self.mode:
             model_tensors = cast_nested(model_tensors, torch.float32, self.dtype)

@@ -309,6 +309,8 @@ class Objective:
         parts = torch.autograd.grad(
             scalar, [*self.parameters.values()], create_graph=create_graph, materialize_grads=True
         )
+        if create_graph:  # The next backward pass then gives each part its own storage.
+            parts = [part * 1 for part in parts]
         return torch.cat([part.reshape(-1) for part in parts])
 
 

@@ -68,7 +68,8 @@ def with_own_storage(view: Tensor) -> Tensor:
     is_misaligned = needs_pairs and view.storage_offset() % 2 == 1
     if is_misaligned or not (view.is_cpu or view.is_cuda):
         return view.clone()
-    memory = view.untyped_storage()[view.storage_offset() * view.itemsize :][: view.nbytes]
+    start = view.storage_offset() * view.itemsize
+    memory = view.untyped_storage()[start : start + view.nbytes]
     return view.new_empty(0).set_(memory, 0, view.shape)
 
 

@@ -36,6 +36,7 @@ from ...tensors.parameters import (
     PiecewiseVector,
     Values,
     trained_parameters,
+    with_own_storage,
 )
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
@@ -110,7 +111,7 @@ def seed_python_generators(seed: int) -> None:
 
 
 class EvaluationBuffer:
-    """A module whose parameters are views of one flat tensor, into which snapshots are loaded.
+    """A module whose parameters lie in one flat tensor, into which snapshots are loaded.
 
     `load` copies a vector, which may then change between the forward and the backward pass. `hold`
     uses an unchanging snapshot in place, if that is cheaper than a copy.
@@ -122,6 +123,8 @@ class EvaluationBuffer:
         self.parameters = [parameter for _, parameter in trained_parameters(module)]
         self.flat = torch.cat([p.detach().reshape(-1) for p in self.parameters])
         self._bound = self._last_copied = torch.empty(0)
+        self._copies: list[tuple[Tensor, Tensor]] = []
+        """The parameters that cannot share the flat tensor's memory, each with its part of it."""
         self._bind(self.flat)
         self.release()
 
@@ -133,6 +136,7 @@ class EvaluationBuffer:
                 it was passed last time.
         """
         if snapshot is self._bound:
+            self._update_copies()
             return
         again = again or snapshot is self._last_copied
         can_bind = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
@@ -149,6 +153,7 @@ class EvaluationBuffer:
             self.flat = self.flat.new_empty(self.flat.shape)
         self._bind(self.flat)
         self.flat.copy_(vector)
+        self._update_copies()
 
     def release(self) -> None:
         """Free a large module's parameters, which are undefined until the next `hold` or `load`."""
@@ -157,12 +162,23 @@ class EvaluationBuffer:
             self._bind(self.flat)
 
     def _bind(self, flat: Tensor) -> None:
-        """Make the module's parameters views of `flat`."""
-        if flat is not self._bound:
-            self._bound = flat
-            parts = flat.split_with_sizes(self.layout.sizes)
-            for parameter, part in zip(self.parameters, parts, strict=True):
-                parameter.data = part if parameter.ndim == 1 else part.view(parameter.shape)
+        """Make the module's parameters use the memory of `flat`."""
+        if flat is self._bound:
+            return
+        self._bound = flat
+        self._copies = []
+        is_released = not flat.is_contiguous()
+        parts = flat.split_with_sizes(self.layout.sizes)
+        for parameter, part in zip(self.parameters, parts, strict=True):
+            view = part if parameter.ndim == 1 else part.view(parameter.shape)
+            data = view if is_released else with_own_storage(view)
+            parameter.data = data
+            if data.data_ptr() != view.data_ptr():
+                self._copies.append((data, view))
+
+    def _update_copies(self) -> None:
+        for data, view in self._copies:
+            data.copy_(view)
 
 
 class Evaluator(ABC):
