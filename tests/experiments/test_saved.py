@@ -16,6 +16,7 @@ from offbeat.experiments.description import describe, describe_saved
 from offbeat.experiments.saved import announce_imports
 from offbeat.experiments.training.checkpoint import latest_checkpoint, save_checkpoint
 from offbeat.methods import METHODS, AsyncSGD, LocalSGD
+from offbeat.migrations.runs import RUN, SavedRun
 
 SOURCE = """
 import sys
@@ -101,4 +102,6 @@ def test_descriptions_are_inferred_for_runs_saved_without_one(first_release):
     base = replace(run.experiment, cluster=offbeat.Cluster(workers=16))
     for method in [*(made() for made in METHODS.values()), *custom]:
         expected = describe(replace(base, method=method))
-        assert describe_saved(expected.config, None) == expected
+        saved = SavedRun(first_release, {}, expected.config, [])
+        RUN.upgrade(1, saved)
+        assert describe_saved(saved.config, saved.record["description"]) == expected

@@ -18,7 +18,7 @@ from .parsing.config_file import Config
 
 def saved_rule(config: Mapping[str, Any]) -> str:
     """Return the `budget.counts` of a saved experiment. A script's job has no budget."""
-    return (config.get("budget") or {}).get("counts") or "begun"
+    return (config.get("budget") or {}).get("counts") or "completed"
 
 
 def with_rule(experiment: Experiment, saved: str, source: object) -> Experiment:

@@ -31,7 +31,6 @@ from ..encoding import decode, encode
 from ..migrations.runs import RUN, SavedRun
 from ..system.shell import quote
 from ..tensors.parameters import Layout
-from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
 from ..util.files import PARTIAL_PREFIX, atomic_write, write_text
@@ -41,7 +40,7 @@ from .frozen import Frozen
 from .identity.input_record import InputRecord, is_record
 from .metrics import COLUMNS, REQUIRED_COLUMNS, Metrics
 from .outcome import History
-from .parsing.config_file import read_settings
+from .parsing.config_file import dump_settings, read_settings
 from .saved import (
     SavedExperiment,
 )
@@ -76,7 +75,7 @@ def write_run(
     directory.mkdir(parents=True, exist_ok=True)
     is_script = run.description.is_script
     config = run.description.config | run.resolved
-    write_text(directory / "experiment.yaml", yaml12.dump(config))
+    write_text(directory / "experiment.yaml", dump_settings(config))
     _write_metrics(directory / "metrics.csv", run.metrics)
     if not is_script:
         with atomic_write(directory / "model.safetensors") as path:
