@@ -264,6 +264,31 @@ def test_an_earlier_sweep_is_checked_by_its_own_checksums():
         train(TensorDataset(X + 1, X.argmax(1)))
 
 
+SCRIPT = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for _ in range(8):
+    optimizer.zero_grad()
+    model(torch.ones(2, 2)).square().mean().backward()
+    optimizer.step()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_the_arguments_of_a_launched_script_are_hidden():
+    Path("train.py").write_text(SCRIPT)
+    command = ["compare", "AllReduceSGD", "--workers", "2", "--out", "out", "--script"]
+    assert main([*command, f"train.py --hf-token {TOKEN} --data={URL}"]) == 0
+    finished = {path: path.stat().st_mtime_ns for path in Path("out").rglob("finished")}
+    assert main([*command, f"train.py --hf-token {NEW_TOKEN} --data={URL}"]) == 0
+    assert [path.stat().st_mtime_ns for path in finished] == list(finished.values()) != []
+
+
 def with_report(*command):
     export = ["export", "out", "--format", "latex", "--out", "figures"]
     return [[*command, "--out", "out"], ["report", "out"], export]

@@ -10,12 +10,14 @@ from typing import Any
 
 import torch
 
+from ..util.credentials import hide_credentials
 from ..util.labels import changed_settings
 
 
 def arguments_of(settings: dict[str, Any], imports: set[str]) -> str:
     """Return the source of keyword arguments, such as `local_steps=30, overlap=1`."""
-    return ", ".join(f"{name}={source_of(value, imports)}" for name, value in settings.items())
+    shown = hide_credentials(dict(settings))
+    return ", ".join(f"{name}={source_of(value, imports)}" for name, value in shown.items())
 
 
 def source_of(value: Any, imports: set[str]) -> str:

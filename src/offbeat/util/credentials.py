@@ -34,7 +34,7 @@ _URL_PASSWORD = re.compile(r"""\w\w://?[^/\s:@]*:(?!\d+[?#])(?P<value>[^/\s'"]+)
 _NOT_TEXT = r"(?i:true|false|none|null|[-+.\d]+(?:e[-+]?\d+)?)(?:[\s,)}&]|$)"
 _NAMED_TEXT = re.compile(
     rf"""
-    [({{,?&] \s* ['"]? (?P<name>{"|".join(NAMES)}) ['"]? \s* [=:] \s*
+    [({{,?&] \s* ['"]? (?:\w+\.)* (?P<name>{"|".join(NAMES)}) ['"]? \s* [=:] \s*
     (?P<quote>['"])?
     (?P<value>
         (?(quote)

@@ -26,6 +26,7 @@ from ...experiments.parsing.config_file import dump_settings
 from ...experiments.run_files import versions
 from ...experiments.setting_text import problem_name
 from ...system.shell import command_line
+from ...util.credentials import PLACEHOLDER
 from ...util.files import write_text
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import NamedRun, Sources
@@ -169,7 +170,8 @@ def _section_view(ranking: Ranking) -> dict[str, Any]:
 
 def settings_text(named: NamedRun) -> str:
     """Return the contents of the run's experiment.yaml, without a seed that was not applied."""
-    if named.directory is not None:
+    # The file may have the credentials that the description hides.
+    if named.directory is not None and PLACEHOLDER not in str(named.run.description.config):
         text = (named.directory / "experiment.yaml").read_text(encoding="utf-8")
     else:
         text = dump_settings(named.run.description.config | named.run.resolved)
