@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -21,14 +22,13 @@ def checkpoint_folders(directory: Path) -> list[Path]:
     if not folder.is_dir():
         return []
     restore_interrupted(folder)  # Recover any checkpoint whose replacement was interrupted.
-    found = [path for path in folder.iterdir() if path.name.isdecimal() and _own_files(path)]
+    found = [path for path in folder.iterdir() if path.name.isdecimal() and _is_checkpoint(path)]
     return sorted(found, key=lambda path: int(path.name))
 
 
 def foreign_paths(path: Path) -> list[Path]:
     """Return what offbeat did not write at a checkpoint's path: all of it, or some files."""
-    own = _own_files(path)
-    return sorted({*path.iterdir()} - {*own}) if own else [path]
+    return sorted({*path.iterdir()} - {*_own_files(path)}) if _is_checkpoint(path) else [path]
 
 
 def delete_checkpoint(path: Path) -> None:
@@ -49,11 +49,18 @@ def delete_checkpoints(directory: Path) -> None:
         (directory / CHECKPOINTS_FOLDER).rmdir()
 
 
-def _own_files(path: Path) -> list[Path]:
-    """Return the files of the checkpoint at `path`, or none if it is something else."""
-    names = {file.name for file in path.glob("*")}
-    states = {name for name in names if _STATE_FILE.fullmatch(name)}
+def _is_checkpoint(path: Path) -> bool:
+    """Return whether a path is a checkpoint's folder, which may have lost some or all files."""
+    try:
+        names = set(os.listdir(path))
+    except OSError:  # It is no folder, or a running job has just deleted it.
+        return False
     # Other programs also write a checkpoint.json or an experiment.yaml.
-    if not states and not names >= _SUMMARY_FILES:
-        return []
-    return [path / name for name in sorted(states | (names & _SUMMARY_FILES))]
+    return not names or names >= _SUMMARY_FILES or any(map(_STATE_FILE.fullmatch, names))
+
+
+def _own_files(path: Path) -> list[Path]:
+    files = sorted(path.iterdir())
+    return [
+        file for file in files if file.name in _SUMMARY_FILES or _STATE_FILE.fullmatch(file.name)
+    ]
