@@ -284,7 +284,7 @@ def test_the_arguments_of_a_launched_script_are_hidden():
     Path("train.py").write_text(SCRIPT)
     command = ["compare", "AllReduceSGD", "--workers", "2", "--out", "out", "--script"]
     assert main([*command, f"train.py --hf-token {TOKEN} --data={URL}"]) == 0
-    finished = {path: path.stat().st_mtime_ns for path in Path("out").rglob("finished")}
+    finished = {path: path.stat().st_mtime_ns for path in Path("out").rglob("output.txt")}
     assert main([*command, f"train.py --hf-token {NEW_TOKEN} --data={URL}"]) == 0
     assert [path.stat().st_mtime_ns for path in finished] == list(finished.values()) != []
 
