@@ -186,7 +186,8 @@ def test_a_metric_that_must_be_averaged_and_is_no_mean_is_refused(monkeypatch):
     with pytest.raises(ValueError, match=r"'f1' must be averaged.* at once, .* torchmetrics"):
         evaluate(tagging(f1=f1))
     monkeypatch.setattr(metric_functions, "MAX_JOINED_BYTES", 1000)
-    problem = problem_of(Split(X, Y), metrics={"top": lambda o, _: o.max()})
+    centered = partial(Centered, 4, 2)
+    problem = problem_of(Split(X, Y), centered, metrics={"top": lambda o, _: o.max()})
     with pytest.raises(ValueError, match=r"'top' must be averaged.* exceed 256 MB"):
         evaluate(problem)
 
