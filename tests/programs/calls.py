@@ -13,6 +13,7 @@ from offbeat.methods import METHODS
 from offbeat.problems import Problem, Supervised
 
 from . import models
+from .changes import Change
 from .traits import (
     CHOICE_FIELDS,
     CLUSTERS,
@@ -47,12 +48,13 @@ def typos(program):
     return {name: value.title() for name, value in choices.items() if isinstance(value, str)}
 
 
-def problem_of(program, factory=None):
+def problem_of(program, factory=None, change=None):
+    change = change or Change(program)
     return Supervised(
-        model_factory=factory or models.make_factory(program)[0],
+        model_factory=change.factory(factory or models.make_factory(program)[0]),
         train=models.dataset(program, "train"),
         test=models.dataset(program, "test"),
-        loss_function=models.loss_of(program),
+        loss_function=change.loss(models.loss_of(program)),
         batch_size=program.batch,
         validation=program.validation,
         collate_fn=models.pad if program.data == "collate" else None,
@@ -99,11 +101,12 @@ def arguments(program, **overrides):
         "train_loss": {"samples": samples, "train_loss": target},
     }
     has_labels = program.loss not in models.FLOAT_TARGETS
+    change = Change(program)
     return {
         "method": method_of(program),
-        "problem": problem_of(program),
+        "problem": problem_of(program, change=change),
         "cluster": offbeat.Cluster(workers=program.workers, **CLUSTERS[program.cluster]),
-        "optimizer": OPTIMIZERS[program.optimizer],
+        "optimizer": change.optimizer(OPTIMIZERS[program.optimizer]),
         "schedule": SCHEDULES[program.schedule],
         "partition": PARTITIONS[program.partition if has_labels else "iid"],
         "budget": offbeat.Budget(**budgets[program.budget]),

@@ -18,6 +18,7 @@ from offbeat.schedule import TorchSchedule
 
 from . import calls, models
 from .calls import Rebuildable, arguments, callers_state, simulate
+from .changes import Change, traced_at_once
 from .comparisons import assert_close, assert_close_runs, assert_same, epsilon
 from .traits import OPTIMIZERS, SCHEDULES, STEP_LR, TRAITS
 
@@ -118,9 +119,18 @@ def like_a_loop(program, run, folder):
         partition="iid",
         delay=0,
         budget="samples",
+        is_changing=True,
     )
+    # Selecting a backend declares that the code keeps no state.
+    has_state = program.change in ("late_term", "layer_drop")
+    if has_state:  # These would call the model more often than the loop does.
+        program = program.but(full_batch=False, track="none")
     method = SyncSGD(servers=2) if "two" in program.like_a_loop else METHODS[program.like_a_loop]()
-    run = simulate(program, method=method if program.workers > 1 else SGD())
+    method = method if program.workers > 1 else SGD()
+    with traced_at_once(program):
+        run = simulate(program, method=method, evaluator="auto" if has_state else program.evaluator)
+    if program.evaluator == "vmap" and str(run.error).endswith("use --evaluator serial"):
+        return
     assert run.error is None, f"error: {run.error}"
     model = _train_in_a_loop(program, steps=run.metrics[-1].samples // program.size)
     vector = torch.cat([model.get_parameter(name).detach().flatten() for name in run.parameters])
@@ -131,10 +141,12 @@ def _train_in_a_loop(program, steps):
     factory, _ = models.make_factory(
         program.but(model=program.model.replace("sparse", "embedding"))
     )
-    model, loss_function = factory().train(), models.loss_of(program)
+    change = Change(program, is_loop=True)
+    model = change.factory(factory)().train()
+    loss_function = change.loss(models.loss_of(program))
     inputs, targets = models.tensors(program, "train")
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    made = OPTIMIZERS[program.optimizer](trained)
+    made = change.optimizer(OPTIMIZERS[program.optimizer])(trained)
     optimizers = made if isinstance(made, list) else [made]
     schedulers = [_scheduler(program)(optimizer) for optimizer in optimizers]
     for _ in range(steps):

@@ -135,6 +135,7 @@ METHOD_FIELDS = CHOICE_FIELDS | {
 """Values for those fields that a method has. Periods are short, since the runs are."""
 
 TOKEN_MODELS = ["embedding", "sparse", "gru", "transformer", "tied"]
+CHANGES = ["annealed", "annealed_tensor", "late_term", "layer_drop", "hook_and_lambda"]
 TRAITS = {
     # The model
     "model": ["mlp", "cnn", "cnn_bn", "bn", "dropout", "layer_norm", *TOKEN_MODELS],
@@ -142,6 +143,7 @@ TRAITS = {
     "outputs": ["batch_first"] * 3 + ["time_first"],
     "dtype": ["float32"] * 5 + ["float64", "float64", "bfloat16"],
     "factory": ["partial", "partial", "closure", "eval_mode", "same_instance", "loaded_backbone"],
+    "change": [None] * 5 + CHANGES,
     # The data and the loss
     "data": ["tensors", "split", "subset", "dataset", "dicts", "collate", "preload"],
     "size": [96, 101, 75],
@@ -161,6 +163,7 @@ TRAITS = {
     "fields": list(range(50)),  # The seed of the method's fields. With 0, they are the simplest.
     "typo": [False, True],  # In a choice, if the method has one.
     "like_a_loop": ["AllReduceSGD", "RingAllReduceSGD", "SyncSGD", "SyncSGD on two servers"],
+    "evaluator": ["auto"] * 4 + ["vmap", "pool"],  # Of `like_a_loop`.
     # The run
     "partition": ["iid"] * 3 + list(PARTITIONS),
     "workers": [2, 1, 3, 4, 4, 5, 6, 8, 9],
@@ -194,6 +197,8 @@ class Program(SimpleNamespace):
     """A seed that fixes the initial weights."""
     nudge = 0
     """If not 0, the seed with which each initial weight moves by about one rounding error."""
+    is_changing = False
+    """Whether its trait `change` applies."""
 
     def but(self, **changes):
         return Program(**vars(self) | changes)
