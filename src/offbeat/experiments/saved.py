@@ -24,6 +24,7 @@ from .description import BUILTIN_PREFIXES, SCRIPT_SPLIT, Description
 from .experiment import Experiment
 from .parsing.command_options import EXPERIMENT_FIELDS
 from .parsing.config_file import Config, read_settings
+from .saved_encoding import with_saved_encoding
 from .tracked import resolve_tracked
 
 NO_MODEL_MESSAGE = (
@@ -99,7 +100,8 @@ def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
     announce_imports(path, settings)
     if credentials_in(settings) and path.is_file():  # The file may have those that `settings` hide.
         settings = restore_credentials(settings, stored=read_settings(path))
-    return experiment_of({**settings, "track": _importable(settings.get("track") or [])}, path)
+    built = experiment_of({**settings, "track": _importable(settings.get("track") or [])}, path)
+    return with_saved_encoding(built, settings)
 
 
 def _importable(tracked: Sequence[str]) -> list[str]:

@@ -12,10 +12,9 @@ from typing import Any
 from ..util.compressed import READ_ERRORS, read_bytes
 from ..util.file_cache import file_cache
 
-_FILE_SETTINGS = {
-    "offbeat.problems.tasks.tabular.CSV": ("path", "test"),
-    "offbeat.problems.text.CharacterText": ("text",),
-}
+_CSV_SETTINGS = {"path", "test", "max_categories", "delimiter", "decimal"}
+_TEXT_SETTINGS = {"text", "data_dir", "length", "network", "evaluated"}
+"""These mark a saved `CSV` and `CharacterText`. A subclass has them too, but another name."""
 # UTF-32 comes first: its little-endian mark starts with that of UTF-16.
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
@@ -31,8 +30,11 @@ def add_encoding(config: dict[str, Any]) -> None:
     if not isinstance(problem, dict) or not isinstance(problem.get("init_args"), dict):
         return
     arguments = problem["init_args"]
-    names = _FILE_SETTINGS.get(str(problem.get("class_path")), ())
-    encoding = earlier_encoding(*map(arguments.get, names))
+    encoding = None
+    if arguments.keys() >= _CSV_SETTINGS:
+        encoding = earlier_encoding(arguments["path"], arguments["test"])
+    elif arguments.keys() >= _TEXT_SETTINGS:
+        encoding = earlier_encoding(arguments["text"])
     if encoding:
         config["problem"] = problem | {"init_args": {"encoding": encoding} | arguments}
 

@@ -11,6 +11,7 @@ from ...experiments.building import build_experiment
 from ...experiments.experiment import Experiment
 from ...experiments.runs import Run
 from ...experiments.saved import SavedExperiment
+from ...experiments.saved_encoding import with_saved_encoding
 from ...methods import SGD
 from ...problems import Problem
 
@@ -26,7 +27,7 @@ class _GivenProblem(SavedExperiment):
         saved = self.description.config
         kept = {key: saved.get(key) for key in ("seed", "device", "evaluate_on", "evaluate_train")}
         experiment = build_experiment("analyze", method=SGD(), problem=self.problem, **kept)
-        return experiment.with_data_version(saved.get("data_version"))
+        return with_saved_encoding(experiment.with_data_version(saved.get("data_version")), saved)
 
 
 def with_problem(run: Run, problem: Problem | None) -> Run:
