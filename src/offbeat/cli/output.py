@@ -109,7 +109,9 @@ def summary_lines(run: Run) -> list[tuple[str, str]]:
         if run.description.has_consensus:
             lines.append(("consensus", f"distance {last.consensus:.4g} from the mean model"))
     if evaluator := run.resolved.get("evaluator"):
-        fusion = " with fused convolutions" if run.fused_conv else ""
-        lines.append(("evaluator", "plain PyTorch" if experiment.plain else evaluator + fusion))
+        text = evaluator + (" with fused convolutions" if run.fused_conv else "")
+        if run._proof_failure:
+            text += f" (not proved stateless: {run._proof_failure})"
+        lines.append(("evaluator", "plain PyTorch" if experiment.plain else text))
     lines.append(("stopped", stop_text(run)))
     return lines + [("note", note) for note in run.notes]

@@ -60,6 +60,7 @@ class _Result(History, Protocol):
     layout: Layout
     resolved: dict[str, Any]
     fused_conv: bool
+    _proof_failure: str | None
     summary: str
     inputs: InputRecord | None
     _python_state: list[Any]
@@ -98,6 +99,7 @@ def write_run(
         "description": run.description.record(),
         "versions": getattr(run, "_versions", None) or versions(),
         "fused_conv": run.fused_conv,
+        "proof_failure": run._proof_failure,
         "layout": {"names": run.layout.names, "shapes": run.layout.shapes},
         "evaluations": len(run.metrics),
         "inputs": run.inputs,
@@ -166,6 +168,7 @@ def read_run(folder: Path) -> dict[str, Any]:
         outcome = {name: record[name] for name in ("mode", "seconds", "stop", "error", "notes")}
         outcome["inputs"] = record["inputs"] if is_record(record["inputs"] or {}) else None
         outcome["fused_conv"] = record["fused_conv"] is True
+        outcome["_proof_failure"] = record["proof_failure"]
         outcome["_versions"] = {k: str(v) for k, v in dict(record["versions"]).items()}
         outcome["_saved_directions"] = dict(record["higher_is_better"])
         outcome["_frozen"] = Frozen(left_out=dict(record.get("left_out", {})))

@@ -45,6 +45,7 @@ def _complete(run: SavedRun) -> None:
         record[name] = record.get(name) or {}
     record.setdefault("inputs", None)
     record.setdefault("fused_conv", False)
+    record.setdefault("proof_failure", None)
     record["description"].setdefault("declarations", _DECLARATIONS.get(_method_name(run), []))
     if not record.pop("records_penalty", False):
         for row in run.metrics:

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import offbeat
+from offbeat.cli.output import summary_lines
 from offbeat.experiments.training import vmap
 from offbeat.methods import AllReduceSGD, AsyncSGD
 from offbeat.replicas import group_experiments, simulate_group
@@ -47,6 +48,14 @@ def test_code_with_state_gets_no_fast_path_and_no_message(habit, body, capsys):
     assert (run.resolved["evaluator"], run.notes, capsys.readouterr().err) == ("serial", [], "")
     assert group_experiments(two_rates(run.experiment)) == [[0], [1]]
     assert_agree(run, simulate(own, plain=True))
+
+
+def test_a_saved_run_shows_what_failed_the_proof_beside_its_evaluator(tmp_path):
+    run = simulate(problem("late counter"), directory=tmp_path)
+    text = dict(summary_lines(run))["evaluator"]
+    assert text.startswith("serial (not proved stateless: an assignment to `.calls` in late_")
+    assert offbeat.load_run(tmp_path)._proof_failure == run._proof_failure
+    assert dict(summary_lines(simulate(problem())))["evaluator"] == "vmap"
 
 
 class Reading(nn.Module):

@@ -84,6 +84,7 @@ class Result:
             traceback=self.traceback,
             notes=self.notes(stop, rows) + nan_loss_notes(trace, error),
             resolved={"evaluator": simulation.gradients.evaluator},
+            _proof_failure=setup.proof_failure,
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
             inputs=record_code(simulation.experiment, setup.models.checksum),
