@@ -94,8 +94,11 @@ class InPlace(Gain):
         self.steps, self.average = torch.zeros(()), torch.zeros(())
         self.replaced, self.array = torch.zeros(2), np.zeros(3)
 
+    def forward(self, x):
+        self.steps += torch.is_grad_enabled()  # An evaluation writes to it too.
+        return super().forward(x)
+
     def advance(self, x):
-        self.steps += 1
         self.average.data.lerp_(x.detach().mean(), 0.3)
         self.replaced.data = self.replaced + 0.1
         self.array[1] += 0.1

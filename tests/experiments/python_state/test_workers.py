@@ -97,7 +97,8 @@ def test_a_run_equals_a_loop_with_an_instance_for_each_worker(gain, owner):
     model, loss = train_like_ddp(factory, make_loss)
     problem = problem_of(factory, make_loss())
     tracked = []
-    run = train(problem, track=[lambda state: tracked.append(state.model(state.parameters))])
+    track = [lambda state: tracked.append(state.model(state.parameters))]
+    run = train(problem, track=track, evaluate_every=2 * len(X))
     with torch.no_grad():
         outputs = model(X)
         assert run.metrics[-1].loss == pytest.approx(loss(outputs, Y).item(), rel=1e-4)

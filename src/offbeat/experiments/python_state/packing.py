@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.distributions import Distribution, Transform
 
 from ...encoding import type_name
-from ...encoding.form import is_named_tuple
+from ...encoding.form import ARRAY_DTYPE_PATTERN, is_named_tuple
 from ...util.notices import say_once
 from ...util.user_code import is_user_file
 from .places import ABSENT
@@ -109,7 +109,7 @@ class _Packer:
         self._packed: dict[int, tuple[str, Any]] = {}
 
     def pack(self, value: Any) -> Any:
-        if type(value) in ATOMS or isinstance(value, np.generic):
+        if type(value) in ATOMS or isinstance(value, np.number | np.bool_):
             return value
         if id(value) in _CONSTANT_NAMES:
             return "constant", _CONSTANT_NAMES[id(value)]
@@ -128,9 +128,13 @@ class _Packer:
 
     def _parts(self, value: Any) -> tuple[Any, ...]:
         kind = type(value)
-        if kind in (Tensor, nn.Parameter) and value.layout is torch.strided:
+        if (
+            kind in (Tensor, nn.Parameter)
+            and value.layout is torch.strided
+            and not value.is_quantized
+        ):
             return "tensor", value.detach().clone()
-        if kind is np.ndarray and not value.dtype.hasobject:
+        if kind is np.ndarray and ARRAY_DTYPE_PATTERN.fullmatch(value.dtype.str):
             return "array", value.copy()
         if kind is torch.device:
             return "device", str(value)

@@ -118,9 +118,12 @@ class Elements:
 
     def changes(self) -> dict[Any, Any]:
         tensor = self._tensor
-        is_same = tensor._version == self._version and tensor.is_set_to(self._memory)
-        if is_same and (tensor.nbytes > SMALL_BYTES or _are_equal(tensor, self._kept)):
-            return {}
+        if tensor.is_set_to(self._memory) and tensor.grad_fn is None:
+            is_unwritten = tensor.nbytes > SMALL_BYTES and tensor._version == self._version
+            # The version also counts writes that were undone, as those of an evaluation are.
+            if is_unwritten or _are_equal(tensor, self._kept):
+                self._version = tensor._version
+                return {}
         return {None: tensor.detach().clone()}
 
     def put(self, key: None, value: Tensor) -> None:
