@@ -2,7 +2,9 @@
 
 Under DDP, each process has its own model and loss. An instance for each worker would multiply the
 memory of frozen weights. Instead, what a worker has changed so far is put in place before its
-gradient, and taken out again afterwards. Global variables and closures stay shared.
+gradient, and taken out again afterwards.
+
+Global variables, closures and iterators stay shared.
 
 `baseline.py` finds and undoes changes, and `packing.py` turns them into plain data. `workers.py`
 keeps them for each worker, and `instances.py` lends them to other instances of the model.
