@@ -6,6 +6,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import offbeat
+from offbeat.experiments.model_state import unsavable_entry
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Supervised
 
@@ -121,6 +122,21 @@ def test_a_refused_grid_leaves_its_directory_free(train, tmp_path):
         train(ExtraState, directory=tmp_path)
     assert not list(tmp_path.iterdir())
     assert train(TensorState, directory=tmp_path).error is None
+
+
+class Wrapper(torch.Tensor):
+    """Has no storage of its own, like the quantized weights of torchao."""
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, arguments=(), keywords=None):
+        raise NotImplementedError
+
+
+def test_a_subclass_can_be_saved_only_if_it_has_storage():
+    wrapper = torch.Tensor._make_wrapper_subclass(Wrapper, (2, 2))
+    assert unsavable_entry({"weight": wrapper}) == "weight is a tensor without plain storage"
+    plain = {"parameter": nn.Parameter(X), "empty": nn.Parameter(X[:0]), "sparse": X.to_sparse()}
+    assert unsavable_entry(plain) is None
 
 
 def test_extra_state_that_is_a_tensor_is_saved(tmp_path):

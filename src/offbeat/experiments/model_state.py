@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 
@@ -35,8 +36,13 @@ def unsavable_entry(state: Mapping[str, Any]) -> str | None:
             return f"{name} is of type {type(value).__name__}"
         if value.is_quantized:
             return f"{name} is a quantized tensor"
-        is_wrapper = type(value).__torch_dispatch__ is not Tensor.__torch_dispatch__
-        if is_wrapper or value.is_nested or value.is_meta:
+        # A subclass may wrap other tensors, as the quantized weights of torchao do.
+        is_subclass = type(value) is not Tensor and value.layout == torch.strided
+        if (
+            value.is_nested
+            or value.is_meta
+            or (is_subclass and value.numel() and not value.data_ptr())
+        ):
             return f"{name} is a tensor without plain storage"
     return None
 

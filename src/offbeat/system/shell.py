@@ -29,7 +29,7 @@ def quote(word: Word) -> str:
 
 def command_line(*words: Word) -> str:
     """Return the shell command that has these words as its arguments, but no credentials."""
-    return " ".join(map(quote, hide_in_command(map(os.fspath, words))))
+    return " ".join(map(quote, hide_in_command(os.fspath(word) for word in words)))
 
 
 def in_folder(folder: Path, command: str) -> str:
