@@ -190,6 +190,18 @@ def test_the_store_command_requires_the_default_secret(network, home, monkeypatc
     assert f"the ranks need the secret in {default_secret_file()}" in errors
 
 
+def test_a_silent_store_beyond_loopback_is_not_taken_for_an_open_one(network, monkeypatch):
+    host = network.hosts[0]
+    monkeypatch.setenv("MASTER_ADDR", host.address)
+    monkeypatch.setenv("MASTER_PORT", "29500")
+    with (
+        host.entered(),
+        socket.create_server((host.address, 29500)),
+        pytest.raises(RunError, match="timed out"),
+    ):
+        find_store(0.2, Access())
+
+
 def test_a_port_in_use_is_reported(network, tmp_path):
     (tmp_path / "train.py").touch()
     host = network.hosts[0]

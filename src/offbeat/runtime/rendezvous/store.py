@@ -221,14 +221,15 @@ def _asks_for_secret(probe: socket.socket, access: Access, store: str) -> bool:
     A `TCPStore` does not reply to an empty request. A private store sends a challenge, or another
     frame if it uses TLS.
     """
+    is_remote = loopback_ip(probe.getpeername()[0]) is None
     probe.shutdown(socket.SHUT_WR)
     challenge = header(Kind.CHALLENGE, SERVER, NONCE_BYTES)
     try:
         with probe.makefile("rb") as stream:
             reply = stream.read(len(challenge))
     except OSError:
-        if access.secret is not None:
-            raise
+        if access.secret is not None or is_remote:
+            raise  # It may be a private store that is busy.
         return False  # A proxy may not forward the half-close.
     if not reply and access.secret is not None:
         raise _NoReply(
