@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import lru_cache
-from itertools import takewhile
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -26,24 +26,32 @@ class Unproved(Exception):
 
 
 class Step(NamedTuple):
-    """An instruction, by its kind in `known.INSTRUCTIONS`."""
+    """An instruction, by its kind in `known.INSTRUCTIONS`. `effect` is the stack's growth."""
 
     kind: str
     argument: Any = None
     place: str = ""
+    effect: int = 0
+
+
+class Use(Enum):
+    """What happens to the value of an expression, which decides whether a write can reach it."""
+
+    COMPUTED = "It is called, or it or its item is an operand whose result is a new value."
+    INDEXED = "Only its items go on. Those of a tensor are views of it."
+    HELD = "It may be passed on, or stored in a variable."
 
 
 class Read(NamedTuple):
-    """An expression such as `self.config.width`, whose `source` is "variable", "global" or "super".
+    """An expression such as `self.config.width`. Its `source` is "variable", "global" or "super".
 
-    If it `is_consumed`, the next instruction calls it, indexes it, loops over it or computes with
-    it, and so no write can get hold of it.
+    The `name` of `super(Net, self)` is "Net, self".
     """
 
     source: str
     name: str
     attributes: tuple[str, ...]
-    is_consumed: bool
+    use: Use
     place: str
 
 
@@ -64,6 +72,7 @@ class Summary:
 def summarize(code: CodeType) -> Summary:
     """Return the summary of `code` without its nested functions, or raise `Unproved`."""
     steps = list(_steps(code))
+    _mark_loops(steps)
     own = _own_variables(code, steps)
 
     def is_own(step: Step, kind: str) -> bool:
@@ -74,16 +83,13 @@ def summarize(code: CodeType) -> Summary:
     while index < len(steps):
         step = steps[index]
         length = 1
-        if step.kind in ("variable", "global"):
+        if is_own(step, "variable"):
+            following = steps[index + 1]
+            if following.kind == "attribute" and following.argument in known.WRITES:
+                length = 2
+        elif step.kind in ("variable", "global"):
             read, length = _read(steps[index:])
-            if not is_own(step, "variable"):
-                summary.reads.append(read)
-            else:  # Any method of the call's own list is harmless, but not `items.__class__`.
-                summary.attributes += [
-                    Step("attribute", name, step.place)
-                    for name in read.attributes
-                    if name not in known.WRITES
-                ]
+            summary.reads.append(read)
         elif step.kind == "attribute":
             summary.attributes.append(step)
         elif step.kind == "assign":
@@ -114,20 +120,70 @@ def _steps(code: CodeType) -> Iterator[Step]:
             construct = known.REFUSED_INSTRUCTIONS.get(name, f"the instruction {name}")
             raise Unproved(construct.format(instruction.argval), place)
         if instruction.is_jump_target:
-            yield Step("local")  # The next step's operand may come from elsewhere.
-        kinds = known.INSTRUCTIONS[name]
-        arguments = instruction.argval if len(kinds) == 2 else [instruction.argval]
-        for kind, argument in zip(kinds, arguments, strict=False):
-            if kind == "operator" and instruction.argrepr.endswith("="):
-                yield Step("augment", instruction.argrepr, place)
-            elif kind == "operator" and instruction.argrepr == "[]":
-                yield Step("get item")
-            elif kind == "variable" and "FAST" in name and argument in cells:
-                yield Step("local")  # It passes the cell to a nested function.
+            yield Step("branch")
+        for step in _parts(instruction, place):
+            if name == "BINARY_OP" and instruction.argrepr.endswith("="):
+                yield step._replace(kind="augment", argument=instruction.argrepr)
+            elif name == "BINARY_OP" and instruction.argrepr == "[]":
+                yield step._replace(kind="get item")
+            elif step.kind == "variable" and "FAST" in name and step.argument in cells:
+                yield step._replace(kind="local")  # It passes the cell to a nested function.
             else:
-                yield Step(kind, argument, place)
+                yield step
         if name == "LOAD_METHOD" or (name == "LOAD_ATTR" and "NULL" in instruction.argrepr):
             yield Step("method")
+
+
+def _parts(instruction: dis.Instruction, place: str) -> list[Step]:
+    """Return the steps of a known instruction. Some load or assign two variables."""
+    kinds = known.INSTRUCTIONS[instruction.opname]
+    if len(kinds) == 2:
+        pairs = zip(kinds, instruction.argval, strict=True)
+        return [Step(kind, name, place, 1 if kind == "variable" else -1) for kind, name in pairs]
+    effect = dis.stack_effect(instruction.opcode, instruction.arg)
+    if kinds == ["call"]:  # Python 3.11 counts the arguments in PRECALL.
+        effect = -1 - instruction.argval
+    return [Step(kind, instruction.argval, place, effect) for kind in kinds]
+
+
+def _consumer(steps: Sequence[Step], start: int, above: int = 0) -> tuple[int, int] | None:
+    """Find the step that takes a value from the stack, where it lies under `above` others.
+
+    Returns its index and the number of values then above, or None if that is not certain.
+    """
+    for index in range(start, len(steps)):
+        step = steps[index]
+        if step.kind in ("branch", "reorder") or (step.kind == "test" and above):
+            break
+        is_load = step.kind in ("variable", "global", "constant", "null")
+        if not is_load and min(above, above + step.effect) <= 0:
+            return index, above
+        above += step.effect
+    return None
+
+
+def _mark_loops(steps: list[Step]) -> None:
+    """Give the kind "loop" to the calls that only count or iterate over their arguments."""
+    for index, step in enumerate(steps):
+        is_called = step.kind == "global" and step.effect == 2  # It also pushes an empty `self`.
+        if is_called and step.argument in known.LOOPING_FUNCTIONS:
+            call = _consumer(steps, index + 1, above=1)
+            if call is not None:
+                steps[call[0]] = steps[call[0]]._replace(kind="loop")
+
+
+def _use(steps: Sequence[Step], start: int) -> Use:
+    """Return the use of the value that is on top of the stack before `steps[start]`."""
+    consumer = _consumer(steps, start)
+    if consumer is None:
+        return Use.HELD
+    index, above = consumer
+    kind = steps[index].kind
+    if kind in ("method", "operator", "test") or (kind == "augment" and above == 0):
+        return Use.COMPUTED
+    if kind == "get item" and _use(steps, index + 1) is Use.COMPUTED:
+        return Use.COMPUTED
+    return Use.INDEXED if kind in ("get item", "loop") else Use.HELD
 
 
 def _own_variables(code: CodeType, steps: list[Step]) -> set[str]:
@@ -152,21 +208,25 @@ def _own_variables(code: CodeType, steps: list[Step]) -> set[str]:
 
 def _read(steps: list[Step]) -> tuple[Read, int]:
     """Return the expression with which `steps` begin, and its number of steps."""
-    source, name, place = steps[0]
-    kinds = [step.kind for step in steps[:5]]
-    attributes: list[str] = []
-    start = 1
-    if (source, name) == ("global", "super"):
-        if kinds[1:3] == ["call", "attribute"] and steps[1].argument == 0:  # Python 3.11
-            source, name, start = "super", "__class__", 2
-        elif kinds[1:5] == ["global", "variable", "call", "attribute"]:
-            source, name, start = "super", f"{steps[1].argument}, {steps[2].argument}", 4
-        elif kinds[1] in ("global", "variable") and kinds[2:4] == ["variable", "super attribute"]:
-            source, name, start = "super", f"{steps[1].argument}, {steps[2].argument}", 4
-            attributes.append(steps[3].argument)
-    chain = [step.argument for step in takewhile(lambda s: s.kind == "attribute", steps[start:])]
-    end = start + len(chain)
-    after = [step.kind for step in steps[end : end + 2]]
-    is_consumed = after[0] in ("method", "loop", "operator", "augment")
-    is_consumed |= after[0] == "constant" and after[1] == "operator"
-    return Read(source, name, (*attributes, *chain), is_consumed, place), end
+    read = Read(steps[0].kind, steps[0].argument, (), Use.HELD, steps[0].place)
+    end = 1
+    match steps:
+        case [("global", "super", *_), ("call", 0, *_), ("attribute", *_), *_]:  # Python 3.11
+            read = read._replace(source="super", name="__class__")
+            end = 2
+        case [
+            ("global", "super", *_),
+            ("global" | "variable", class_name, *_),
+            ("variable", variable, *_),
+            ("call", 2, *_) | ("super attribute", *_) as last,
+            *_,
+        ]:
+            attributes = () if last.kind == "call" else (last.argument,)
+            read = Read("super", f"{class_name}, {variable}", attributes, read.use, read.place)
+            end = 4
+        case _:
+            pass
+    while steps[end].kind == "attribute":
+        read = read._replace(attributes=(*read.attributes, steps[end].argument))
+        end += 1
+    return read._replace(use=_use(steps, end)), end

@@ -31,29 +31,35 @@ _INSTRUCTIONS_BY_KIND = {
     "super attribute": "LOAD_SUPER_ATTR",
     "constant": "LOAD_CONST LOAD_SMALL_INT",
     "display": "BUILD_LIST LIST_EXTEND BUILD_MAP BUILD_CONST_KEY_MAP",
-    "operator": "BINARY_OP",
-    "get item": "BINARY_SUBSCR",
+    "operator": "BINARY_OP COMPARE_OP IS_OP CONTAINS_OP",
+    "get item": "BINARY_SUBSCR BINARY_SLICE",
     "set item": "STORE_SUBSCR",
     "set slice": "STORE_SLICE",
     "loop": "GET_ITER",
     "call": "CALL",
     "handler": "PUSH_EXC_INFO",
     "exit with": "WITH_EXCEPT_START",
-    "": "NOP EXTENDED_ARG PRECALL PUSH_NULL NOT_TAKEN",
-    "local": """
-        RESUME RETURN_VALUE RETURN_CONST RETURN_GENERATOR YIELD_VALUE POP_TOP COPY SWAP
-        CALL_KW KW_NAMES CALL_FUNCTION_EX CALL_INTRINSIC_1 DICT_MERGE DICT_UPDATE
-        MAKE_FUNCTION SET_FUNCTION_ATTRIBUTE MAKE_CELL LOAD_CLOSURE COPY_FREE_VARS
-        UNARY_NEGATIVE UNARY_POSITIVE UNARY_NOT UNARY_INVERT TO_BOOL COMPARE_OP IS_OP CONTAINS_OP
-        BUILD_TUPLE BUILD_SLICE BINARY_SLICE LIST_TO_TUPLE UNPACK_SEQUENCE UNPACK_EX
-        LIST_APPEND MAP_ADD LOAD_FAST_AND_CLEAR FOR_ITER END_FOR POP_ITER
-        BUILD_STRING FORMAT_VALUE FORMAT_SIMPLE FORMAT_WITH_SPEC CONVERT_VALUE
-        JUMP_FORWARD JUMP_BACKWARD JUMP_BACKWARD_NO_INTERRUPT
+    "reorder": "COPY SWAP",
+    "branch": """
+        FOR_ITER JUMP_FORWARD JUMP_BACKWARD JUMP_BACKWARD_NO_INTERRUPT
         JUMP_IF_TRUE_OR_POP JUMP_IF_FALSE_OR_POP
         POP_JUMP_IF_TRUE POP_JUMP_FORWARD_IF_TRUE POP_JUMP_BACKWARD_IF_TRUE
         POP_JUMP_IF_FALSE POP_JUMP_FORWARD_IF_FALSE POP_JUMP_BACKWARD_IF_FALSE
+    """,
+    "test": """
         POP_JUMP_IF_NONE POP_JUMP_FORWARD_IF_NONE POP_JUMP_BACKWARD_IF_NONE
         POP_JUMP_IF_NOT_NONE POP_JUMP_FORWARD_IF_NOT_NONE POP_JUMP_BACKWARD_IF_NOT_NONE
+    """,
+    "null": "PUSH_NULL",
+    "": "NOP EXTENDED_ARG PRECALL NOT_TAKEN",
+    "local": """
+        RESUME RETURN_VALUE RETURN_CONST RETURN_GENERATOR YIELD_VALUE POP_TOP
+        CALL_KW KW_NAMES CALL_FUNCTION_EX CALL_INTRINSIC_1 DICT_MERGE DICT_UPDATE
+        MAKE_FUNCTION SET_FUNCTION_ATTRIBUTE MAKE_CELL LOAD_CLOSURE COPY_FREE_VARS
+        UNARY_NEGATIVE UNARY_POSITIVE UNARY_NOT UNARY_INVERT TO_BOOL
+        BUILD_TUPLE BUILD_SLICE LIST_TO_TUPLE UNPACK_SEQUENCE UNPACK_EX
+        LIST_APPEND MAP_ADD LOAD_FAST_AND_CLEAR END_FOR POP_ITER
+        BUILD_STRING FORMAT_VALUE FORMAT_SIMPLE FORMAT_WITH_SPEC CONVERT_VALUE
         RAISE_VARARGS RERAISE LOAD_ASSERTION_ERROR LOAD_COMMON_CONSTANT
         BEFORE_WITH LOAD_SPECIAL POP_EXCEPT
     """,
@@ -71,6 +77,7 @@ REFUSED_INSTRUCTIONS = {
     "CHECK_EXC_MATCH": "`try`",
 }
 """Readable names for the most common of the other instructions."""
+LOOPING_FUNCTIONS = ("len", "enumerate", "reversed", "zip")
 
 CONSTANTS = (NoneType, EllipsisType, bool, int, float, complex, str, range, slice, np.number)
 CONSTANTS += (np.bool_, Enum, torch.dtype, torch.device, torch.memory_format, torch.finfo)
@@ -81,14 +88,17 @@ WRITES: dict[str, tuple[type, ...]] = {
     "+=": (Tensor, list),  # This stands for all augmented assignments but the next.
     "|=": (Tensor, dict),
     "[...] =": (Tensor, list, dict, nn.Module),
-    **dict.fromkeys(["append", "extend", "insert", "remove", "reverse", "sort"], (list,)),
-    **dict.fromkeys(["update", "setdefault", "popitem"], (dict,)),
-    **dict.fromkeys(["pop", "clear"], (list, dict)),
+    **dict.fromkeys(["append", "extend", "insert", "remove", "reverse", "sort"], (list, nn.Module)),
+    **dict.fromkeys(["update", "setdefault", "popitem"], (dict, nn.Module)),
+    **dict.fromkeys(["pop", "clear"], (list, dict, nn.Module)),
 }
-"""The types of the values that each statement or method can change. See also `writes_tensor`."""
+"""The types of the values that each statement or method can change. See also `writes_tensor`.
+
+Among modules, these are the `LAYER_CONTAINERS`.
+"""
 WRITING_KEYWORDS = ("out", "inplace", "max_norm")
 """The arguments with which an operation writes to a tensor."""
-UNTRACKED = ("detach", "no_grad")
+UNTRACKED = ("detach", "no_grad", "max_norm")
 """Only after one of these does autograd allow a write to a trained parameter."""
 
 _FUNCTIONS: dict[Any, str] = {
@@ -97,25 +107,27 @@ _FUNCTIONS: dict[Any, str] = {
         map max min next pow range reversed round slice sorted str sum tuple zip AssertionError
         Exception IndexError KeyError NotImplementedError RuntimeError TypeError ValueError
     """,
-    math: " ".join(name for name in dir(math) if not name.startswith("_")),
+    math: " ".join(name for name in dir(math) if name[0] != "_" and callable(vars(math)[name])),
     np: "ceil cos exp floor log log2 prod sin sqrt",
     functools: "partial reduce",
     operator: "add mul",
     torch: """
         arange as_tensor empty eye full linspace logspace normal ones rand randint randn randperm
-        tensor tril_indices triu_indices zeros rand_like randint_like randn_like
+        tensor tril_indices triu_indices zeros hann_window rand_like randint_like randn_like
         device finfo Size Tensor FloatTensor LongTensor is_tensor _assert
         no_grad enable_grad is_grad_enabled get_default_dtype
     """,
     torch.cuda: "is_available",
     torch.jit: "is_scripting",
-    F: "hardsigmoid hardswish scaled_dot_product_attention sigmoid tanh upsample",
+    F: "hardsigmoid hardswish scaled_dot_product_attention sigmoid tanh threshold upsample",
+    nn.utils.rnn: "pack_padded_sequence pad_packed_sequence pad_sequence",
+    torch.distributions: "Bernoulli Categorical Normal kl_divergence",
     batch: "output_named",
     supervised: "_checked_penalty on_device_of",
 }
 """The functions without state, besides the operations on tensors that `torch.overrides` lists."""
-_REFUSED_OPERATIONS = ("as_strided", "view_as_complex")
-"""These depend on where a tensor lies in its storage, which fast paths change."""
+_REFUSED_OPERATIONS = ("_", "fbgemm", "autocast", "as_strided", "view_as_complex")
+"""Prefixes. Batching changes what `autocast` rounds, and where a tensor lies in its storage."""
 
 _ATTRIBUTES = _names("""
     shape ndim dtype device is_cuda size dim ndimension nelement T mT H mH
@@ -123,8 +135,11 @@ _ATTRIBUTES = _names("""
     new new_empty new_full new_ones new_tensor new_zeros
     copy_ fill_ zero_ bernoulli_ exponential_ normal_ uniform_
     values indices eps tiny keys items get copy index count startswith endswith format lower
+    sample rsample log_prob entropy
 """)
-"""The attributes of tensors that are no functions of `torch`, and those of other plain values."""
+"""The attributes of tensors that are no functions of `torch`, and those of other known values."""
+DESCRIPTIONS = _names("shape size dtype device get keys items")
+"""The attributes through which code does not get hold of a tensor or a dict itself."""
 CONVERSIONS = _names("to type type_as cpu cuda float double half bfloat16 long int bool byte")
 """The methods that convert a tensor. Modules have some of them too, where they are idempotent."""
 LAYER_METHODS = _names("""
@@ -132,6 +147,8 @@ LAYER_METHODS = _names("""
     parameters named_parameters children named_children modules named_modules keys values items
 """)
 """The methods of PyTorch's layers that change nothing, except for running statistics."""
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked", "track_running_stats")
+"""What normalization layers update in training, where it does not affect their outputs."""
 UNCALLED_METHODS = _names("""
     __init__ __post_init__ __init_subclass__ __annotate__ __annotate_func__ __repr__ __str__ __eq__
     __hash__ __setattr__ __delattr__ __getstate__ __setstate__ __reduce__ __replace__ __deepcopy__
@@ -148,7 +165,7 @@ def _functions() -> Mapping[int, Any]:
         listed += [
             function
             for function in overridable[namespace]
-            if not function.__name__.startswith(("_", *_REFUSED_OPERATIONS))
+            if not function.__name__.startswith(_REFUSED_OPERATIONS)
         ]
     return {id(function): function for function in (*listed, Mapping, Sequence)}
 
@@ -165,8 +182,9 @@ def is_attribute(name: str) -> bool:
 
 
 def writes_tensor(name: str) -> bool:
-    """Return whether the known function or method of this name can change a tensor."""
-    return name.endswith("_") or any(s in name for s in ("batch_norm", "instance_norm", "_obs_"))
+    """Return whether the known function, method or argument of this name can change a tensor."""
+    has_statistics = any(part in name for part in ("batch_norm", "instance_norm", "moving_avg"))
+    return name.endswith("_") or name in WRITING_KEYWORDS or has_statistics
 
 
 def is_stock(value: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from argparse import Namespace
 from collections import OrderedDict, namedtuple
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -28,7 +29,7 @@ from ....util.torch_private import (
     has_module_hooks,
 )
 from . import known
-from .bytecode import Read, Unproved, summarize
+from .bytecode import Read, Unproved, Use, summarize
 from .watch import Watch
 
 _MISSING = object()
@@ -38,7 +39,6 @@ _UNKNOWN = object()
 _FIELDS = (MemberDescriptorType, type(vars(namedtuple("Pair", "first"))["first"]))
 _HEAP_TYPE = 1 << 9
 """The flag of a class that is not built into Python."""
-_STATISTICS = ("running_mean", "running_var", "num_batches_tracked", "track_running_stats")
 
 
 class Reach:
@@ -56,12 +56,13 @@ class Reach:
         parameters = code[0].parameters() if code and isinstance(code[0], nn.Module) else ()
         self._trained = {id(p) for p in parameters if p.requires_grad}
         self._visited: dict[object, object] = {}
-        self._objects: list[object] = []
+        self._objects: list[tuple[object, set[str]]] = []
+        """The objects reached, each with the attributes that have not been read from it yet."""
         self._attributes: dict[str, str] = {}
         """The attributes that are read from unknown expressions, with their places."""
-        self._held: list[tuple[object, str]] = []
-        self._writes: list[tuple[tuple[type, ...], str, str]] = []
-        """For each write, the types that it can change, its name and its place."""
+        self._held: list[object] = []
+        self._writes: dict[str, tuple[tuple[type, ...], str]] = {}
+        """For each kind of write in the code, the types that it can change, and its place."""
         self._evades_autograd = False
 
         if has_global_module_hooks():
@@ -86,13 +87,13 @@ class Reach:
 
     def _hold(self, value: object, place: str) -> None:
         """Visit a value that the code may pass on or store in a variable."""
-        self._held.append((value, place))
+        self._held.append(value)
         self._visit(value, place)
 
     def _visit(self, value: Any, place: str) -> None:
         """Check a value that the code may call, index or compute with."""
         if isinstance(value, str) and value in known.WRITING_KEYWORDS:
-            self._writes.append(((Tensor,), f"{value}=", place))
+            self._note_operation(value, place)
         self.watch.record(value, is_trained=id(value) in self._trained)
         if isinstance(value, known.CONSTANTS) or value is _MISSING or value is _UNKNOWN:
             return
@@ -105,24 +106,24 @@ class Reach:
         elif type(value) in (tuple, frozenset, torch.Size, list, dict, OrderedDict):
             self._visit_container(value, place)
         elif type(value) is partial:
-            self._visit((value.func, value.args, value.keywords), place)
+            for part in (value.func, value.args, value.keywords):
+                self._visit(part, place)
         elif isinstance(value, MethodType):
             self._visit_function(value.__func__, value.__self__, place)
         elif isinstance(value, FunctionType):
-            self._objects.append(value)
+            self._objects.append((value, set(vars(value))))
             self._visit_function(value, _UNKNOWN, place)
         else:
             self._visit_object(value, place)
 
     def _note_operation(self, name: str, place: str) -> None:
         self._evades_autograd |= name in known.UNTRACKED
-        if known.writes_tensor(name):
-            self._writes.append(((Tensor,), name, place))
-        if name in known.WRITES:
-            self._writes.append((known.WRITES[name], name, place))
+        if name in known.WRITES or known.writes_tensor(name):
+            self._writes.setdefault(name, (known.WRITES.get(name, (Tensor,)), place))
 
     def _visit_tensor(self, tensor: Tensor, place: str) -> None:
-        if type(tensor) not in (Tensor, nn.Parameter) or tensor.is_inference() or tensor.grad_fn:
+        is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.is_leaf
+        if not is_plain or tensor.is_inference() or tensor.is_quantized or tensor.is_nested:
             raise Unproved(f"a special {type(tensor).__name__}", place)
         if has_gradient_hooks(tensor):
             raise Unproved("a hook on a tensor", place)
@@ -148,13 +149,13 @@ class Reach:
         if not (is_python or kind is SimpleNamespace or is_named_tuple):
             name = getattr(value, "__name__", None)
             raise Unproved(f"`{name}`" if name else f"a value of type {kind.__name__}", place)
-        self._objects.append(value)
+        self._objects.append((value, _attribute_names(value)))
         if is_named_tuple:
             self._visit(tuple(value), place)
         # Python calls special methods, and a stock layer calls its methods and properties.
         stock = [base for base in kind.__mro__ if known.is_stock(base) and base is not nn.Module]
         for base in kind.__mro__:
-            if known.is_stock(base) or base in (object, tuple, SimpleNamespace):
+            if known.is_stock(base) or base in (object, tuple, SimpleNamespace, Namespace):
                 continue
             for name, member in vars(base).items():
                 is_special = name.startswith("__") and callable(member) and name != "__new__"
@@ -180,7 +181,7 @@ class Reach:
         self._visit(forward(), place)
         for name, child in layer._modules.items():
             self.watch.record(name)
-            self._visit(child, place)
+            (self._hold if isinstance(layer, known.LAYER_CONTAINERS) else self._visit)(child, place)
         is_indexed = isinstance(layer, nn.ParameterList | nn.ParameterDict)
         for parameter in layer.parameters(recurse=False):
             (self._hold if is_indexed else self._visit)(parameter, place)
@@ -192,11 +193,12 @@ class Reach:
         if getattr(layer, "max_norm", None) is not None:
             raise Unproved("`max_norm`", place)
         if getattr(layer, "inplace", False):
-            self._writes.append(((Tensor,), "inplace=True", place))
-        names = [name for name in (*vars(layer), *layer._buffers) if not name.startswith("_")]
+            self._note_operation("inplace", place)
+        names = [name for name in vars(layer) if name[0] != "_" or hasattr(type(layer), name)]
+        names += layer._buffers
         names += [name for name, p in layer._parameters.items() if id(p) not in self._trained]
         if hasattr(layer, "track_running_stats"):
-            names = [name for name in names if not (layer.training and name in _STATISTICS)]
+            names = [name for name in names if not (layer.training and name in known.STATISTICS)]
         names = [name for name in names if name != "forward"]
         self.watch.add(lambda: [getattr(layer, name, _MISSING) for name in names])
         for name in names:
@@ -214,12 +216,16 @@ class Reach:
                 raise Unproved(f"`.{function.__name__}`", place)
             self._visit(receiver, place)
             if isinstance(receiver, nn.Module) and function.__name__.endswith("parameters"):
-                for parameter in receiver.parameters():
-                    self._hold(parameter, place)
+                self._held += receiver.parameters()
+            if isinstance(receiver, nn.Module) and function.__name__.endswith(
+                ("modules", "children")
+            ):
+                self._held += receiver.modules()
         elif self._is_new(function, id(receiver)):
             code = function.__code__
             self.watch.add(lambda: [function.__code__, function.__defaults__])
-            self._visit((function.__defaults__, function.__kwdefaults__), code.co_qualname)
+            self._visit(function.__defaults__, code.co_qualname)
+            self._visit(function.__kwdefaults__, code.co_qualname)
             cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
             if receiver is not _UNKNOWN and code.co_argcount:
                 cells[code.co_varnames[0]] = CellType(receiver)
@@ -232,12 +238,12 @@ class Reach:
     ) -> None:
         """Check `function` or code nested in it. `cells` has the variables that outlast a call."""
         summary = summarize(code)
-        for _, name, place in summary.assignments:
+        for _, name, place, _ in summary.assignments:
             if name in cells:
                 raise Unproved(f"an assignment to `{name}`", place)
-        for _, name, place in summary.writes:
+        for _, name, place, _ in summary.writes:
             self._note_operation(name, place)
-        for _, name, place in summary.attributes:
+        for _, name, place, _ in summary.attributes:
             self._attributes.setdefault(name, place)
         for read in summary.reads:
             if read.source == "super":
@@ -296,12 +302,13 @@ class Reach:
             value = self._attribute(value, attributes.pop(0), read.place)
         for name in attributes:
             self._attributes.setdefault(name, read.place)
-        is_consumed = read.is_consumed and not attributes
-        is_described = attributes[:1] in (["shape"], ["size"], ["dtype"], ["device"])
-        if is_consumed or (is_described and isinstance(value, Tensor)):
-            self._visit(value, read.place)
+        if attributes:
+            is_held = attributes[0] not in known.DESCRIPTIONS
         else:
-            self._hold(value, read.place)
+            is_held = read.use is Use.HELD or (
+                read.use is Use.INDEXED and isinstance(value, Tensor)
+            )
+        (self._hold if is_held else self._visit)(value, read.place)
 
     def _attribute(self, owner: Any, name: str, place: str) -> object:
         """Return an attribute and watch it, without running any of the user's code."""
@@ -314,7 +321,9 @@ class Reach:
         else:
             member = inspect.getattr_static(owner, name, _MISSING)
         self._refuse_alias(member, place)
-        if name in (*_STATISTICS, "_buffers") and hasattr(type(receiver), "reset_running_stats"):
+        if name in (*known.STATISTICS, "_buffers") and hasattr(
+            type(receiver), "reset_running_stats"
+        ):
             raise Unproved(f"`.{name}`", place)
         kind = type(receiver)
         fallback = getattr(kind, "__getattr__", nn.Module.__getattr__)
@@ -322,6 +331,7 @@ class Reach:
         is_computed |= isinstance(kind.__getattribute__, FunctionType)
         is_computed |= member is _MISSING and kind is ModuleType and "__getattr__" in vars(owner)
         if isinstance(member, property) and not isinstance(owner, type):
+            self.watch.add(lambda: [getattr(kind, name, _MISSING)])
             self._visit_function(member.fget, receiver, place)
             return _UNKNOWN
         is_bound = isinstance(member, FunctionType | staticmethod | classmethod)
@@ -336,14 +346,16 @@ class Reach:
     def _read_attributes(self) -> None:
         """Read each attribute of an unknown expression from every object, until nothing is new."""
         found: set[str] = set()
-        counts = None
-        while counts != (len(self._objects), len(self._attributes)):
-            counts = (len(self._objects), len(self._attributes))
-            for name, place in list(self._attributes.items()):
-                for owner in list(self._objects):
-                    if _has(owner, name) and self._is_new(owner, ("any", name)):
-                        found.add(name)
-                        self._hold(self._attribute(owner, name, place), place)
+        is_complete = False
+        while not is_complete:
+            is_complete = True
+            for owner, unread in list(self._objects):
+                for name in sorted(unread & self._attributes.keys()):
+                    is_complete = False
+                    unread.remove(name)
+                    found.add(name)
+                    place = self._attributes[name]
+                    self._hold(self._attribute(owner, name, place), place)
         for name, place in self._attributes.items():
             if known.is_attribute(name):
                 self._note_operation(name, place)
@@ -351,23 +363,25 @@ class Reach:
                 raise Unproved(f"`.{name}`", place)
 
     def _check_writes(self) -> None:
-        for value, place in self._held:
+        for value in self._held:
             if id(value) in self._trained and not self._evades_autograd:
                 continue
             if isinstance(value, nn.Module) and not isinstance(value, known.LAYER_CONTAINERS):
                 continue
-            for types, name, write_place in self._writes:
+            for name, (types, place) in self._writes.items():
                 if isinstance(value, types):
-                    what = f"`{name}`, which could change the {type(value).__name__} of {place},"
-                    raise Unproved(what, write_place)
+                    stored = type(value).__name__
+                    raise Unproved(f"`{name}`, which could change a stored {stored},", place)
 
 
-def _has(owner: object, name: str) -> bool:
-    """Return whether an object has this attribute, apart from a module's conversions."""
-    member = inspect.getattr_static(owner, name, _MISSING)
+def _attribute_names(owner: object) -> set[str]:
+    """Return an object's attributes, without PyTorch's methods that `known` lists by name."""
+    names = set(dir(owner))
     if isinstance(owner, nn.Module):
-        if name in known.CONVERSIONS and member is vars(nn.Module).get(name):
-            return False
-        if any(name in part for part in (owner._parameters, owner._buffers, owner._modules)):
-            return True
-    return member is not _MISSING
+        for name in (*known.CONVERSIONS, *known.WRITES):
+            method = getattr(type(owner), name, None)
+            is_write = name in known.WRITES
+            is_covered = isinstance(owner, known.LAYER_CONTAINERS) or not is_write
+            if is_covered and isinstance(method, FunctionType) and known.is_stock(method):
+                names.remove(name)
+    return names
