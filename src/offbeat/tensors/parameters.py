@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, pairwise
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -69,7 +70,7 @@ def with_own_storage(view: Tensor) -> Tensor:
     if is_misaligned or not (view.is_cpu or view.is_cuda):
         return view.clone()
     start = view.storage_offset() * view.itemsize
-    memory = view.untyped_storage()[start : start + view.nbytes]
+    memory: Any = view.untyped_storage()[start : start + view.nbytes]
     return view.new_empty(0).set_(memory, 0, view.shape)
 
 

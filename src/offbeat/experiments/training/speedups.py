@@ -40,7 +40,7 @@ def prove_problem(problem: Problem, models: Models) -> Proof:
     if not is_own_problem(problem):
         return prove()
     if isinstance(problem, Objective) and type(problem).model is Objective.model:
-        return prove(problem.function, problem.loss)
+        return prove(None, problem.function, problem.loss)
     module = models.make(plain=True)
     if not isinstance(problem, Supervised):
         return prove(module, problem.loss)

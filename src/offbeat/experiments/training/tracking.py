@@ -143,7 +143,7 @@ class Tracker:
         buffers = self._setup.evaluation.buffers(vector)
         state = self.named(vector) | buffers
         leading = self._setup.states.leading(in_memory=True)
-        return self._setup.models.trained(state, python_state=leading, plain=True, independent=True)
+        return self._setup.models.trained(state, python_state=leading, plain=True)
 
     def named(self, vector: Tensor) -> dict[str, Tensor]:
         layout = self._setup.layout

@@ -79,8 +79,10 @@ REFUSED_INSTRUCTIONS = {
 """Readable names for the most common of the other instructions."""
 LOOPING_FUNCTIONS = ("len", "enumerate", "reversed", "zip")
 
-CONSTANTS = (NoneType, EllipsisType, bool, int, float, complex, str, range, slice, np.number)
-CONSTANTS += (np.bool_, Enum, torch.dtype, torch.device, torch.memory_format, torch.finfo)
+CONSTANTS: tuple[type, ...] = (
+    *(NoneType, EllipsisType, bool, int, float, complex, str, range, slice, Enum),
+    *(np.number, np.bool_, torch.dtype, torch.device, torch.memory_format, torch.finfo),
+)
 """The types whose values cannot change."""
 
 LAYER_CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from argparse import Namespace
-from collections import OrderedDict, namedtuple
+from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from functools import partial
 from types import (
@@ -36,7 +36,8 @@ _MISSING = object()
 """The value of a name that is not defined. Code that reads it raises an error."""
 _UNKNOWN = object()
 """The value of an argument, a local variable or a property, which only a call has."""
-_FIELDS = (MemberDescriptorType, type(vars(namedtuple("Pair", "first"))["first"]))
+_FIELDS = (MemberDescriptorType, type(vars(Read)["name"]))
+"""The descriptors of slots and of a named tuple's fields."""
 _HEAP_TYPE = 1 << 9
 """The flag of a class that is not built into Python."""
 
@@ -100,7 +101,7 @@ class Reach:
         if not self._is_new(value):
             return
         if known.is_function(value):
-            self._note_operation(value.__name__, place)
+            self._note_operation(getattr(value, "__name__", ""), place)
         elif isinstance(value, Tensor):
             self._visit_tensor(value, place)
         elif type(value) in (tuple, frozenset, torch.Size, list, dict, OrderedDict):
@@ -238,13 +239,13 @@ class Reach:
     ) -> None:
         """Check `function` or code nested in it. `cells` has the variables that outlast a call."""
         summary = summarize(code)
-        for _, name, place, _ in summary.assignments:
-            if name in cells:
-                raise Unproved(f"an assignment to `{name}`", place)
-        for _, name, place, _ in summary.writes:
-            self._note_operation(name, place)
-        for _, name, place, _ in summary.attributes:
-            self._attributes.setdefault(name, place)
+        for step in summary.assignments:
+            if step.argument in cells:
+                raise Unproved(f"an assignment to `{step.argument}`", step.place)
+        for step in summary.writes:
+            self._note_operation(step.argument, step.place)
+        for step in summary.attributes:
+            self._attributes.setdefault(step.argument, step.place)
         for read in summary.reads:
             if read.source == "super":
                 self._follow(self._super(read, code, function, cells), read)
@@ -313,7 +314,7 @@ class Reach:
     def _attribute(self, owner: Any, name: str, place: str) -> object:
         """Return an attribute and watch it, without running any of the user's code."""
         receiver = owner
-        if isinstance(owner, super):
+        if issubclass(type(owner), super):
             receiver = owner.__self__
             bases = type(receiver).__mro__
             later = bases[bases.index(owner.__thisclass__) + 1 :]
