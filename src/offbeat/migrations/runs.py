@@ -42,7 +42,7 @@ def _complete(run: SavedRun) -> None:
     """Releases up to 0.19 added fields without raising the version, so any of them may be there."""
     record = run.record
     for name in ("versions", "higher_is_better", "description"):
-        record[name] = record.get(name) or {}
+        record[name] = dict(record.get(name) or {})
     record.setdefault("inputs", None)
     record.setdefault("fused_conv", False)
     record.setdefault("proof_failure", None)
