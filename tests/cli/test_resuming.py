@@ -109,9 +109,9 @@ def test_only_rank_0_of_a_restarted_job_resumes_from_the_output_directory(
     monkeypatch.setenv("RANK", "0")
     assert resuming.restart_directory("kept") == "kept"
     for summary in copied.glob("checkpoints/*/checkpoint.json"):
-        summary.write_text(summary.read_text().replace('"format": 2', '"format": 3'))
+        summary.write_text(json.dumps(json.loads(summary.read_text()) | {"format": 99}))
     assert main(["run", *SMALL, "--out", "kept"]) == 2
-    assert "has format version 3, but offbeat" in capsys.readouterr().err
+    assert "has format version 99, but offbeat" in capsys.readouterr().err
 
 
 def test_a_checkpoint_with_too_deeply_nested_json_is_skipped(copied: Path):
