@@ -1,5 +1,6 @@
 """The model, data and loss of a program."""
 
+from collections import OrderedDict
 from contextlib import contextmanager
 from functools import partial
 
@@ -56,12 +57,44 @@ class TimeFirst(nn.Module):
         return torch.stack([logits, logits / 2])
 
 
+class FadeIn(nn.Module):
+    """Scales its input by a step counter, or by what it keeps of its earlier inputs."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.kind, self.step = kind, 0
+        self.history, self.total = [], torch.zeros(())
+
+    def forward(self, x):
+        if self.kind == "counter":
+            self.step += self.training
+        elif self.training:
+            self.history.append(x.detach().float().tanh().square().mean())
+            self.total += self.history[-1]
+        return x * (0.5 + min(1.0, (self.step + len(self.history) + float(self.total)) / 8))
+
+
+class WarmUp:
+    """A loss that counts its gradients. It is the plain loss in an evaluation."""
+
+    def __init__(self, loss):
+        self.loss, self.step = loss, 0
+
+    def __call__(self, outputs, targets):
+        if not outputs.requires_grad:
+            return self.loss(outputs, targets)
+        self.step += 1
+        return self.loss(outputs, targets) * min(1.0, self.step / 6)
+
+
 class Net(nn.Module):
     def __init__(self, program):
         super().__init__()
         self.kind = program.model
         self.first, self.body, features = _layers(self.kind)
         self.head = nn.Linear(features, 3)
+        if program.state in ("counter", "history"):
+            self.head = nn.Sequential(OrderedDict(linear=self.head, fade=FadeIn(program.state)))
         self.last = TimeFirst() if program.outputs == "time_first" else nn.Identity()
         if program.extra == "frozen":
             self.first.requires_grad_(False)
@@ -195,4 +228,5 @@ def loss_of(program):
         "bce": nn.BCEWithLogitsLoss(),
     }
     loss = losses.get(program.loss, F.cross_entropy)
-    return partial(_mean_over_time, loss) if program.outputs == "time_first" else loss
+    loss = partial(_mean_over_time, loss) if program.outputs == "time_first" else loss
+    return WarmUp(loss) if program.state == "loss" else loss

@@ -121,6 +121,8 @@ def like_a_loop(program, run, folder):
         budget="samples",
         is_changing=True,
     )
+    if program.state == "loss":  # A change would put it in a closure, which all workers share.
+        program = program.but(change=None)
     # Selecting a backend declares that the code keeps no state.
     has_state = program.change in ("late_term", "layer_drop")
     if has_state:  # These would call the model more often than the loop does.
@@ -143,7 +145,10 @@ def _train_in_a_loop(program, steps):
     )
     change = Change(program, is_loop=True)
     model = change.factory(factory)().train()
-    loss_function = change.loss(models.loss_of(program))
+    # As under DDP, each worker has its own loss and its own stateful layer.
+    losses = [change.loss(models.loss_of(program)) for _ in range(program.workers)]
+    fades = [models.FadeIn(program.state) for _ in range(program.workers)]
+    heads = [module for module in model.modules() if hasattr(module, "fade")]
     inputs, targets = models.tensors(program, "train")
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     made = change.optimizer(OPTIMIZERS[program.optimizer])(trained)
@@ -151,9 +156,11 @@ def _train_in_a_loop(program, steps):
     schedulers = [_scheduler(program)(optimizer) for optimizer in optimizers]
     for _ in range(steps):
         gradients = []
-        for rows in shard(IID(), targets, program.workers, program.seed):
+        for worker, rows in enumerate(shard(IID(), targets, program.workers, program.seed)):
             model.zero_grad()
-            loss = loss_function(model(inputs[rows]), targets[rows])
+            for head in heads:
+                head.fade = fades[worker]
+            loss = losses[worker](model(inputs[rows]), targets[rows])
             (loss + models.ridge(model) if program.penalty else loss).backward()
             if program.clip == "each":
                 nn.utils.clip_grad_norm_(trained, 0.3)

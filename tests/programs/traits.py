@@ -143,6 +143,7 @@ TRAITS = {
     "outputs": ["batch_first"] * 3 + ["time_first"],
     "dtype": ["float32"] * 5 + ["float64", "float64", "bfloat16"],
     "factory": ["partial", "partial", "closure", "eval_mode", "same_instance", "loaded_backbone"],
+    "state": [None] * 5 + ["counter", "history", "loss"],
     "change": [None] * 5 + CHANGES,
     # The data and the loss
     "data": ["tensors", "split", "subset", "dataset", "dicts", "collate", "preload"],
@@ -176,6 +177,7 @@ TRAITS = {
     "caller": ["generators", "no_grad", "inference_mode", "autocast", "float64", "threads"],
 }
 FAST_TRAITS = {
+    "state": [None],
     "model": ["mlp", "cnn", "bn", "layer_norm", "embedding", "tied"],
     "dtype": ["float32", "float64"],
     "data": ["tensors", "split", "subset", "preload"],
