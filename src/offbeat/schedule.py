@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from .util.fields import FRACTIONAL, OMIT_DEFAULT
+from .util.inherited_settings import InheritsSettings
 from .util.numeric import convert_numbers
 from .util.plain_classes import rebuild
 
@@ -31,7 +32,7 @@ if not TYPE_CHECKING:
     _SchedulerFactory = NewType("_SchedulerFactory", dict[str, Any])
 
 
-class Schedule(ABC):
+class Schedule(InheritsSettings, ABC):
     """A learning rate multiplier. Counting samples makes it comparable across methods."""
 
     @abstractmethod

@@ -6,12 +6,14 @@ import threading
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cached_property, partial
 
+import cloudpickle
 import pytest
 import torch
 
 import offbeat
 from offbeat import cluster, compression, methods, problems, schedule, topology
 from offbeat.experiments.class_notes import UNDECLARED, with_class_notes
+from offbeat.experiments.config import experiment_of
 from offbeat.experiments.overrides import replaced
 from offbeat.experiments.training.vmap import programs_of
 from offbeat.methods import DPSGD, AsyncSGD, LocalSGD
@@ -100,14 +102,82 @@ def test_nested_parts_get_the_note_but_the_data_of_a_problem_does_not():
     assert not any("node.state" in note for note in notes)
 
 
-def test_a_class_attribute_that_an_inherited_default_hides_gets_the_note():
-    class Rare(LocalSGD):
+class Stepping(LocalSGD):
+    pass
+
+
+class RareMixin:
+    local_steps = 2
+
+
+class Annotated(LocalSGD):
+    local_steps: int = 2
+
+
+class Bare(LocalSGD):
+    local_steps = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Decorated(Stepping):
+    local_steps = 2
+
+
+class Mixed(RareMixin, LocalSGD):
+    pass
+
+
+class Inheriting(Bare):
+    pass
+
+
+@pytest.mark.parametrize("cls", [Annotated, Bare, Decorated, Mixed, Inheriting])
+def test_a_setting_in_a_subclass_trains_and_is_saved(cls, tmp_path):
+    run = simulate(cls(), directory=tmp_path)
+    assert torch.equal(run.vector, simulate(LocalSGD(local_steps=2)).vector)
+    assert run.notes == []
+    assert offbeat.load_run(tmp_path).experiment.method == cls()
+    assert replaced(cls(), {"local_steps": 8}).local_steps == 8
+
+
+def test_every_kind_of_part_takes_the_settings_of_a_subclass():
+    class Gentle(schedule.Steps):
+        gamma = 0.5
+        epochs = [1, 2]  # noqa: RUF012
+
+    class Skewed(problems.Dirichlet):
+        alpha = 0.01
+
+    class Dense(topology.RandomRegular):
+        degree = 6
+
+    class Everyone(DPSGD):
+        topology = field(default_factory=topology.Complete)
+
+    class Constructed(Shrinking):
         local_steps = 2
 
-    (note,) = notes_of(Rare())
-    assert "local_steps is the inherited default, 8" in note
-    assert "`local_steps: int = 2`" in note
-    assert notes_of(Rare(local_steps=2)) == notes_of(Rare(local_steps=4)) == []
+    assert Gentle().in_samples(10, None).factor(20) == 0.25
+    assert (Skewed().alpha, Dense().degree) == (0.01, 6)
+    assert Everyone().topology == topology.Complete()
+    assert (Constructed(0.5).gamma, Constructed(0.5).local_steps) == (0.5, 2)
+    assert cloudpickle.loads(cloudpickle.dumps(Gentle))().gamma == 0.5
+
+
+def test_a_function_is_a_setting_of_a_problem_and_a_method_is_not():
+    class Line(Supervised):
+        model_factory = partial(torch.nn.Linear, 1, 1)
+        loss_function = torch.nn.functional.l1_loss
+        train = test = Split(torch.ones(64, 1), torch.ones(64, 1))
+        batch_size = 4
+
+        def optimum(self):
+            return torch.tensor([1.0, 0.0])
+
+    problem = Line()
+    assert problem.loss_function is torch.nn.functional.l1_loss
+    assert "optimum" not in vars(problem)
+    assert simulate(AsyncSGD(), problem=problem).metrics[-1]["distance_to_optimum"] > 0
 
 
 def test_declared_classes_caches_and_direct_subclasses_get_no_note():
@@ -305,3 +375,8 @@ def test_a_plan_does_not_train_a_copy_that_lost_a_setting():
     assert len(plan(methods=[Shrinking(0.5)]).rows) == 1
     with pytest.raises(ValueError, match="would lose gamma"):
         plan(methods=[Shrinking(0.5)], problem=LeastSquares())
+
+
+def test_the_command_line_takes_the_setting_of_a_subclass_and_still_finds_its_base():
+    for name, steps in ((f"{__name__}.Bare", 2), ("LocalSGD", 8), ("localsgd", 8)):
+        assert experiment_of({"method": name}, "test").method.local_steps == steps

@@ -19,11 +19,12 @@ from numpy.typing import NDArray
 from ..textio.tables import read_table
 from ..textio.text import DataError
 from ..util.arguments import quoted
+from ..util.inherited_settings import InheritsSettings
 from .checks import require_positive, require_seconds
 from .units import Quantity, convert_fields, parse_seconds
 
 
-class ComputeTime(ABC):
+class ComputeTime(InheritsSettings, ABC):
     """Base class for distributions of the time per minibatch gradient, in seconds."""
 
     @abstractmethod

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ..core.messages import message
 from ..tensors.parameters import Layout
+from ..util.inherited_settings import InheritsSettings
 
 
 @message
@@ -25,7 +26,7 @@ class Compressed:
     side: Tensor  # data for decoding: indices, scales, norms or a seed; otherwise empty
 
 
-class Compressor(ABC):
+class Compressor(InheritsSettings, ABC):
     """Base class for compressors of a vector (d,). Most are lossy.
 
     Q(x) denotes x after compression and decompression. Subclasses are frozen, keyword-only

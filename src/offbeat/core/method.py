@@ -18,6 +18,7 @@ from torch import Tensor
 
 from ..tensors.vectors import stacked_mean
 from ..topology import Topology
+from ..util.inherited_settings import InheritsSettings
 from .invariants import Ledger
 from .method_settings import check_settings
 from .node import Node
@@ -60,7 +61,7 @@ class NextRound(Suspension[None]):
 
 # This has no fields, but is a dataclass so that the command line resolves subclasses' field types.
 @dataclass(frozen=True)
-class Method(ABC):
+class Method(InheritsSettings, ABC):
     """Base class for distributed training methods.
 
     A subclass is a frozen dataclass whose fields are its hyperparameters. It implements `step`,

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -13,7 +11,6 @@ from torch.utils.data import Dataset
 
 from ..core.method import Method
 from ..problems import Data, Problem, Samples
-from ..util.labels import changed_settings, label
 from ..util.plain_classes import declaration_advice, extra_attributes, plain_parts
 
 UNDECLARED = "has no @dataclass of its own"
@@ -26,8 +23,7 @@ def with_class_notes(notes: Sequence[str], *values: Any) -> list[str]:
     for part in (part for value in values for part in plain_parts(value)):
         start = f"{type(part).__name__} {UNDECLARED}"
         if not any(note.startswith(start) for note in result):
-            effects = [*_unseen_attributes(part), *_hidden_defaults(part)]
-            result += [f"{start}, so {'; also, '.join(effects)}"] if effects else []
+            result += [f"{start}, so {effect}" for effect in _unseen_attributes(part)]
     return result
 
 
@@ -41,21 +37,6 @@ def _unseen_attributes(part: Any) -> Iterator[str]:
             "saved runs, sweeps and reports cannot tell apart the values of "
             f"{', '.join(attributes)}; {declaration_advice(part, attributes)}{state}"
         )
-
-
-def _hidden_defaults(part: Any) -> Iterator[str]:
-    """Describe each class attribute that the default of an inherited field overrides."""
-    cls, changed = type(part), changed_settings(part)
-    plain_bases = takewhile(lambda base: "__dataclass_fields__" not in vars(base), cls.__mro__)
-    names = {name for base in plain_bases for name in vars(base)} & vars(part).keys()
-    for name in (f.name for f in dataclasses.fields(part) if f.name in names - changed.keys()):
-        written = getattr(cls, name)
-        if label(written) != (used := label(getattr(part, name))):
-            yield (
-                f"{name} is the inherited default, {used}; add "
-                "`@dataclass(frozen=True, kw_only=True)` to the class, and write "
-                f"`{name}: {type(written).__name__} = {written!r}`"
-            )
 
 
 def _is_data(value: Any) -> bool:

@@ -6,12 +6,13 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 
 from ..util.fields import FRACTIONAL
+from ..util.inherited_settings import InheritsSettings
 from ..util.numeric import convert_numbers
 
 
 # A dataclass even without fields, so that the command line resolves every subclass's field types.
 @dataclass(frozen=True)
-class StalenessRule(ABC):
+class StalenessRule(InheritsSettings, ABC):
     """Base class for learning rate multipliers that depend on the staleness tau.
 
     tau is the number of optimizer steps since the parameter version used to compute the gradient.

@@ -19,11 +19,12 @@ from torch import Tensor
 
 from offbeat.problems.holdout import are_class_indices
 from offbeat.util.arguments import require_at_least
+from offbeat.util.inherited_settings import InheritsSettings
 from offbeat.util.lazy_list import LazyList
 from offbeat.util.numeric import convert_numbers
 
 
-class Partition(ABC):
+class Partition(InheritsSettings, ABC):
     """Assigns samples to workers. Subclasses are frozen keyword-only dataclasses."""
 
     @abstractmethod

@@ -7,8 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 
 import networkx as nx
 
+from ..util.inherited_settings import InheritsSettings
 
-class Topology(ABC):
+
+class Topology(InheritsSettings, ABC):
     """A communication graph over `size` workers, ranked from 0, that may change each round.
 
     Subclasses are frozen, hashable dataclasses that define `out_neighbors` and `in_neighbors`.
