@@ -32,6 +32,19 @@ class Dropping(nn.Module):
         return self.model(x) * self.gain
 
 
+class Abandoning(nn.Module):
+    """Uses a gain only as long as `is_used()`. The optimizer must then skip it."""
+
+    def __init__(self, model, is_used):
+        super().__init__()
+        self.model = model
+        self.is_used = is_used
+        self.gain = nn.Parameter(next(model.parameters()).new_full((3,), 1.5))
+
+    def forward(self, x):
+        return self.model(x) * self.gain if self.is_used() else self.model(x)
+
+
 class Hooked(nn.Module):
     """Reads what a hook has stored, in a lambda that refers to `self`."""
 
@@ -63,6 +76,8 @@ class Change:
     def factory(self, factory):
         if self.kind == "layer_drop":
             return lambda: Dropping(factory(), self.workers_per_model)
+        if self.kind == "dropped":
+            return lambda: Abandoning(factory(), lambda: self.calls is None)
         if self.kind == "hook_and_lambda":
             return lambda: Hooked(factory())
         return factory
@@ -88,7 +103,7 @@ class Change:
             first.register_step_post_hook(lambda *_: self._stepped(next(steps)))
             return made
 
-        return hooked if self.kind in ("annealed", "annealed_tensor", "late_term") else factory
+        return factory if self.kind in (None, "layer_drop", "hook_and_lambda") else hooked
 
     def _stepped(self, step):
         if self.kind == "annealed":

@@ -45,6 +45,8 @@ def _layers(kind):
     if kind.startswith("cnn"):
         norm = [nn.BatchNorm2d(2)] if kind == "cnn_bn" else []
         return nn.Conv2d(1, 2, 3), nn.Sequential(*norm, nn.ReLU(), nn.MaxPool2d(2), nn.Flatten()), 8
+    if kind == "masked":  # Its last input is -inf.
+        return nn.Sequential(nn.Softmax(1), nn.Linear(6, 8)), nn.Sequential(nn.Tanh()), 8
     middle = {"bn": nn.BatchNorm1d(8), "dropout": nn.Dropout(0.2), "layer_norm": nn.LayerNorm(8)}
     layers = [middle[kind]] if kind in middle else []
     return nn.Linear(6, 8), nn.Sequential(*layers, nn.Tanh()), 8
@@ -55,6 +57,21 @@ class TimeFirst(nn.Module):
 
     def forward(self, logits):
         return torch.stack([logits, logits / 2])
+
+
+class ReadsStorage(nn.Module):
+    """Depends on where its parameter lies in its storage."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.kind = kind
+        self.weight = nn.Parameter(0.5 + torch.rand(3, 2))
+
+    def forward(self, logits):
+        if self.kind == "strided":
+            return logits * self.weight.as_strided((3,), (1,), storage_offset=0)
+        pairs = self.weight.to(torch.promote_types(logits.dtype, torch.float32))
+        return logits * torch.view_as_complex(pairs).abs().to(logits.dtype)
 
 
 class FadeIn(nn.Module):
@@ -96,6 +113,8 @@ class Net(nn.Module):
         if program.state in ("counter", "history"):
             self.head = nn.Sequential(OrderedDict(linear=self.head, fade=FadeIn(program.state)))
         self.last = TimeFirst() if program.outputs == "time_first" else nn.Identity()
+        if program.extra in ("strided", "pairs"):
+            self.last = nn.Sequential(ReadsStorage(program.extra), self.last)
         if program.extra == "frozen":
             self.first.requires_grad_(False)
         if program.extra == "unused":
@@ -158,6 +177,8 @@ def tensors(program, split):
         shape = (1, 6, 6) if program.model.startswith("cnn") else (6,)
         noise = torch.randn(count, *shape, generator=generator, dtype=torch.float32)
         inputs = (noise + labels.view(count, *[1] * len(shape)) - 1).to(dtype)
+    if program.model == "masked":
+        inputs[:, -1] = -torch.inf
     ignored = {"ignore": 3, "mostly_ignore": count * 4 // 5}.get(program.loss, 0)
     labels[torch.randperm(count, generator=generator)[:ignored]] = -100
     return inputs, F.one_hot(labels).to(dtype) if program.loss in FLOAT_TARGETS else labels

@@ -124,7 +124,7 @@ def like_a_loop(program, run, folder):
     if program.state == "loss":  # A change would put it in a closure, which all workers share.
         program = program.but(change=None)
     # Selecting a backend declares that the code keeps no state.
-    has_state = program.change in ("late_term", "layer_drop")
+    has_state = program.change in ("late_term", "layer_drop", "dropped")
     if has_state:  # These would call the model more often than the loop does.
         program = program.but(full_batch=False, track="none")
     method = SyncSGD(servers=2) if "two" in program.like_a_loop else METHODS[program.like_a_loop]()
@@ -181,6 +181,18 @@ def _scheduler(program):
         return STEP_LR
     factor = schedule.in_samples(program.size, None).factor
     return partial(LambdaLR, lr_lambda=lambda step: factor(step * program.size))
+
+
+def skipped(program, run, folder):
+    """No method lets the optimizer move a layer that the model never uses."""
+    method = calls.method_of(program)
+    compresses_parameters = hasattr(method, "compressor") and method.family != "all-reduce"
+    if program.extra != "unused" or compresses_parameters:
+        return
+    program = program.but(weights=5, penalty=False, optimizer="decay")
+    found = simulate(program).parameters["other_head.weight"]
+    expected = models.make_model(program).other_head.weight.detach().to(found.dtype)
+    assert torch.allclose(found, expected, rtol=30 * epsilon(program)), "unused layer: moved"
 
 
 def isolated(program, run, folder):
@@ -257,7 +269,7 @@ def real(program, run, folder):
     assert torch.equal(run.vector, offbeat.replay(folder).vector), "replay: differs"
 
 
-IN_EVERY_TEST_RUN = (saved, reported, like_a_loop, isolated, spelled)
+IN_EVERY_TEST_RUN = (saved, reported, like_a_loop, skipped, isolated, spelled)
 ALL = (plain, live, resumed, swept, observed, *IN_EVERY_TEST_RUN, changed, real)
 MAY_BE_REFUSED = (like_a_loop, real)
 """The relations that change the program, so that offbeat may refuse it."""

@@ -25,6 +25,21 @@ def two_optimizers(parameters, lr):
     return [sgd, optim.Adam(parameters[1::2], lr=lr / 10, eps=1e-4)]
 
 
+class SlowerFirst(optim.SGD):
+    def __init__(self, parameters, lr=0.01):
+        first, *rest = parameters
+        super().__init__([{"params": [first], "lr": lr / 2}, {"params": rest}], lr=lr)
+
+
+def numbered_groups(parameters, lr):
+    return optim.SGD([{"params": [p], "index": i} for i, p in enumerate(parameters)], lr=lr)
+
+
+def pruning(state):
+    for parameter in state.model(state.parameters).parameters():
+        parameter.detach().zero_()
+
+
 def norm_with_a_draw(state):
     torch.rand(1)
     return {"norm": state.parameters.float().norm()}
@@ -45,6 +60,8 @@ OPTIMIZER_CLASSES = {
 OPTIMIZER_FUNCTIONS = {
     "groups": partial(groups_by_position, lr=0.03),
     "two": partial(two_optimizers, lr=0.01),
+    "class_with_groups": partial(SlowerFirst, lr=0.03),
+    "numbered": partial(numbered_groups, lr=0.03),
 }
 OPTIMIZERS = OPTIMIZER_CLASSES | OPTIMIZER_FUNCTIONS
 
@@ -81,6 +98,7 @@ TRACKS = {
     "workers": ("workers",),
     "lr": ("lr", "gradient_norm"),
     "own": (norm_with_a_draw,),
+    "pruning": (pruning,),
 }
 
 CHOICE_FIELDS = {
@@ -135,11 +153,11 @@ METHOD_FIELDS = CHOICE_FIELDS | {
 """Values for those fields that a method has. Periods are short, since the runs are."""
 
 TOKEN_MODELS = ["embedding", "sparse", "gru", "transformer", "tied"]
-CHANGES = ["annealed", "annealed_tensor", "late_term", "layer_drop", "hook_and_lambda"]
+CHANGES = ["annealed", "annealed_tensor", "late_term", "layer_drop", "hook_and_lambda", "dropped"]
 TRAITS = {
     # The model
-    "model": ["mlp", "cnn", "cnn_bn", "bn", "dropout", "layer_norm", *TOKEN_MODELS],
-    "extra": [None, "sequential", "sequential", "frozen", "unused"],
+    "model": ["mlp", "cnn", "cnn_bn", "bn", "dropout", "layer_norm", "masked", *TOKEN_MODELS],
+    "extra": [None, "sequential", "sequential", "frozen", "unused", "strided", "pairs"],
     "outputs": ["batch_first"] * 3 + ["time_first"],
     "dtype": ["float32"] * 5 + ["float64", "float64", "bfloat16"],
     "factory": ["partial", "partial", "closure", "eval_mode", "same_instance", "loaded_backbone"],
