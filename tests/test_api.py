@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import dataclasses
 import functools
 import html
 import inspect
@@ -97,6 +98,13 @@ def regression(loss=nn.functional.mse_loss, **settings):
     )
 
 
+def with_a_note(loss=nn.functional.mse_loss):
+    def in_eval_mode():
+        return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1)).eval()
+
+    return dataclasses.replace(regression(loss), model_factory=in_eval_mode)
+
+
 class Broken(torch.optim.SGD):
     def step(self):
         raise RuntimeError("a typo")
@@ -112,19 +120,17 @@ def test_a_wrong_argument_names_the_function_that_was_called(name):
 
 @pytest.mark.parametrize("name", CALLS)
 def test_failures_and_notes_are_printed_once_and_displayed(name, capsys):
-    summed = regression(lambda outputs, targets: (outputs - targets).square().sum())
-    result = CALLS[name](summed, optimizer=Broken, **QUICK)
+    result = CALLS[name](with_a_note(), optimizer=Broken, **QUICK)
     for text in (capsys.readouterr().err, html.unescape(result._repr_html_())):
         assert len(re.findall(r"RuntimeError: a typo \(test_api.py:\d+\)", text)) == 1
-        assert text.count("depends on the batch size") == 1
+        assert text.count("created in eval mode") == 1
 
 
 def test_a_note_is_printed_once_for_each_problem(capsys):
-    one = regression(lambda outputs, targets: (outputs - targets).abs().sum())
-    other = regression(lambda outputs, targets: (outputs - targets).abs().sum() / 2)
+    one, other = with_a_note(), with_a_note(nn.functional.l1_loss)
     for problem, seed, count in [(one, 0, 1), (one, 1, 0), (other, 0, 1)]:
         offbeat.simulate(SGD(), problem, seed=seed, **QUICK)
-        assert capsys.readouterr().err.count("depends on the batch size") == count
+        assert capsys.readouterr().err.count("created in eval mode") == count
 
 
 @pytest.mark.parametrize(

@@ -25,12 +25,16 @@ class Net(nn.Linear):
         assert not (os.path.exists("outage") and os.path.exists("out"))  # After the checks.
         return self.scale * super().forward(x.tanh())
 
-def make(batch_size: int = 8, reduction: str = "mean") -> Problem:
+def in_eval_mode():
+    return nn.Sequential(Net(), nn.BatchNorm1d(2)).eval()
+
+def make(batch_size: int = 8, noted: bool = False) -> Problem:
     print("loading")
     x = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
-    data, loss = TensorDataset(x, x[:, :2].argmax(1)), nn.CrossEntropyLoss(reduction=reduction)
+    data, loss = TensorDataset(x, x[:, :2].argmax(1)), nn.CrossEntropyLoss()
+    factory = in_eval_mode if noted else Net
     return Supervised(
-        model_factory=Net, train=data, test=data, loss_function=loss, batch_size=batch_size
+        model_factory=factory, train=data, test=data, loss_function=loss, batch_size=batch_size
     )
 """
 FAILURE = "AssertionError (my_net.py:15)"
