@@ -72,11 +72,13 @@ class ReplicaEvaluator(Evaluator):
         self.losses.pop(job, None)
 
     def answer(self, job: PendingGradient) -> None:
+        if job.vector is not None and job not in self._started:
+            return  # It was computed along with an earlier job.
         if self._proof is None or self._proof.has_changed():  # Each replica then runs on its own.
             raise RuntimeError("a value that the model, loss or penalty reads has changed")
         if job in self._started:
             self._started.pop(job).result()
-        elif job.vector is None:  # Otherwise, it was computed along with an earlier job.
+        else:
             shape = job.indices.shape
             same_shape = (j for j in self._waiting if j is not job and j.indices.shape == shape)
             jobs = [job, *islice(same_shape, self._max_batched_jobs - 1)]
