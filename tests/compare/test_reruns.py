@@ -20,11 +20,10 @@ def test_a_comparison_in_which_every_run_raised_fails_and_can_be_repeated(capsys
     line = "compare SGD --rates 0.01 --num_seeds 2 --problem.noted true --plain true"
     Path("outage").touch()
     assert command(line) == 1
-    failed = capsys.readouterr()
-    assert FAILURE in failed.out
+    assert FAILURE in capsys.readouterr().out
     Path("outage").unlink()
     assert command(line) == 0
-    assert (failed.err + capsys.readouterr().err).count("created in eval mode") == 1
+    assert capsys.readouterr().err.count("created in eval mode") == 1
 
 
 def test_figures_and_captions_say_which_runs_are_missing():

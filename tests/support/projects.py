@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.cli import main
+from offbeat.util.notices import say_once
 
 MODEL = """
 import os
@@ -58,4 +59,5 @@ def project(tmp_path, monkeypatch):
 def command(line):
     """Run `sweep` or `compare` on the project, importing it afresh as a new process would."""
     sys.modules.pop("my_net", None)
+    say_once.cache_clear()
     return main(f"{line} {OPTIONS} --jobs 1 --out out".split())
