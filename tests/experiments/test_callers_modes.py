@@ -1,6 +1,5 @@
-"""The caller's `no_grad`, `inference_mode` and `autocast` do not reach a run."""
+"""The caller's `no_grad` and `inference_mode` do not reach a run. `autocast` does, or raises."""
 
-import contextlib
 from functools import partial
 
 import pytest
@@ -13,17 +12,14 @@ from offbeat.hogwild import count_collisions
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Split, Supervised
 from offbeat.testing import check_method
-from offbeat.util import notices
 
 MODES = {
     "no_grad": torch.no_grad,
     "inference_mode": torch.inference_mode,
-    "autocast": partial(torch.autocast, "cpu"),
 }
 INPUTS = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
 BUDGET = offbeat.Budget(samples=160)
 SETTINGS = {"cluster": offbeat.Cluster(workers=2), "budget": BUDGET}
-NOTICE = "torch.autocast has no effect"
 
 
 def problem(layer=nn.Linear, dtype=torch.float32):
@@ -108,26 +104,44 @@ def test_a_call_gives_its_usual_result_in_every_mode_and_restores_it(name, tmp_p
             before = modes()
             assert call(tmp_path / key) == expected, key
             assert modes() == before
+    with torch.autocast("cpu"), pytest.raises(ValueError, match="pass cache_enabled=False"):
+        call(tmp_path / "autocast")
 
 
-def test_autocast_is_named_once_before_the_model_is_checked(capsys):
-    notices.say_once.cache_clear()
-    with torch.autocast("cpu"):
-        before = modes()
-        with pytest.raises(ValueError, match=r"(?i)bfloat16"):
-            simulate(dtype=torch.bfloat16)
-        assert modes() == before
-        assert capsys.readouterr().err.count(NOTICE) == 1
-        assert simulate().notes == []
-    assert NOTICE not in capsys.readouterr().err
-
-
-def test_autocast_without_a_cache_stays_in_effect(capsys):
-    notices.say_once.cache_clear()
+def test_autocast_without_a_cache_stays_in_effect():
     with torch.no_grad(), torch.autocast("cpu", cache_enabled=False):
         run = simulate(dtype=torch.bfloat16)
     assert run.metrics[-1].loss < 0.8 * run.metrics[0].loss
-    assert NOTICE not in capsys.readouterr().err
+
+
+def test_a_loss_path_refuses_the_cache_of_autocast_and_moves_without_it():
+    start, end = nn.Linear(4, 4), nn.Linear(4, 4)
+    nn.init.eye_(end.weight).data.mul_(10)
+    batch = INPUTS, INPUTS.argmin(1)
+    loss_path = partial(offbeat.analysis.loss_path, start, F.cross_entropy, [batch], end)
+    with torch.autocast("cpu"), pytest.raises(ValueError, match="pass cache_enabled=False"):
+        loss_path()
+    with torch.autocast("cpu", cache_enabled=False):
+        found = loss_path().losses[-1]
+    assert found == pytest.approx(F.cross_entropy(end(INPUTS), batch[1]).item(), rel=0.02)
+
+
+class Float16Only(nn.Linear):
+    def forward(self, inputs):
+        outputs = super().forward(inputs)
+        assert outputs.dtype == torch.float16
+        return outputs.float()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"jobs": 2}, {"real": True}])
+def test_autocast_without_a_cache_reaches_other_processes(options):
+    with torch.autocast("cpu", dtype=torch.float16, cache_enabled=False):
+        rows = offbeat.run_sweep(
+            AsyncSGD(), problem(Float16Only), {"seed": [0, 1]}, **SETTINGS, **options
+        )
+    assert [row.error for row in rows if row.error] == []
+    assert all(curve[-1] < 0.9 * curve[0] for curve in losses(rows.runs))
 
 
 class Casting(nn.Linear):
@@ -136,10 +150,16 @@ class Casting(nn.Linear):
             return super().forward(inputs).float()
 
 
-@pytest.mark.parametrize("enabled", [True, False])
-def test_a_models_own_autocast_sees_its_new_weights(enabled):
-    vectors = []
-    for outer in (contextlib.nullcontext(), torch.autocast("cpu", enabled=enabled)):
-        with outer:
-            vectors.append(simulate(layer=Casting).vector)
-    assert torch.equal(*vectors)
+def test_a_models_own_autocast_sees_its_new_weights():
+    with torch.autocast("cpu", enabled=False):
+        inside = simulate(layer=Casting).vector
+    assert torch.equal(inside, simulate(layer=Casting).vector)
+
+
+def test_a_live_simulation_ignores_the_block_and_its_dtype():
+    with torch.autocast("cpu", dtype=torch.float16):
+        before = modes()
+        live = offbeat.LiveSimulation(AsyncSGD(), problem(Casting), **SETTINGS)
+        list(live)
+        assert (modes(), torch.get_autocast_dtype("cpu")) == (before, torch.float16)
+    assert torch.equal(live.result().vector, simulate(layer=Casting).vector)

@@ -138,7 +138,7 @@ def callers_state(program):
         "generators": nullcontext,
         "no_grad": torch.no_grad,
         "inference_mode": torch.inference_mode,
-        "autocast": partial(torch.autocast, "cpu"),
+        "autocast": partial(torch.autocast, "cpu", enabled=False),
         "float64": partial(models.default_dtype, torch.float64),
         "threads": partial(models.setting, torch.get_num_threads, torch.set_num_threads, 2),
     }

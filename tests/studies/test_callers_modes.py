@@ -1,6 +1,4 @@
-"""The caller's no_grad or autocast block does not reach a study's runs and measures."""
-
-from functools import partial
+"""The caller's inference mode does not reach a study's runs and measures."""
 
 import pytest
 import torch
@@ -18,8 +16,7 @@ parts:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [torch.inference_mode, partial(torch.autocast, "cpu")])
-def test_a_study_gives_the_same_results_in_any_mode(mode, tmp_path):
+def test_a_study_gives_the_same_results_in_inference_mode(tmp_path):
     path = tmp_path / "study.yaml"
     path.write_text(STUDY)
 
@@ -28,6 +25,6 @@ def test_a_study_gives_the_same_results_in_any_mode(mode, tmp_path):
         [row] = run_study(study, tmp_path / folder).rows()
         return row["loss"], row["eigenvalue"]
 
-    with mode():
+    with torch.inference_mode():
         inside = measured("inside")
     assert inside == measured("outside")

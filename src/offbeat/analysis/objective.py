@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from ..experiments.simulator.isolation import outside_callers_modes
 from ..experiments.training.determinism import fork_generators
 from ..problems.batch import Batch, call_model, to_device
 from ..problems.means import (
@@ -334,8 +335,7 @@ def objective(
             setattr(owner, name, value)
 
         stack.enter_context(seeded_generators(seed, accelerators_of(model)))
-        stack.enter_context(torch.inference_mode(False))
-        stack.enter_context(torch.enable_grad())
+        stack.enter_context(outside_callers_modes())
         stack.enter_context(without_tf32(on_cuda=any(p.is_cuda for p in model.parameters())))
         for parameter in model.parameters():
             override(parameter, "data", parameter.data)  # Restore it on exit.

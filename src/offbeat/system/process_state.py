@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from ..util.devices import AUTOCAST_DTYPES
 from .shared_files import Reduced
 
 _Setting = tuple[Callable[[], Any], Callable[[Any], Any]]
@@ -23,6 +24,10 @@ def _find(path: str) -> Any:
 
 def _functions(getter: str, setter: str) -> _Setting:
     return lambda: _find(getter)(), lambda value: _find(setter)(value)
+
+
+def _autocast(getter: str, setter: str, device: str) -> _Setting:
+    return lambda: _find(getter)(device), lambda value: _find(setter)(device, value)
 
 
 def _flag(path: str) -> _Setting:
@@ -46,6 +51,9 @@ _SETTINGS: list[_Setting] = [
     *(_flag(f"mkldnn.{node}.fp32_precision") for node in ("conv", "rnn", "matmul")),
     _flag("cuda.matmul.fp32_precision"),
     *(_flag(f"cuda.matmul.allow_{kind}_reduced_precision_reduction") for kind in ("fp16", "bf16")),
+    _functions("is_autocast_cache_enabled", "set_autocast_cache_enabled"),
+    *(_autocast("is_autocast_enabled", "set_autocast_enabled", kind) for kind in AUTOCAST_DTYPES),
+    *(_autocast("get_autocast_dtype", "set_autocast_dtype", kind) for kind in AUTOCAST_DTYPES),
 ]
 
 
@@ -55,7 +63,7 @@ def process_state() -> object:
 
 
 def torch_settings() -> list[Any]:
-    """Return the default dtype, and PyTorch's precision and determinism flags."""
+    """Return the default dtype, autocast, and PyTorch's precision and determinism flags."""
     return [_read(get) for get, _ in _SETTINGS]
 
 

@@ -5,6 +5,11 @@ from contextlib import contextmanager
 
 import torch
 
+AUTOCAST_DTYPES = {
+    **dict.fromkeys(("cpu", "xla", "hpu"), torch.bfloat16),
+    **dict.fromkeys(("cuda", "mps", "xpu", "privateuseone"), torch.float16),
+}
+"""PyTorch's default dtype of autocast, for each type of device."""
 _OUT_OF_MEMORY_TEXTS = (
     "can't allocate memory",  # CPU
     "DefaultCPUAllocator: not enough memory",  # CPU on Windows

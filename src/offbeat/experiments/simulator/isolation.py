@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from ...problems.seeding import GlobalRandomState
-from ...util.notices import say_once
-from ..training.determinism import AUTOCAST_DEVICES, plain_modes
+from ...util.devices import AUTOCAST_DTYPES
+from ..training.determinism import plain_modes
 from ..training.gradient_backends import seed_generators
 
 
@@ -47,15 +47,18 @@ def outside_callers_modes() -> Generator[None]:
     """Enter `plain_modes`. Decorate each public function that trains or analyzes runs with this.
 
     An autocast block without a cache stays in effect, because it casts the current weights.
+
+    Raises:
+        ValueError: inside an autocast block with a cache.
     """
     if not torch.is_autocast_cache_enabled():
         with torch.inference_mode(False), torch.enable_grad():
             yield
         return
-    if any(map(torch.is_autocast_enabled, AUTOCAST_DEVICES)):
-        say_once(
-            "torch.autocast has no effect around this call; for mixed precision, use it inside "
-            "your model's forward"
+    if any(map(torch.is_autocast_enabled, AUTOCAST_DTYPES)):
+        raise ValueError(
+            "this call is inside torch.autocast, whose cache would keep the first weights; pass "
+            "cache_enabled=False to autocast, or use it only inside your model's forward"
         )
     with plain_modes(torch.get_default_dtype()):
         yield

@@ -11,9 +11,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import deterministic
 
 from ...problems.seeding import GlobalRandomState
+from ...util.devices import AUTOCAST_DTYPES
 from .gradient_backends import seed_generators
-
-AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu", "xla", "hpu", "privateuseone")
 
 
 def fork_generators(device: torch.device) -> AbstractContextManager[None]:
@@ -37,9 +36,11 @@ def plain_modes(dtype: torch.dtype) -> Generator[None]:
     with torch.inference_mode(False), torch.enable_grad(), ExitStack() as stack:
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         torch.set_default_dtype(dtype)
-        for kind in filter(torch.is_autocast_enabled, AUTOCAST_DEVICES):
+        for kind in filter(torch.is_autocast_enabled, AUTOCAST_DTYPES):
             stack.callback(torch.set_autocast_enabled, kind, True)
             torch.set_autocast_enabled(kind, False)
+            stack.callback(torch.set_autocast_dtype, kind, torch.get_autocast_dtype(kind))
+            torch.set_autocast_dtype(kind, AUTOCAST_DTYPES[kind])
         # Only the outermost autocast block clears the cache of cast weights. If the model has a
         # block of its own, that one must be the outermost, or the model would keep its old weights.
         torch.autocast_increment_nesting()
