@@ -1,5 +1,6 @@
 """`run.reached` follows a metric's `higher_is_better`, as torchmetrics declares it."""
 
+import pytest
 import torch
 import torch.nn.functional as F
 
@@ -34,7 +35,8 @@ def test_reached_follows_the_declared_direction(tmp_path):
             "MulticlassF1Score": Error(-1, True),
             "classes": Error([-1, -1], True),
             "score": Error(1, False),
-            "undeclared": Error(1, None),
+            "undeclared_mse": Error(1, None),
+            "closeness": Error(-1, None),
             "undeclared_score": Error(-1, None),
         },
     )
@@ -44,4 +46,9 @@ def test_reached_follows_the_declared_direction(tmp_path):
     offbeat.load_run(tmp_path / "first").save(tmp_path / "second")
     row = run.metrics[2]
     for each in (run, offbeat.load_run(tmp_path / "second")):
-        assert [each.reached(value, name) for name, value in row.extra.items()] == [row] * 6
+        known = {name: value for name, value in row.extra.items() if name != "closeness"}
+        assert [each.reached(value, name) for name, value in known.items()] == [row] * 6
+        with pytest.raises(ValueError, match='pass "max closeness" or "min closeness"'):
+            each.reached(row["closeness"], "closeness")
+        assert each.reached(row["closeness"], "max closeness") == row
+        assert each.reached(row["closeness"], "min closeness") == run.metrics[0]

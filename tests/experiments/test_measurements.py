@@ -86,7 +86,7 @@ def test_metrics_of_the_last_evaluation_match_the_final_model_and_survive_saving
     for name, value in expected.items():
         assert row[name] == pytest.approx(value.item(), rel=1e-5), name
     assert math.isnan(row.distance_to_optimum)
-    assert run.reached(4.0, "twice") is next(row for row in run.metrics if row.loss <= 2)
+    assert run.reached(4.0, "min twice") is next(row for row in run.metrics if row.loss <= 2)
     assert offbeat.load_run(tmp_path).metrics == run.metrics
     with pytest.raises(KeyError, match=r"no metric 'bleu'; choose from .* twice"):
         row["bleu"]

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from ..problems import Problem
 from .identity.inputs import is_own_problem
-from .metrics import higher_is_better
+from .metrics import has_known_direction, higher_is_better
 
 
 def declared_directions(problem: Problem) -> dict[str, bool]:
@@ -22,5 +22,17 @@ def declared_directions(problem: Problem) -> dict[str, bool]:
 
 def is_maximized(column: str, declared: Mapping[str, bool]) -> bool:
     """Return the direction of a column, which may be NAME_0 for one class, or judge by its name."""
-    names = (name for name in (column, re.sub(r"_\d+$", "", column)) if name in declared)
-    return next((declared[name] for name in names), higher_is_better(column))
+    return declared.get(_declaring_name(column, declared), higher_is_better(column))
+
+
+def require_direction(column: str, declared: Mapping[str, bool]) -> None:
+    """Raise ValueError if `is_maximized` would have to guess."""
+    if _declaring_name(column, declared) not in declared and not has_known_direction(column):
+        raise ValueError(
+            f"cannot tell whether higher or lower {column} is better; "
+            f'pass "max {column}" or "min {column}"'
+        )
+
+
+def _declaring_name(column: str, declared: Mapping[str, bool]) -> str:
+    return column if column in declared else re.sub(r"_\d+$", "", column)

@@ -108,6 +108,8 @@ _MAXIMIZED = re.compile(
     r"(acc|accuracy|top|bleu|chrf|rougel?|f1|auc|auroc|ap|map|m?iou|dice|precision|recall|r2|psnr"
     r"|ssim|ndcg|mrr|mcc|correlation|reward|score)\d*"
 )
+_MINIMIZED = re.compile(r"loss|error|err|brier|mae|r?mse|perplexity|suboptimality")
+_OWN_MEASURES = (*COLUMNS, PENALTY, GAP, "gradient_norm", "learning_rate")
 
 
 def derived_gap(columns: Mapping[str, float]) -> float:
@@ -158,5 +160,15 @@ def higher_is_better(name: str) -> bool:
     Accuracy, BLEU, F1, AUC, R2, "score" and similar are maximized, unless the name also contains
     "loss" or "error". All other metrics are minimized.
     """
-    words = set(re.findall(r"[a-z0-9]+", name.lower()))
+    words = _words(name)
     return not words & {"loss", "error", "err", "brier"} and any(map(_MAXIMIZED.fullmatch, words))
+
+
+def has_known_direction(name: str) -> bool:
+    """Return whether `higher_is_better` recognizes a name, instead of assuming that lower is."""
+    is_minimized = name in _OWN_MEASURES or any(map(_MINIMIZED.fullmatch, _words(name)))
+    return is_minimized or higher_is_better(name)
+
+
+def _words(name: str) -> set[str]:
+    return set(re.findall(r"[a-z0-9]+", name.lower()))
