@@ -45,6 +45,16 @@ def require_initialized(module: nn.Module, before: str) -> None:
             raise ValueError(f"{name} is uninitialized: run a forward pass before {before}")
 
 
+def require_real(named: Sequence[tuple[str, nn.Parameter]]) -> None:
+    """Raise ValueError for a complex parameter."""
+    for name, parameter in named:
+        if parameter.is_complex():
+            raise ValueError(
+                f"parameter {name} is complex; store torch.view_as_real of it as the parameter, "
+                "and call torch.view_as_complex on that in forward"
+            )
+
+
 def require_same_dtype_and_device(named: Sequence[tuple[str, nn.Parameter]]) -> None:
     """Raise ValueError unless all parameters have the same dtype and device."""
     first_name, first = named[0]

@@ -418,3 +418,16 @@ def test_real_run_accepts_a_model_class_with_a_non_ascii_name():
     made = problem(functools.partial(Größe, 8, 3))
     run = offbeat.run(AllReduceSGD(), made, budget=offbeat.Budget(samples=40))
     assert run.error is None
+
+
+def test_complex_weights_are_refused_with_their_real_form():
+    data = Split(torch.ones(8, 2), torch.ones(8, 1))
+    problem = Supervised(
+        model_factory=lambda: nn.Linear(2, 1, dtype=torch.cfloat),
+        train=data,
+        test=data,
+        loss_function=F.mse_loss,
+        batch_size=2,
+    )
+    with pytest.raises(ValueError, match=r"weight is complex; store torch\.view_as_real"):
+        offbeat.simulate(offbeat.methods.SGD(), problem, cluster=offbeat.Cluster(workers=1))
