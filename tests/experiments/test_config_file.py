@@ -7,15 +7,15 @@ PARSER = experiment_parser("offbeat")
 
 
 @pytest.mark.parametrize("text", ["", "\ufeff# workers: 4\r\n", "---\n", "{}", "cluster: {}\n"])
-def test_a_file_without_settings_gets_one_warning(tmp_path, capsys, text):
+def test_an_empty_config_gets_one_warning_and_an_empty_cluster_is_refused(tmp_path, capsys, text):
     config, cluster = tmp_path / "config.yaml", tmp_path / "cluster.yaml"
     for path in (config, cluster):
         path.write_text(text, encoding="utf-8")
     read_arguments(PARSER, ["--config", str(config), f"--config={config}"])
-    load_cluster(cluster)
+    with pytest.raises(ValueError, match=r"cluster\.yaml has no settings; add some"):
+        load_cluster(cluster)
     assert capsys.readouterr().err.splitlines() == [
-        f"offbeat: warning: {path} has no settings, so it has no effect"
-        for path in (config, cluster)
+        f"offbeat: warning: {config} has no settings, so it has no effect"
     ]
 
 
