@@ -55,13 +55,12 @@ def test_a_sweep_grows_and_its_times_are_never_called_simulated(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_command_drops_journals_and_advises_inject_once(tmp_path, capsys):
-    line = "sweep --real --light --method SGD --budget.samples 64 --over cluster.slow={0:1},{0:4}"
-    assert main([*(part.replace(":", ": ") for part in line.split()), "--out", str(tmp_path)]) == 0
-    out, err = capsys.readouterr()
+def test_the_command_drops_journals(tmp_path, capsys):
+    line = "sweep --real --light --method SGD --budget.samples 64 --over seed=0,1"
+    assert main([*line.split(), "--out", str(tmp_path)]) == 0
+    out = capsys.readouterr().out
     assert "2 real workers" in out
     assert "wall-clock seconds" in out
-    assert (out + err).count("--inject") == 1
     assert not [*tmp_path.rglob("journals"), *tmp_path.rglob("trace.npz")]
 
 
@@ -136,6 +135,12 @@ def test_a_directory_keeps_its_kind(real, kind, endings, tmp_path):
             {"over": {"cluster.outages": [(), (Outage(at=1, until=2, isolated=(0,)),)]}},
             "only supported in the simulator",
         ),
+        ({"over": {"cluster.compute.seconds": [1, 2]}}, "in cluster.compute, .* pass inject=True"),
+        ({"over": {"cluster.bandwidth": [1e6, 1e9]}, "inject": True}, "bandwidth, which real"),
+        (
+            {"over": {"cluster": [Cluster(workers=1), Cluster(workers=2, latency=1)]}},
+            "in cluster.latency,",
+        ),
         ({"cluster": Cluster(workers=2, compute=[0.01, 0.04]), "inject": True}, r"computes=\{0"),
         ({"cluster": Cluster(workers=2, computes=[0.01, 0.04]), "inject": True}, r"computes=\{0"),
     ],
@@ -146,24 +151,20 @@ def test_bad_input_is_refused_before_any_cell_starts(options, message, tmp_path)
     assert not [*tmp_path.iterdir()]
 
 
-@pytest.mark.parametrize(
-    ("over", "options", "notice"),
-    [
-        ({"cluster.compute.seconds": [1, 2]}, {}, "differ in cluster.compute, but real"),
-        ({"cluster.compute.seconds": [1, 2]}, {"inject": True}, ""),
-        ({"cluster.bandwidth": [1e6, 1e9]}, {"inject": True}, "cluster.bandwidth, which real"),
-        (
-            {"cluster": [Cluster(workers=1), Cluster(workers=2, latency=1)]},
-            {},
-            "in cluster.latency,",
-        ),
-        ({"seed": [0, 1]}, {"inject": True, "real": False}, "pass real=True"),
-    ],
-)
-def test_ignored_settings_are_named_once(over, options, notice, endings, capsys):
+def test_a_saved_sweep_over_an_ignored_setting_continues(endings, tmp_path, monkeypatch):
+    endings += [{}] * 4
+    over = {"cluster.bandwidth": [1e6, 1e9], "seed": [0]}
+    with monkeypatch.context() as patch:
+        patch.setattr("offbeat.sweep.execute.refuse_ignored_settings", lambda *_: None)
+        sweep(over=over, directory=tmp_path)
+    assert len(sweep(over=over | {"seed": [0, 1]}, directory=tmp_path)) == 4
+
+
+def test_inject_lets_compute_times_vary_and_has_a_notice_in_a_simulation(endings, capsys):
     endings += [{}, {}]
-    sweep(over=over, **options)
-    assert capsys.readouterr().err.count(notice or "differ") == bool(notice)
+    assert len(sweep(over={"cluster.compute.seconds": [1, 2]}, inject=True)) == 2
+    sweep(over={"seed": [0, 1]}, inject=True, real=False)
+    assert capsys.readouterr().err.count("pass real=True") == 1
 
 
 def test_a_fault_given_as_a_dict_names_its_class():
