@@ -61,7 +61,8 @@ def check(program, relations):
     for relation in relations:
         with tempfile.TemporaryDirectory() as folder:
             outcome, _ = _attempt(relation.__name__, relation, program, run, Path(folder))
-        if outcome.verdict == "refused" and relation not in MAY_BE_REFUSED:
+        is_unsavable = program.extra_state == "dict" and "cannot be saved" in outcome.message
+        if outcome.verdict == "refused" and not (relation in MAY_BE_REFUSED or is_unsavable):
             outcome = outcome._replace(verdict="failed")
         outcomes.append(outcome)
     return outcomes

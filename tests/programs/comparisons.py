@@ -1,6 +1,7 @@
 """Assertions that two results agree. Each message begins with a short name of the difference."""
 
 import math
+import operator
 
 import numpy as np
 import torch
@@ -23,7 +24,8 @@ def assert_same(run, other, rows=slice(None), columns=None):
     gap = distance(run.vector, other.vector)
     assert torch.equal(run.vector, other.vector), f"parameters: differ by {gap:.2g}"
     for name, buffer in run.buffers.items():
-        assert torch.equal(buffer, other.buffers[name]), f"buffers: {name} differs"
+        equal = torch.equal if torch.is_tensor(buffer) else operator.eq
+        assert equal(buffer, other.buffers[name]), f"buffers: {name} differs"
     assert len(run.metrics[rows]) == len(other.metrics[rows]), "rows: their number differs"
     for ours, theirs in zip(run.metrics[rows], other.metrics[rows], strict=True):
         for name in columns or ours.as_dict():

@@ -104,6 +104,20 @@ class WarmUp:
         return self.loss(outputs, targets) * min(1.0, self.step / 6)
 
 
+class ExtraState(nn.Identity):
+    """Adds a tensor or a dict to the `state_dict`. A run cannot save the dict."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.kind = kind
+
+    def get_extra_state(self):
+        return torch.arange(2) if self.kind == "tensor" else {"version": 1}
+
+    def set_extra_state(self, state):
+        assert repr(state) == repr(self.get_extra_state()), "extra state: differs"
+
+
 class Net(nn.Module):
     def __init__(self, program):
         super().__init__()
@@ -148,6 +162,8 @@ def make_model(program, backbone=None):
     if program.extra == "sequential" and program.model not in TOKEN_MODELS:
         last = [model.last] if program.outputs == "time_first" else []
         model = nn.Sequential(model.first, *model.body, model.head, *last)  # It has fast paths.
+    if program.extra_state:
+        model.add_module("extra_state", ExtraState(program.extra_state))
     return model.train(program.factory != "eval_mode")
 
 

@@ -208,7 +208,7 @@ def isolated(program, run, folder):
             "dtypes": (torch.is_autocast_enabled("cpu"), torch.get_default_dtype()),
             "threads": torch.get_num_threads(),
             "denormals": float(torch.tensor(1e-40, dtype=torch.float32) * 1) > 0,
-            "module": kept and [value.tolist() for value in kept.state_dict().values()],
+            "module": kept and [value.tolist() for value in (*kept.parameters(), *kept.buffers())],
         }
 
     settings = arguments(program, problem=calls.problem_of(program, factory))
