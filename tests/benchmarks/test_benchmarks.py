@@ -429,6 +429,12 @@ def test_real_memory_quick_mode_counts_the_processes_of_a_run(tmp_path: Path):
     assert figures["Hogwild"][0] > 3  # The shared model, and a gradient on each worker.
 
 
+def test_own_code_quick_mode_reports_a_run_and_a_comparison(tmp_path: Path):
+    figures = figures_of("speed.own_code", ["--quick", "--cases", "unproved MLP"], tmp_path)
+    assert list(figures) == ["unproved MLP, run", "unproved MLP, comparison"]
+    assert all(seconds > 0 for clocks in figures.values() for seconds in clocks.values())
+
+
 def test_false_effects_quick_mode_reports_each_search(tmp_path: Path):
     figures = figures_of("accuracy.false_effects", ["--quick"], tmp_path)
     assert list(figures) == ["coarse grid", "default grid", "race"]

@@ -58,6 +58,16 @@ def test_a_saved_run_shows_what_failed_the_proof_beside_its_evaluator(tmp_path):
     assert dict(summary_lines(simulate(problem())))["evaluator"] == "vmap"
 
 
+def test_code_without_a_proof_is_not_built_once_for_each_worker():
+    def instances(workers):
+        built = []
+        own = problem("carried state", lambda: built.append(1) or dense())
+        simulate(own, cluster=offbeat.Cluster(workers=workers))
+        return len(built)
+
+    assert instances(6) == instances(2)
+
+
 class Reading(nn.Module):
     """Reads a convolution's result as TorchScript does, without `__torch_function__`."""
 

@@ -15,6 +15,8 @@ import torch
 from torch import nn
 
 from ...problems import Objective, Problem, Supervised
+from ...tensors.parameters import trained_parameters
+from ...tensors.vectors import LARGE
 from ...util.devices import using_threads
 from ..experiment import Experiment
 from ..identity.inputs import is_own_problem
@@ -42,6 +44,10 @@ def prove_problem(problem: Problem, models: Models) -> Proof:
     if isinstance(problem, Objective) and type(problem).model is Objective.model:
         return prove(None, problem.function, problem.loss)
     module = models.make(plain=True)
+    trained = [parameter for _, parameter in trained_parameters(module)]
+    if sum(parameter.nbytes for parameter in trained) >= LARGE:
+        for parameter in trained:  # Free their values, which a proof does not read.
+            parameter.data = parameter.new_zeros(()).expand_as(parameter)
     if not isinstance(problem, Supervised):
         return prove(module, problem.loss)
     loss = problem.loss_function if type(problem).loss is Supervised.loss else problem.loss
