@@ -104,6 +104,7 @@ class Gradients:
                 marks=setup.marks,
                 penalty=penalty,
                 proof=setup.new_proof(),
+                is_proved=setup.is_proved,
             )
         return setup.serial_evaluator(new_vector if self._is_large else None)
 

@@ -115,9 +115,12 @@ class EvaluationBuffer:
 
     `load` copies a vector, which may then change between the forward and the backward pass. `hold`
     uses an unchanging snapshot in place, if that is cheaper than a copy.
+
+    Each parameter begins its own storage, unless the code `is_proved`, and so cannot tell.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, *, is_proved: bool = False) -> None:
+        self._is_proved = is_proved
         self.module = module
         self.layout = Layout.of(module)
         self.parameters = [parameter for _, parameter in trained_parameters(module)]
@@ -167,13 +170,13 @@ class EvaluationBuffer:
             return
         self._bound = flat
         self._copies = []
-        is_released = not flat.is_contiguous()
+        uses_views = self._is_proved or not flat.is_contiguous()  # See `release`.
         parts = flat.split_with_sizes(self.layout.sizes)
         for parameter, part in zip(self.parameters, parts, strict=True):
             view = part if parameter.ndim == 1 else part.view(parameter.shape)
-            data = view if is_released else with_own_storage(view)
+            data = view if uses_views else with_own_storage(view)
             parameter.data = data
-            if data.data_ptr() != view.data_ptr():
+            if data is not view and data.data_ptr() != view.data_ptr():
                 self._copies.append((data, view))
 
     def _update_copies(self) -> None:
@@ -212,6 +215,7 @@ class SerialEvaluator(Evaluator):
         marks: whether to mark the gradients of unused parameters as missing.
         penalty: a function of the module to add to the loss.
         seeds_python: whether to also seed NumPy and `random` for each gradient.
+        is_proved: see `EvaluationBuffer`.
     """
 
     def __init__(
@@ -224,11 +228,12 @@ class SerialEvaluator(Evaluator):
         marks: bool = False,
         penalty: Penalty | None = None,
         seeds_python: bool = False,
+        is_proved: bool = False,
     ) -> None:
         self._penalty = penalty
         self._seeds_python = seeds_python
         self._gradients = marked_gradients if marks else gradients
-        self.buffer = EvaluationBuffer(module)
+        self.buffer = EvaluationBuffer(module, is_proved=is_proved)
         self._loss = loss
         self._train = train
         self._allocate = new
@@ -284,10 +289,11 @@ class PoolEvaluator(Evaluator):
         marks: bool = False,
         penalty: Penalty | None = None,
         proof: Proof | None = None,
+        is_proved: bool = False,
     ) -> None:
         self._proof = proof
         self._make_evaluator = lambda: SerialEvaluator(
-            make_module(), loss, train, marks=marks, penalty=penalty
+            make_module(), loss, train, marks=marks, penalty=penalty, is_proved=is_proved
         )
         self._threads = threads
         self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
