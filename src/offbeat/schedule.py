@@ -207,6 +207,7 @@ class XuSchedule(Schedule):
     power: float = 0.75
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "schedule: ")
         for name in ("decay", "power"):
             if not getattr(self, name) >= 0:
                 raise ValueError(

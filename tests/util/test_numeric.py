@@ -262,3 +262,41 @@ def test_times_and_epochs_may_be_tensors():
         expected.metrics,
         expected.description.config,
     )
+
+
+def sweep(**settings):
+    return offbeat.run_sweep(AllReduceSGD(), **SMALL | {"over": {"seed": [0]}} | settings)
+
+
+def compare(**settings):
+    return offbeat.compare_methods([AllReduceSGD()], **SMALL | settings)
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda: sweep(full_batch="False"), "full_batch is the text 'False'; pass True or False"),
+        (lambda: sweep(real="False"), "real is the text 'False'"),
+        (lambda: sweep(over={"optimizer.lr": ["1e-2", 0.1]}), "lr is the text '1e-2'; pass 1e-2 "),
+        (lambda: sweep(optimizer=partial(torch.optim.SGD, nesterov="false")), "pass False without"),
+        (lambda: compare(optimizer="Adam"), "optimizer is the text 'Adam'; pass a class"),
+        (lambda: compare(rates=[0.1, "1e-2"]), "rates is the text '1e-2'; pass a number"),
+        (lambda: compare(one_machine="no"), "one_machine is the text 'no'"),
+        (lambda: Budget(samples="1e4"), "budget.samples is the text '1e4'"),
+        (lambda: cluster.Cluster(slow={0: "4"}), "cluster.slow is the text '4'"),
+        (lambda: cluster.Lognormal(sigma="1e-1"), "compute.sigma is the text"),
+        (lambda: compression.TopK(fraction="1e-2"), "fraction is the text"),
+        (lambda: problems.Dirichlet(alpha="1e-1"), "alpha is the text"),
+    ],
+)
+def test_text_for_a_number_a_switch_or_the_optimizer_is_refused(call, message):
+    with pytest.raises(ValueError, match=re.escape(message)):
+        call()
+
+
+def test_text_is_kept_for_a_unit_and_for_an_argument_that_takes_text():
+    def versioned(parameters, version="1"):
+        return torch.optim.SGD(parameters, lr=0.01 * float(version))
+
+    assert cluster.Cluster(latency="1e-2").latency == 0.01
+    assert not sweep(optimizer=partial(versioned, version="2"))[0].error

@@ -20,6 +20,7 @@ from ..textio.tables import read_table
 from ..textio.text import DataError
 from ..util.arguments import quoted
 from ..util.inherited_settings import InheritsSettings
+from ..util.numeric import convert_numbers
 from .checks import require_positive, require_seconds
 from .units import Quantity, convert_fields, parse_seconds
 
@@ -62,6 +63,7 @@ class _WithMean(ComputeTime):
     seconds: Quantity = 0.01
 
     def __post_init__(self) -> None:
+        convert_numbers(self, "compute.")
         convert_fields(self, "compute.", parse_seconds, "seconds")
         require_positive("compute.seconds", self.seconds)
 

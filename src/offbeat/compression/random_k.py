@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ..tensors.parameters import Layout
+from ..util.numeric import convert_numbers
 from .compressor import Compressed, Compressor, kept_count, require_fraction, seeded_generator
 
 
@@ -32,6 +33,7 @@ class RandomK(Compressor):
     unbiased: bool = False
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_fraction(self.fraction)
 
     @property

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ..tensors.parameters import Layout
 from ..util.fields import OMIT_DEFAULT
+from ..util.numeric import convert_numbers
 from .compressor import Compressed, Compressor, kept_count, require_fraction
 
 INT32 = torch.iinfo(torch.int32)
@@ -35,6 +36,7 @@ class TopK(Compressor):
     per_tensor: bool = field(default=False, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         require_fraction(self.fraction)
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:

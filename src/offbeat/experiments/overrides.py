@@ -15,6 +15,7 @@ from torch import nn
 
 from ..util.arguments import shortened
 from ..util.labels import label
+from ..util.numeric import refuse_text
 from ..util.plain_classes import rebuild
 
 
@@ -59,10 +60,7 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
         _require_arguments(part, direct)
     else:
         raise ValueError(f"{shortened(label(part))} has no setting {next(iter(changes))!r}")
-    if isinstance(text := direct.get("optimizer"), str):
-        raise ValueError(
-            f"optimizer is the text {text!r:.200}; pass a class, such as torch.optim.SGD"
-        )
+    refuse_text("optimizer", direct.get("optimizer"), "a class, such as torch.optim.SGD")
     for field, field_changes in nested.items():
         direct[field] = replaced(direct.get(field, current.get(field)), field_changes)
     if isinstance(part, functools.partial):

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..util.numeric import convert_numbers
 from .kernels.interleaving import (
     COUNTS,
     NO_LOCK,
@@ -66,6 +67,7 @@ class AccessTimes:
     jitter: float = 0.1
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             if not (value >= 0 and math.isfinite(value)):

@@ -79,6 +79,7 @@ class Dirichlet(Partition):
     alpha: float = 0.5
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if not 0 < self.alpha < math.inf:
             raise ValueError(f"alpha is {self.alpha:g}; it must be positive and finite")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import inspect
 import math
 import re
 from collections.abc import Mapping
@@ -16,6 +17,7 @@ from torch import Tensor
 from .fields import is_built_in
 
 _CONTAINERS = re.compile(r"(tuple|Sequence)\[|Mapping\[str|None|\W")
+_NUMBER_OR_SWITCH = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?|true|false", re.IGNORECASE)
 
 
 class Unrounded(int):
@@ -75,13 +77,35 @@ def as_integers(name: str, value: Any, *, keeps_fractions: bool = False) -> Any:
     return value
 
 
+def refuse_text(name: str, value: Any, expected: str = "True or False") -> None:
+    """Raise ValueError if a value is text or holds some. Even "False" would count as true."""
+    if isinstance(value, str):
+        raise ValueError(f"{name} is the text {value!r:.200}; pass {expected}")
+    if isinstance(value, list | tuple | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            refuse_text(name, item, expected)
+
+
+def refuse_text_arguments(function: functools.partial[Any], prefix: str) -> None:
+    """Raise ValueError for a bound argument such as "1e-2" or "False", unless it may be text."""
+    for name, value in function.keywords.items():
+        if isinstance(value, str) and _NUMBER_OR_SWITCH.fullmatch(value):
+            parameter = inspect.signature(function.func).parameters.get(name)
+            if name == "lr" or isinstance(parameter and parameter.default, Real):
+                refuse_text(prefix + name, value, f"{value.capitalize()} without quotes")
+
+
 def convert_numbers(settings: Any, prefix: str = "", *, keeps_fractions: bool = False) -> None:
     """Convert the built-in integer and list fields of a frozen dataclass. Errors get the prefix.
 
     An integer field takes a float within a relative 1e-9 of a whole number. It refuses other
     fractions, unless it is marked `FRACTIONAL` or `keeps_fractions` is set. That covers the fields
     that a user's subclass inherits, but not those that it declares.
+
+    A number without a unit refuses text, and so does a switch.
     """
+    for name, expected in _textless_fields(type(settings)).items():
+        refuse_text(prefix + name, getattr(settings, name, None), expected)
     for name, is_marked in integer_fields(type(settings)).items():
         given = getattr(settings, name, None)
         value = as_integers(prefix + name, given, keeps_fractions=keeps_fractions or is_marked)
@@ -114,6 +138,17 @@ def integer_fields(cls: Any) -> dict[str, bool]:
         for name, kind in kinds
         if set(_CONTAINERS.sub(" ", kind).split()) == {"int"}
     }
+
+
+@functools.lru_cache(maxsize=256)
+def _textless_fields(cls: Any) -> dict[str, str]:
+    """Return what to pass for each built-in field that holds only switches or plain numbers."""
+    found: dict[str, str] = {}
+    for name, kind in _built_in_fields(cls).items():
+        types = set(_CONTAINERS.sub(" ", kind).split())
+        if types and types <= {"bool", "int", "float", "dict"}:
+            found[name] = "True or False" if "bool" in types else "a number"
+    return found
 
 
 @functools.lru_cache(maxsize=256)

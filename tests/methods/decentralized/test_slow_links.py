@@ -104,5 +104,5 @@ def test_invalid_settings_are_refused():
     for value in (0, 2.5, math.inf):
         with pytest.raises(ValueError, match=f"send_every is {value}; .* integer"):
             small_experiment(StochasticGradientPush(send_every=value))
-    with pytest.raises(ValueError, match="blocking is 'no'; it must be True or False"):
+    with pytest.raises(ValueError, match="blocking is the text 'no'; pass True or False"):
         small_experiment(ADPSGD(blocking="no"))
