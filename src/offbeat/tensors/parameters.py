@@ -71,7 +71,7 @@ def with_own_storage(view: Tensor) -> Tensor:
         return view.clone()
     start = view.storage_offset() * view.itemsize
     memory: Any = view.untyped_storage()[start : start + view.nbytes]
-    return view.new_empty(0).set_(memory, 0, view.shape)
+    return view.new_empty(0).set_(memory, 0, view.shape, view.stride())
 
 
 def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
