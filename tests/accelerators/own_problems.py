@@ -21,7 +21,6 @@ from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.vmap import VmapEvaluator
 from offbeat.grid.tasks import Outcome
 from offbeat.problems import DataError, DatasetSplit, Split, Supervised, datasets
-from offbeat.util.errors import RunError
 from tests.accelerators import stand_in
 from tests.accelerators.stand_in import DEVICE
 
@@ -109,13 +108,12 @@ def test_auto_batches_only_gradients_that_fit_a_fixed_limit(batch_size, backend,
     assert ExperimentSetup(replace(experiment, **changes)).evaluator_name() == backend
 
 
-def test_running_out_of_memory_while_trying_a_backend_names_it(monkeypatch):
+def test_running_out_of_memory_in_a_backend_names_it(monkeypatch):
     def exhaust(*_):
         raise RuntimeError("MPS backend out of memory")
 
     monkeypatch.setattr(VmapEvaluator, "answer", exhaust)
-    with pytest.raises(RunError, match="--evaluator serial, because the vmap backend"):
-        simulate(evaluator="vmap")
+    assert "--evaluator serial, because the vmap backend" in simulate(evaluator="vmap").error
 
 
 def test_a_model_that_leaves_its_device_gets_a_note():

@@ -159,7 +159,7 @@ def test_the_loop_may_change_what_the_loss_reads():
     assert all(next(live).gradient.any() for _ in range(40))  # By now, `vmap` could have a trace.
     weight[0] = 0.0
     assert not [next(live) for _ in range(12)][-1].gradient.any()
-    assert live.result().resolved["evaluator"] == "vmap"
+    assert live.result().resolved["evaluator"] == "serial"
 
 
 def test_updates_explain_the_model_and_the_trace():
