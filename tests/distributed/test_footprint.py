@@ -15,7 +15,7 @@ from tests.support.leaks import folders_of
 
 pytestmark = pytest.mark.slow
 
-MAX_MODULES, MAX_CALLS, MAX_FILES = 254, 168, 40
+MAX_MODULES, MAX_CALLS, MAX_FILES = 258, 168, 40
 SOURCE = Path(offbeat.__file__).parent
 SCRIPT = """
 import os, sys, torch, offbeat

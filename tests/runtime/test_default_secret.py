@@ -8,10 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from offbeat.runtime.rendezvous import access
-from offbeat.runtime.rendezvous.access import default_secret, default_secret_file
 from offbeat.util.errors import RunError
-from tests.support.runtime import Access, find_store, serve_store
+from tests.support.runtime import (
+    Access,
+    access,
+    default_secret,
+    default_secret_file,
+    find_store,
+    serve_store,
+)
 
 
 def test_ranks_that_create_the_file_at_once_get_one_secret(home, monkeypatch):

@@ -53,8 +53,8 @@ _NAMES = {
     "distributed.startup": ["require_supported_method"],
     "distributed.step": ["gradients", "nodes", "reducer", "stepping"],
     "distributed.step.gradient_log": ["GradientLog", "replay_loop"],
-    "runtime.rendezvous": ["rendezvous", "store", "torchrun"],
-    "runtime.rendezvous.access": ["Access"],
+    "runtime.rendezvous": ["access", "rendezvous", "store", "torchrun"],
+    "runtime.rendezvous.access": ["Access", "default_secret", "default_secret_file"],
     "runtime.rendezvous.launchers": [
         "OPEN_MPI",
         "SLURM",
@@ -64,7 +64,7 @@ _NAMES = {
         "local_rank",
         "torchrun_variables",
     ],
-    "runtime.rendezvous.private_store": ["CLIENT", "PrivateStore", "SERVER"],
+    "runtime.rendezvous.private_store": ["CLIENT", "PrivateStore", "SERVER", "secret_of"],
     "runtime.rendezvous.rendezvous": [
         "Rendezvous",
         "listening",
@@ -110,6 +110,7 @@ _NAMES = {
         "as_tensors",
     ],
     "experiments.processes.worker.delay_injection": ["DelayCounts", "DelayInjector"],
+    "experiments.processes.worker.fault_injection": ["Await", "FaultInjector", "Watched"],
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names}
 

@@ -20,7 +20,6 @@ from offbeat.cli import main
 from offbeat.collectives import bucketed
 from offbeat.encoding import encode
 from offbeat.methods import DiLoCo
-from offbeat.runtime.rendezvous.private_store import secret_of
 from offbeat.transport.wire.addresses import listen
 from offbeat.transport.wire.framing import HEADER, Kind, header
 from offbeat.transport.wire.handshake import NONCE_BYTES
@@ -38,6 +37,7 @@ from tests.support.runtime import (
     find_store,
     follow,
     nodes,
+    secret_of,
     serve_store,
     startup,
 )

@@ -17,13 +17,18 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
 from offbeat.methods import AsyncSGD, LocalSGD
-from offbeat.runtime.rendezvous.access import default_secret, default_secret_file
-from offbeat.runtime.rendezvous.private_store import secret_of
 from offbeat.util.errors import RunError
 from tests.support.commands import Command
 from tests.support.loop_ranks import assert_fine, destroy_group, rank_and_size, run_ranks
 from tests.support.namespaces import Network, skip_reason
-from tests.support.runtime import Access, Rendezvous, find_store
+from tests.support.runtime import (
+    Access,
+    Rendezvous,
+    default_secret,
+    default_secret_file,
+    find_store,
+    secret_of,
+)
 
 pytestmark = pytest.mark.slow
 
