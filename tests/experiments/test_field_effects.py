@@ -56,6 +56,7 @@ ANSWERS = {
     "plain": (True, N, N, N, Y, N),
     "track": (["lr"], N, N, Y, Y, N),
     "_evaluations": ("all", N, N, N, N, N),
+    "_is_saved": (True, N, N, N, N, N),
 }
 
 

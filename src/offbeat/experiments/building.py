@@ -103,6 +103,8 @@ def build_experiment(caller: str, base: Experiment | None = None, /, **given: An
         if base is None:
             fields = {name: settings.pop(name) for name in EXPERIMENT_FIELDS if name in settings}
             base = Experiment(**default_parts() | fields)
+        elif base._is_saved:  # The call starts new work.
+            settings["_is_saved"] = False
         return replaced(base, settings) if settings else base
     except ValueError as error:
         error.args = (f"{caller}: {error}",)

@@ -21,7 +21,9 @@ def with_saved_encoding(experiment: Experiment, saved: Mapping[str, Any]) -> Exp
 
     A call that continues work of an earlier release can thus omit `encoding`, or spell it in
     another way. The config of a problem that a function makes does not state the encoding.
+    The result is marked as saved work.
     """
+    experiment = experiment._as_saved()
     problem = experiment.problem
     if not isinstance(problem, CSV | CharacterText):
         return experiment

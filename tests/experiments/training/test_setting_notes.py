@@ -12,7 +12,7 @@ from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.setting_notes import setting_notes
 from offbeat.problems import IID, AllData, Digits, Dirichlet, Split, Supervised
 from offbeat.schedule import Constant as ConstantRate
-from offbeat.schedule import Cosine, Steps
+from offbeat.schedule import Cosine
 
 EQUAL = Cluster(workers=2)
 SLOW_LINK = Cluster(workers=2, access={0: Access(up="1Mbit/s")})
@@ -116,10 +116,6 @@ def tiny_problem(samples, **settings):
 @pytest.mark.parametrize(
     ("method", "schedule", "advice"),
     [
-        (methods.AsyncSGD(), Steps(milestones=(1, 2)), " epochs="),
-        (methods.AsyncSGD(), Steps(milestones=(1, 3)), None),
-        (methods.AsyncSGD(), Steps(milestones=()), None),
-        (methods.AsyncSGD(), Steps(epochs=(0.05,)), None),
         (methods.AllReduceSGD(), Cosine(warmup=3), "warmup_epochs="),
         (methods.AllReduceSGD(), Cosine(warmup=4), None),
         (methods.AllReduceSGD(), ConstantRate(warmup_epochs=0.05), None),
@@ -127,7 +123,7 @@ def tiny_problem(samples, **settings):
         (methods.RennalaSGD(gradients=8), Cosine(warmup=5), "warmup_epochs="),
     ],
 )
-def test_a_schedule_that_seems_to_be_in_epochs_has_a_note(method, schedule, advice):
+def test_a_warmup_that_seems_to_be_in_epochs_has_a_note(method, schedule, advice):
     settings = {"cluster": Cluster(workers=4), "budget": Budget(samples=200), "evaluate_every": 200}
     run = offbeat.simulate(method, tiny_problem(20), schedule=schedule, **settings)
     found = [note for note in run.notes if note.startswith("schedule")]

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Literal, Self
 
 from offbeat.problems.holdout import S, hold_out
-from offbeat.util.fields import Default
+from offbeat.util.fields import DERIVED, Default
 
 DataVersion = Literal[1, 2, 3]
 """The rules for splitting and encoding. A saved model needs those that it was trained with."""
@@ -25,6 +25,7 @@ class UserData:
     # Experiments save this as `data_version`, which also covers problems made by a function.
     # The default is the last version that changed how the class reads its files.
     _version: DataVersion = field(default=2, repr=False)
+    _is_saved: bool = field(default=False, repr=False, compare=False, metadata=DERIVED)
 
     def _as_version(self, version: DataVersion) -> Self:
         """Return this problem, or a copy that follows the rules of an earlier `version`."""
