@@ -5,11 +5,13 @@ from functools import partial
 
 import pytest
 import torch
+import torch.nn.functional as F
+from torch import nn
 
 import offbeat
 from offbeat import Budget, Experiment
 from offbeat.methods import AsyncSGD
-from offbeat.problems import CSV, LeastSquares
+from offbeat.problems import CSV, LeastSquares, Split, Supervised
 from offbeat.schedule import Constant, Steps
 
 SMALL = {
@@ -41,7 +43,28 @@ def short_warmup(folder):
     return {"schedule": Constant(warmup=3)}, "one minibatch of 4; pass warmup_epochs"
 
 
-@pytest.fixture(params=[early_milestones, short_warmup])
+class Distilling(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.teacher = nn.Linear(1, 1)
+
+    def forward(self, outputs, targets):
+        return F.mse_loss(outputs, self.teacher(targets))
+
+
+def trainable_teacher(folder):
+    data = Split(torch.ones(64, 1), torch.ones(64, 1))
+    problem = Supervised(
+        model_factory=partial(nn.Linear, 1, 1),
+        train=data,
+        test=data,
+        loss_function=Distilling(),
+        batch_size=4,
+    )
+    return {"problem": problem}, "no optimizer would update it"
+
+
+@pytest.fixture(params=[early_milestones, short_warmup, trainable_teacher])
 def ambiguous(request, tmp_path):
     """Settings that new work refuses, and a part of the error."""
     return request.param(tmp_path)

@@ -106,11 +106,14 @@ def test_a_penalty_or_noise_is_batched_only_with_a_proof(own, backend, are_repli
         assert_agree(ReplicaSimulation(group).run_all()[0], plain)
 
 
-def test_a_trainable_tensor_of_the_loss_gets_a_note_and_no_gradient():
+def test_a_trainable_tensor_of_the_loss_is_refused_and_gets_no_gradient():
     shift = torch.zeros(3, requires_grad=True)
-    (note,) = simulate(problem(loss=lambda o, t: F.cross_entropy(o + shift, t)), plain=True).notes
-    assert "trainable tensor of shape (3,)" in note
+    own = problem(loss=lambda o, t: F.cross_entropy(o + shift, t))
+    with pytest.raises(ValueError, match=r"trainable tensor of shape \(3,\)"):
+        simulate(own, plain=True)
     assert shift.grad is None
+    shift.requires_grad_(False)
+    assert simulate(own, plain=True).error is None
 
 
 class Noisy(TensorDataset):

@@ -98,11 +98,11 @@ class Speedups:
     def examine(self) -> None:
         """Raise ValueError if no backend can train the model."""
         outside = self._once("examine", self.trial.examine) if self._policy.runs_trial else []
-        if outside:
-            self._notes.append(
-                f"model: the loss uses a trainable tensor of shape {outside[0]} that is not a "
-                "parameter of the model, so it is never updated; move it into the model, or "
-                "freeze it"
+        if outside and not self._experiment._is_saved:
+            raise ValueError(
+                f"the loss uses a trainable tensor of shape {outside[0]} that is not a parameter "
+                "of the model, so no optimizer would update it; to train it, move it into the "
+                "model, or else freeze it, as with teacher.requires_grad_(False) or detach()"
             )
 
     # Fusion
