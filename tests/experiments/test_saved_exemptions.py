@@ -64,7 +64,13 @@ def trainable_teacher(folder):
     return {"problem": problem}, "no optimizer would update it"
 
 
-@pytest.fixture(params=[early_milestones, short_warmup, trainable_teacher])
+def two_spellings(folder):
+    path = folder / "churn.csv"
+    path.write_text("size,churn\n" + "1,no\n2,yes\n3,Yes\n" * 20)
+    return {"problem": CSV(path=path, batch_size=4)}, "spell them alike"
+
+
+@pytest.fixture(params=[early_milestones, short_warmup, trainable_teacher, two_spellings])
 def ambiguous(request, tmp_path):
     """Settings that new work refuses, and a part of the error."""
     return request.param(tmp_path)
@@ -138,3 +144,12 @@ def test_repeating_a_refused_grid_does_not_exempt_it(grid, ambiguous, tmp_path, 
 )
 def test_a_schedule_that_can_be_meant_in_samples_trains(settings):
     assert simulate(**settings).error is None
+
+
+def test_a_saved_run_on_two_spellings_predicts(as_earlier_release, tmp_path):
+    settings, _ = two_spellings(tmp_path)
+    as_earlier_release(simulate, directory=tmp_path / "run", **settings)
+    run = offbeat.load_run(tmp_path / "run")
+    problem = run.experiment.problem
+    assert problem.classes == ["Yes", "no", "yes"]
+    assert len(problem.predict(run.model(), problem.path)) == 60

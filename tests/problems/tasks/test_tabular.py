@@ -138,11 +138,14 @@ def test_integer_targets_are_classes_if_there_are_few(path):
     assert CSV(path=path, target="HouseId").classes == []
 
 
-def test_categories_that_differ_only_in_case_get_a_notice(path, capsys):
-    path.write_text("cost,y\n" + "5,yes\n7,no\n9,Yes\n" * 3)
-    assert CSV(path=path, target="y").classes == ["Yes", "no", "yes"]
-    notes = capsys.readouterr().err
-    assert "'Yes' and 'yes' are read as different categories" in notes
+def test_classes_that_differ_only_in_case_need_a_task_and_inputs_get_a_notice(path, capsys):
+    path.write_text("cost,y,z\n" + "5,yes,a\n7,no,b\n9,Yes,A\n" * 3)
+    with pytest.raises(ValueError, match="classes 'Yes' and 'yes'; spell them alike"):
+        CSV(path=path, target="y").data()
+    assert CSV(path=path, target="y", task="classification").classes == ["Yes", "no", "yes"]
+    assert "'Yes' and 'yes' are read as" not in capsys.readouterr().err
+    assert CSV(path=path, target="z").classes == ["A", "a", "b"]
+    assert "'Yes' and 'yes' are read as different categories" in capsys.readouterr().err
 
 
 def test_csv_run_is_reproduced_from_its_saved_config(path, tmp_path, capsys):

@@ -233,8 +233,15 @@ class Target:
             are_few_integers = repeated and len(values) <= MAX_LABELS and not (values % 1).any()
             task = "classification" if are_few_integers else "regression"
         self.classes: list[Any] = [] if task == "regression" else values.tolist()
+        self.spellings: list[str] = []
+        """Classes that differ only in letter case, and are not single letters."""
         if is_text:
-            _note_spellings(table, name, self.classes)
+            by_folded: dict[str, list[str]] = {}
+            for value in self.classes:
+                by_folded.setdefault(value.casefold(), []).append(value)
+            groups = list(by_folded.values())
+            self.spellings = next((g for g in groups if len(g) > 1 and len(g[0]) > 1), [])
+            _note_spellings(table, name, [group[0] for group in groups])
 
     def encode(self, table: Table) -> tuple[Tensor, Tensor]:
         """Return the rows that have a target, and their class indices or float64 values."""

@@ -146,7 +146,7 @@ class CSV(UserData, Problem):
     @property
     def classes(self) -> list[Any]:
         """The class labels, in the order of the model's outputs; empty for regression."""
-        return list(_load(self).target.classes)
+        return list(_load_unambiguous(self).target.classes)
 
     def model(self) -> nn.Module:
         inputs, _ = next(self.data().train.batches(1))
@@ -155,7 +155,7 @@ class CSV(UserData, Problem):
         return nn.Sequential(*hidden, nn.Linear(sizes[-1], len(self.classes) or 1))
 
     def data(self) -> Data:
-        return _load(self).data
+        return _load_unambiguous(self).data
 
     def available(self) -> bool:
         return all(Path(path).expanduser().is_file() for path in _files(self))
@@ -362,6 +362,18 @@ def _load(problem: CSV) -> _Fitted:
     key = copy.copy(problem)
     vars(key).update(hidden=0, layers=0, batch_size=0)
     return _load_shared(key)
+
+
+def _load_unambiguous(problem: CSV) -> _Fitted:
+    """Like `_load`, but raise DataError if two classes may be spellings of one."""
+    fitted = _load(problem)
+    if fitted.target.spellings and problem.task == "auto" and not problem._is_saved:
+        one, other = fitted.target.spellings[:2]
+        raise DataError(
+            f"column {fitted.target.name!r} has the classes {one[:40]!r} and {other[:40]!r}; spell "
+            "them alike, or to keep them apart, set task to classification"
+        )
+    return fitted
 
 
 @file_cache(_files)
