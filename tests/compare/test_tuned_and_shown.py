@@ -46,7 +46,7 @@ def test_the_schedule_and_batch_size_are_tuned_and_reloaded(tmp_path):
         ({"over": SIZES, "budget": Budget(seconds=1)}, "under a budget in seconds"),
         ({"over": SIZES, "full_batch": True}, "without full_batch"),
         ({"over": {"problem.batch_size": [0.5]}}, "is 0.5; list whole numbers"),
-        ({"over": {"schedule.warmup": ["long"]}}, "'long'.*check the types"),
+        ({"over": {"schedule.warmup": ["long"]}}, "warmup is the text 'long'"),
         ({"over": {"schedule.T_max": [2]}, "schedule": COSINE}, "mean schedule.factory.T_max"),
     ],
 )

@@ -68,8 +68,8 @@ OPTIMIZERS = OPTIMIZER_CLASSES | OPTIMIZER_FUNCTIONS
 STEP_LR = partial(optim.lr_scheduler.StepLR, step_size=2, gamma=0.5)
 OWN_SCHEDULES = {
     "constant": schedule.Constant(),
-    "warmup": schedule.Constant(warmup=50),
-    "cosine": schedule.Cosine(warmup=20, total=400),
+    "warmup": schedule.Constant(warmup_epochs=0.5),
+    "cosine": schedule.Cosine(warmup_epochs=0.2, total=400),
     "linear": schedule.Polynomial(epochs=5),
     "steps": schedule.Steps(epochs=(0.5, 2)),
 }

@@ -64,7 +64,7 @@ settings:
   clip_norm: 1.0
   clip_mean: true
   schedule: Cosine
-  schedule.warmup: "{{ rounds * local_steps * group * batch // 2 ** halvings // 16 }}"
+  schedule.warmup: {smoke: "{{ batch }}", default: "{{ rounds * local_steps * group * batch // 2 ** halvings // 16 }}"}
   budget.samples: "{{ max(1, rounds * local_steps // 2 ** halvings) * group * batch }}"
   evaluate_every: "{{ max(1, rounds // 8) * local_steps * group * batch }}"
   cluster.compute: Constant(seconds=0.5)
