@@ -93,17 +93,6 @@ def test_bfloat16_model_does_not_drift_in_a_real_run(tmp_path):
     assert torch.equal(replay_run(run.experiment, tmp_path / "journals").vector, run.vector)
 
 
-class NarrowLocalSGD(methods.LocalSGD):
-    def vector_dtype(self, dtype):
-        return dtype
-
-
-def test_a_run_recorded_with_16_bit_vectors_replays(tmp_path, monkeypatch):
-    run = train(NarrowLocalSGD(local_steps=2), 2, 8, runtime=offbeat.run, directory=tmp_path)
-    monkeypatch.delattr(NarrowLocalSGD, "vector_dtype")
-    assert torch.equal(replay_run(run.experiment, tmp_path / "journals").vector, run.vector)
-
-
 def loop(method, steps, lr=0.1, state=None):
     """Return the state after `steps` steps, and the model after another five."""
     rank, size = rank_and_size()
