@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import hmac
 import ipaddress
 import os
@@ -10,7 +9,7 @@ import re
 import secrets
 import socket
 import sys
-import tempfile
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +25,7 @@ from .endpoints import tcp_address
 from .private_store import secret_of
 
 SECRET_VARIABLE = "OFFBEAT_SECRET"
+_CREATION_SECONDS = 5
 MIN_SECRET_LENGTH = 16
 UNREACHABLE_ADVICE = (
     "behind NAT or a firewall, each rank needs an open port: set OFFBEAT_PORT to it and "
@@ -182,6 +182,9 @@ def default_secret() -> bytes:
     try:
         if not path.exists():
             _create_secret(path)
+        deadline = time.monotonic() + _CREATION_SECONDS
+        while not path.read_bytes() and time.monotonic() < deadline:
+            time.sleep(0.05)  # Another process has created the file, and is about to write it.
         secret = read_secret(path, "the secret file")
     except OSError as error:
         raise RunError(
@@ -197,13 +200,16 @@ def default_secret() -> bytes:
 def _create_secret(path: Path) -> None:
     """Create a private file with a new secret. Of several processes that try, the first wins."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=path.parent, ignore_cleanup_errors=True) as scratch:
-        draft = Path(scratch, path.name)
-        draft.touch(0o600)
-        draft.write_text(f"{secrets.token_hex(32)}\n", encoding="utf-8")
-        # A link shows the whole file at once and never replaces another, also over NFS.
-        with contextlib.suppress(FileExistsError):
-            os.link(draft, path)
+    try:
+        path.touch(0o600, exist_ok=False)
+    except FileExistsError:
+        return
+    try:
+        with path.open("a", encoding="utf-8") as file:
+            file.write(f"{secrets.token_hex(32)}\n")
+    except BaseException:
+        path.unlink()  # An empty file would stop every later job.
+        raise
 
 
 def read_tls(option: str, folder: str | None) -> TLS | None:
