@@ -198,3 +198,38 @@ def test_outputs_that_are_too_large_to_collect_are_averaged(monkeypatch):
     model = problem.model()
     found = evaluate_model(problem, model, problem.test, 7)
     assert found["mean"] == pytest.approx(model(X).mean().item(), abs=1e-6)
+
+
+def strict_error(outputs, targets):
+    if not outputs.isfinite().all():
+        raise ValueError("Input contains NaN.")
+    return (outputs - targets).abs().mean()
+
+
+class StrictError(list):
+    def update(self, outputs, targets):
+        self.append((outputs, targets))
+
+    def compute(self):
+        return strict_error(*map(torch.cat, zip(*self, strict=True)))
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("metric", [strict_error, StrictError()])
+def test_a_metric_that_rejects_a_diverged_model_does_not_hide_the_divergence(
+    holder, metric, tmp_path
+):
+    data = holder(X * 1e15, X[:, :2])
+    problem = problem_of(data, loss_function=F.mse_loss, metrics={"error": metric})
+    settings = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(epochs=1)}
+    run = offbeat.simulate(
+        AllReduceSGD(), problem, evaluate_every=16, directory=tmp_path, **settings
+    )
+    assert run.error.startswith("diverged")
+    errors = offbeat.load_run(tmp_path).to_dataframe()["error"]
+    assert list(errors.isna().iloc[[0, -1]]) == [False, True]
+
+
+def test_a_metric_that_fails_on_a_finite_loss_raises():
+    with pytest.raises(ZeroDivisionError):
+        evaluate(problem_of(Split(X, Y), metrics={"broken": lambda outputs, targets: 1 / 0}))

@@ -5,6 +5,7 @@ batches have the problem's size, unless larger ones give the same results. Metri
 means see all outputs; see `MetricFunctions`.
 """
 
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -37,11 +38,24 @@ def evaluate_model(
 ) -> dict[str, float]:
     """Return all metrics of `problem` for `model` on `samples`. Call `model.eval()` first.
 
-    The loss is the mean over batches of `batch_size`, by default the problem's.
+    The loss is the mean over batches of `batch_size`, by default the problem's. If it is not
+    finite, a metric may fail, as those of scikit-learn do, and all metric functions are then NaN.
     """
     if batch_size is None:
         larger = evaluation_batch_size(problem, model, samples)
         batch_size = checked_batch_size(problem, model, samples, larger)
+    try:
+        return _all_metrics(problem, model, samples, batch_size)
+    except Exception:
+        means = split_metrics(problem, model, samples, batch_size, functions={})
+        if math.isfinite(means["loss"]):
+            raise
+        return means | dict.fromkeys(problem._metric_functions(), math.nan)
+
+
+def _all_metrics(
+    problem: Problem, model: nn.Module, samples: Samples, batch_size: int
+) -> dict[str, float]:
     accumulators = problem.accumulators()
     means = split_metrics(problem, model, samples, batch_size, accumulators=accumulators.values())
     others = _accumulated(accumulators, means)
