@@ -332,3 +332,11 @@ def test_commands_write_and_print_no_credential(name, monkeypatch):
     for command in COMMANDS[name]:
         monkeypatch.setattr(sys, "argv", ["offbeat", *command])
         assert main(command) == 0
+
+
+def test_a_notebook_shows_a_problem_and_an_experiment_without_the_token():
+    problem = problem_of()
+    experiment = offbeat.simulate(Reporting(api_key=TOKEN), problem, **SMALL).experiment
+    for shown in map(repr, (problem, experiment)):
+        assert MARK not in shown
+        assert "lab/private" in shown

@@ -11,6 +11,8 @@ import os
 import re
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import fields
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -85,6 +87,17 @@ def hide_url_passwords(text: str) -> str:
 def hide_credentials(data: Any) -> Any:
     """Return text, or nested dicts and lists, with the placeholder for every credential."""
     return _change_all(data, _placeholder)
+
+
+def repr_without_credentials(self: Any) -> str:
+    """The `__repr__` of a dataclass that holds the user's functions with their arguments."""
+    shown: list[str] = []
+    for name in [field.name for field in fields(self) if field.repr]:
+        value: Any = getattr(self, name)
+        if type(value) is partial:
+            value = partial(value.func, *hide_positional(value.func, value.args), **value.keywords)
+        shown.append(f"{name}={value!r}")
+    return hide_credentials(f"{type(self).__qualname__}({', '.join(shown)})")
 
 
 def hide_in_command(words: Iterable[str]) -> list[str]:
