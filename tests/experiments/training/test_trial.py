@@ -152,7 +152,7 @@ def test_a_model_may_modify_its_batch(extra):
 
 
 @pytest.mark.parametrize("evaluator", ["serial", "vmap"])
-def test_tensors_with_a_graph_train_like_their_detached_copies(evaluator):
+def test_data_with_a_graph_trains_like_its_detached_copy(evaluator):
     def train(images, targets, weight):
         def loss(outputs, targets):
             return F.cross_entropy(outputs * weight, targets)
@@ -161,7 +161,9 @@ def test_tensors_with_a_graph_train_like_their_detached_copies(evaluator):
 
     scale = torch.ones(3, requires_grad=True)
     tensors = (habits.IMAGES * scale[0], (habits.IMAGES[:, 0, 0, :3] * scale).softmax(1), scale**2)
-    run = train(*tensors)
+    with pytest.raises(ValueError, match=r"no optimizer would update it; .* detach"):
+        train(*tensors)
+    run = train(*tensors[:2], tensors[2].detach())
     assert_agree(run, train(*(tensor.detach() for tensor in tensors)))
     assert scale.grad is None
     assert not run.vector.requires_grad
