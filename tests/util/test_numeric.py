@@ -280,7 +280,7 @@ def compare(**settings):
         (lambda: sweep(over={"optimizer.lr": ["1e-2", 0.1]}), "lr is the text '1e-2'; pass 1e-2 "),
         (lambda: sweep(optimizer=partial(torch.optim.SGD, nesterov="false")), "pass False without"),
         (lambda: compare(optimizer="Adam"), "optimizer is the text 'Adam'; pass a class"),
-        (lambda: compare(rates=[0.1, "1e-2"]), "rates is the text '1e-2'; pass a number"),
+        (lambda: compare(rates=[0.1, "1e-2"]), "rates is the text '1e-2'; pass a list of numbers"),
         (lambda: compare(one_machine="no"), "one_machine is the text 'no'"),
         (lambda: Budget(samples="1e4"), "budget.samples is the text '1e4'"),
         (lambda: cluster.Cluster(slow={0: "4"}), "cluster.slow is the text '4'"),

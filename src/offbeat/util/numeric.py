@@ -147,7 +147,8 @@ def _textless_fields(cls: Any) -> dict[str, str]:
     for name, kind in _built_in_fields(cls).items():
         types = set(_CONTAINERS.sub(" ", kind).split())
         if types and types <= {"bool", "int", "float", "dict"}:
-            found[name] = "True or False" if "bool" in types else "a number"
+            numbers = "a list of numbers" if kind.startswith(("tuple", "Sequence")) else "a number"
+            found[name] = "True or False" if "bool" in types else numbers
     return found
 
 
