@@ -214,6 +214,14 @@ def test_a_write_to_a_tensor_that_is_too_large_to_copy_is_refused(monkeypatch):
     assert "training writes to model.1.steps, which is too large" in run.error
 
 
+def test_the_advice_for_unsaved_data_gives_the_model_with_its_state(tmp_path):
+    problem = problem_of(partial(make_model, Attribute))
+    train(problem, directory=tmp_path)
+    with pytest.raises(ValueError, match="`simulate` with `resume=True`"):
+        offbeat.load_run(tmp_path).model()
+    assert train(problem, directory=tmp_path, resume=True).model()[1].step == STEPS
+
+
 def test_a_damaged_file_of_the_state_is_named(tmp_path):
     train(problem_of(partial(make_model, Attribute)), directory=tmp_path)
     (tmp_path / "python_state.safetensors").write_bytes(b"")
