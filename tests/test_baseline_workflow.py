@@ -88,7 +88,7 @@ def test_curves_are_drawn_if_tracked_and_otherwise_say_what_to_pass(runs):
     assert offbeat.plot(plain, "lr").axes[0].get_ylabel() == "learning rate"
 
 
-def test_own_validation_columns_and_labeled_seeds_are_drawn_apart(runs):
+def test_own_validation_columns_and_named_seeds_are_drawn_apart(runs):
     def percent(model):
         return {"validation_accuracy": 90.0}
 
@@ -97,7 +97,9 @@ def test_own_validation_columns_and_labeled_seeds_are_drawn_apart(runs):
     own = offbeat.simulate(AllReduceSGD(), PROBLEM, track=[percent], **settings)
     assert len(offbeat.plot(own, ["accuracy", "validation_accuracy"]).axes) == 2
     assert len(offbeat.plot([plain, own], "loss").axes[0].lines) == 1
-    lines = offbeat.plot([plain, own], "loss", labels=["a", "b"]).axes[0].lines
+    with pytest.raises(ValueError, match="got 2; to draw runs apart, pass a dict"):
+        offbeat.plot([plain, own], "loss", labels=["a", "b"])
+    lines = offbeat.plot({"a": plain, "b": own}, "loss").axes[0].lines
     assert [line.get_label() for line in lines] == ["a", "b"]
 
 

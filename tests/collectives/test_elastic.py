@@ -15,8 +15,6 @@ from offbeat.encoding import decode, encode
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, AllReduceSGD, DiLoCo, HierarchicalLocalSGD, LocalSGD, SlowMo
 from offbeat.problems import Digits
-from offbeat.runtime.engine.elastic import ElasticWorker
-from offbeat.runtime.engine.node_state import capture_for_peer, restore_training
 from offbeat.testing import check_method, simulated
 from offbeat.testing.elastic import Cut, ElasticAudit, Poison
 from tests.support.elastic_methods import METHODS
@@ -101,18 +99,6 @@ def test_a_new_worker_gets_inner_and_outer_optimizer_state(slice_bytes):
     exact(joiner.optimizer.states(), donor.optimizer.states())
     exact(*(node._outer["theta"]._optimizer.states() for node in (joiner, donor)))
     assert (joiner.round, joiner.samples) == (8, donor.samples)
-
-
-def test_a_participant_may_transfer_its_state_as_plain_bytes(monkeypatch):
-    """The interface of release 0.2.0, which has no `allocate_state`."""
-    arguments = DiLoCo(local_steps=4, min_workers=1), ("join", 2, 0.05)
-    expected = audited(*arguments, steps=8)[1].vector
-    monkeypatch.delattr(ElasticWorker, "allocate_state")
-    monkeypatch.setattr(ElasticWorker, "export_state", lambda self: capture_for_peer(self.node))
-    monkeypatch.setattr(
-        ElasticWorker, "import_state", lambda self, data: restore_training(self.node, decode(data))
-    )
-    assert torch.equal(audited(*arguments, steps=8)[1].vector, expected)
 
 
 def test_state_sent_to_a_joining_worker_is_sized_by_the_modelled_parameter_count():

@@ -39,15 +39,15 @@ def test_a_list_of_samples_is_not_read():
 
 
 @pytest.mark.parametrize("kind", [Split, TensorDataset])
-def test_other_data_is_not_resumed_and_replaces_with_a_warning(tmp_path, capsys, kind):
-    def warns(slope, **options):
+def test_other_data_is_not_resumed_and_moves_the_earlier_run(tmp_path, capsys, kind):
+    def moves(slope, **options):
         problem = regression(train=line(slope, kind))
         offbeat.simulate(SGD(), problem, directory=tmp_path, **SMALL | options)
-        return "before the data in problem.train changed" in capsys.readouterr().err
+        return "earlier" in capsys.readouterr().err
 
-    assert [warns(1), warns(1), warns(2), warns(2, resume=True)] == [False, False, True, False]
+    assert [moves(1), moves(1), moves(2), moves(2, resume=True)] == [False, False, True, False]
     with pytest.raises(ValueError, match=r"before the data in problem\.train changed"):
-        warns(1, resume=True)
+        moves(1, resume=True)
 
 
 def test_rows_with_different_data_for_one_seed_have_a_note():

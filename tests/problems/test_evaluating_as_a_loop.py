@@ -119,6 +119,14 @@ def test_a_function_sees_all_outputs_with_scalars_averaged():
         assert found[name] == pytest.approx(metric(outputs, Y[:77]).item())
 
 
+def test_tracking_the_validation_set_calls_no_other_metric():
+    def needs_all_samples(outputs, targets):
+        return outputs.view(len(X), 2).max()
+
+    problem = problem_of(Split(X, Y), validation=0.1, metrics={"top": needs_all_samples})
+    assert simulate(problem, track=["validation"]).metrics[-1]["validation_loss"] > 0
+
+
 class Fixed(nn.Linear):
     def forward(self, x):
         return super().forward(x.view(BATCH, 4))

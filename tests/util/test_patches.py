@@ -130,7 +130,7 @@ def test_no_module_assigns_to_an_attribute_of_a_library(sources):
     assert found == {"sys.argv"}
 
 
-def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources):
+def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_code(sources):
     inspects = re.compile(r"co_name|f_locals|__code__|_getframe|currentframe|walk_stack|f_back")
     assert {name for name, text in sources.items() if inspects.search(text)} == {
         "util/callers.py",  # Matches modules, and finds the user's line.
@@ -140,4 +140,5 @@ def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources)
         "experiments/identity/syntax.py",
         "experiments/identity/tolerant.py",
         "core/messages.py",
+        "experiments/training/proof/reach.py",  # Reads the user's code, and fails if in doubt.
     }

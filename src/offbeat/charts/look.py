@@ -85,7 +85,11 @@ def by_series(names: Sequence[str], given: Any, noun: str) -> Mapping[str, Any]:
     if not isinstance(given, Mapping):
         if len(given) != len(names):
             listed = join_names(names) or "the only series"
-            raise ValueError(f"expected {len(names)} {noun}, for {listed}; got {len(given)}")
+            is_finer = noun == "labels" and len(given) > len(names)
+            advice = "; to draw runs apart, pass a dict from names to runs" if is_finer else ""
+            raise ValueError(
+                f"expected {len(names)} {noun}, for {listed}; got {len(given)}{advice}"
+            )
         return dict(zip(names, given, strict=True))
     # Replace each key of the form SETTING=VALUE with the name of its series.
     for setting in given.keys() - set(names):
