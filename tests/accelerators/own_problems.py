@@ -89,7 +89,7 @@ def test_evaluating_a_tensor_dataset_rarely_waits_for_the_device():
     setup = ExperimentSetup(replace(experiment, problem=problem))
     evaluation, stand_in.synchronizations.value = setup.evaluation, 0
     evaluation.held_out(setup.initial)
-    assert stand_in.synchronizations.value <= 20
+    assert stand_in.synchronizations.value <= 35  # The check of larger batches takes four passes.
 
 
 def test_another_default_device_is_refused_by_name():
