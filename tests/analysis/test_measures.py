@@ -283,7 +283,9 @@ class PeakMemory(TorchDispatchMode):
         result = function(*args, **(kwargs or {}))
         if isinstance(result, torch.Tensor):
             self.live.add(result.untyped_storage())
-            self.bytes = max(self.bytes, sum(storage.nbytes() for storage in self.live))
+            # A parameter's own storage shares the memory of the vector.
+            blocks = {(storage.data_ptr(), storage.nbytes()) for storage in self.live}
+            self.bytes = max(self.bytes, sum(nbytes for _, nbytes in blocks))
         return result
 
 
