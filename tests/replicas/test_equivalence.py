@@ -163,7 +163,6 @@ VMAPPED = {
     "batch norm": problem(lambda: nn.Sequential(mlp(), nn.BatchNorm1d(3))),
     "frozen": problem(frozen),
     "tied": problem(tied),
-    "hooked": problem(hooked),
 }
 
 
@@ -174,6 +173,11 @@ def test_replicas_match_for_stacked_and_vmapped_models(name):
     layers = stackable_layers(task.model(), task.data().train.inputs.ndim)
     assert (layers is not None) == (name in STACKED)
     assert_replicas_match(cells(problem=task))
+
+
+def test_a_model_with_a_hook_gets_no_replicas():
+    with pytest.raises(ValueError, match="replicas require code with a proof: a hook in Linear"):
+        ReplicaSimulation(cells(problem=problem(hooked)))
 
 
 def test_thread_count_does_not_affect_the_result(monkeypatch):
