@@ -106,7 +106,7 @@ def failing_recorders(out):
     assert train(LocalSGD(), out / "file")[0] == expected
     full = OSError(errno.ENOSPC, "No space left on device")
     for owner, name, errors in (
-        (Run, "save", [None, *[full] * 1000]),
+        (Run, "_write", [None, *[full] * 1000]),
         (TensorBoard, "__call__", KeyError("tag")),
         (Coordinates, "sample", NotImplementedError("take")),
     ):
