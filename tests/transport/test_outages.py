@@ -42,10 +42,11 @@ def machines(hosts: list[NetworkHost]) -> Iterator[Machines]:
 
 def ranked(rank: int, hosts: list[NetworkHost]) -> dict[str, str]:
     """Return a rank's environment. As on Debian, the first machine's own name is loopback."""
+    own_name = "127.257"  # Like a name, this is no IP address, but it resolves to 127.0.1.1.
     return os.environ | {
         "RANK": str(rank),
         "WORLD_SIZE": str(len(hosts)),
-        "MASTER_ADDR": "127.0.1.1" if rank == 0 else hosts[0].address,
+        "MASTER_ADDR": own_name if rank == 0 else hosts[0].address,
         "MASTER_PORT": "29500",
     }
 
