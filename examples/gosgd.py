@@ -22,6 +22,7 @@ class GoSGD(offbeat.Method):
     """GoSGD (Blot et al. 2016): occasionally send x and half the sum-weight to a random peer."""
 
     probability: float = 0.1
+    synchronous: ClassVar[bool] = False  # faster workers take more steps
     survives_loss: ClassVar[bool] = True  # no worker waits for another
     messages: ClassVar[tuple[type, ...]] = (Share,)
 

@@ -24,6 +24,7 @@ class CompressedAsyncSGD(offbeat.ServerMethod):
     """Asynchronous SGD in which workers compress their gradients."""
 
     compressor: Compressor = TopK(fraction=0.5)
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Update, Reply)
     serial: ClassVar[dict | None] = {"compressor": TopK(fraction=1.0)}
 

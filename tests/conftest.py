@@ -123,6 +123,7 @@ class Script(Method):
 
     worker: Callable[[Node], Coroutine[Any, Any, None]]
     others: tuple[Callable[[Node], Coroutine[Any, Any, None]], ...] = ()
+    synchronous = False
 
     async def step(self, node):
         raise AssertionError("a script has no rounds")

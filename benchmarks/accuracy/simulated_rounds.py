@@ -88,6 +88,7 @@ class Timed(offbeat.Method):
 
     round: Callable[[offbeat.Node, Tensor], Awaitable[None]]
     ends: list[list[float]]
+    synchronous = False
 
     async def step(self, node: offbeat.Node) -> None:
         raise AssertionError("the rounds are those of `work`")

@@ -81,6 +81,8 @@ def test_the_note_names_the_attributes_and_shows_the_declaration():
 
 def test_state_that_training_leaves_on_self_gets_the_note():
     class Counting(offbeat.Method):
+        synchronous = False
+
         async def step(self, node):
             node.apply(await node.gradient())
             self.last = node.rank

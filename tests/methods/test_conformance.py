@@ -273,6 +273,7 @@ class GlobalAccumulation(ServerMethod):
 
     count: int = 2
 
+    synchronous: ClassVar[bool] = False
     messages: ClassVar = (Push, Pull)
     serial: ClassVar = {"count": 1}
 

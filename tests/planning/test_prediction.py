@@ -26,6 +26,7 @@ class Broadcast:
 @dataclass(frozen=True, kw_only=True)
 class NeverWaits(Method):
     messages = (Broadcast,)
+    synchronous = False
 
     async def step(self, node):
         node.apply(await node.gradient())

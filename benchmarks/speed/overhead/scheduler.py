@@ -37,6 +37,8 @@ DIMENSION = 2_410
 class Idle(Method):
     """Requests gradients and discards them, so that only the scheduler takes time."""
 
+    synchronous = False
+
     async def step(self, node: Node) -> None:
         await node.gradient()
 
@@ -54,6 +56,8 @@ class Pong:
 @dataclass(frozen=True, kw_only=True)
 class RoundTrip(ServerMethod):
     """The worker sends a number, and the server sends it back."""
+
+    synchronous = False
 
     async def serve(self, node: Node) -> None:
         worker, ping = await node.recv(Ping)

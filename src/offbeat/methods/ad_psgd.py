@@ -90,6 +90,7 @@ class ADPSGD(Method):
     blocking: bool = field(default=True, metadata=OMIT_DEFAULT)
 
     family: ClassVar[str] = "decentralized"
+    synchronous: ClassVar[bool] = False
     background: ClassVar[tuple[str, ...]] = ("answer",)
     messages: ClassVar[tuple[type, ...]] = (Offer, Difference)
     survives_loss: ClassVar[bool] = True

@@ -142,6 +142,7 @@ class AsyncLocalSGD(ServerMethod):
     dynamic: bool = True
 
     family: ClassVar[str] = "local updates"
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (PseudoGradient, Model)
     serial: ClassVar[dict[str, Any] | None] = None
     supports_replicas: ClassVar[bool] = True

@@ -40,6 +40,7 @@ class AsyncSGD(ServerMethod):
     Differences: workers take no local step between push and fetch.
     """
 
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Push, Pull)
     serial: ClassVar[dict[str, Any] | None] = {"servers": 1}
     supports_replicas: ClassVar[bool] = True

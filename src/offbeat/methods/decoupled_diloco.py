@@ -155,6 +155,7 @@ class DecoupledDiLoCo(ServerMethod):
     outer_momentum: float = 0.5
 
     family: ClassVar[str] = "local updates"
+    synchronous: ClassVar[bool] = False
     background: ClassVar[tuple[str, ...]] = ("reply",)
     messages: ClassVar[tuple[type, ...]] = (Report, FragmentRequest, FragmentUpdate)
     serial: ClassVar[dict[str, Any] | None] = None

@@ -77,6 +77,7 @@ class DispatchedAsyncSGD(ServerMethod):
     Differences: every worker stores the full dataset and receives only sample indices.
     """
 
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Result, Work)
     serial: ClassVar[dict[str, Any] | None] = {"servers": 1}
     chooses_samples: ClassVar[bool] = True

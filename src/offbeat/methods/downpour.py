@@ -70,6 +70,7 @@ class Downpour(ServerMethod):
     fetch: Literal["overlap", "wait"] = "overlap"
     warm_start: int = field(default=0, metadata=FRACTIONAL)
 
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (AccruedPush, Pull)
     serial: ClassVar[dict[str, Any] | None] = {
         "servers": 1,

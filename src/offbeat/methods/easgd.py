@@ -53,6 +53,7 @@ class ElasticAveragingSGD(ServerMethod):
     elasticity: float = 0.9
 
     family: ClassVar[str] = "local updates"
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Offer, Difference)
     serial: ClassVar[dict[str, Any] | None] = None
     # Conformance checks use this to verify that exchanges conserve the sum of x_i and c. It sums

@@ -110,6 +110,7 @@ class FedAvg(ServerMethod):
     outer_eps: float = field(default=1e-3, metadata=OMIT_DEFAULT)
 
     family: ClassVar[str] = "local updates"
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Pull, ClientModel, RoundSpan)
     serial: ClassVar[dict[str, Any] | None] = None
     keeps_pace: ClassVar[bool] = True

@@ -77,6 +77,7 @@ class FedBuff(ServerMethod):
     concurrency: int | None = field(default=None, metadata=OMIT_DEFAULT | FRACTIONAL)
 
     family: ClassVar[str] = "local updates"
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Push, Pull)
     serial: ClassVar[dict[str, Any] | None] = None
     supports_replicas: ClassVar[bool] = True

@@ -30,6 +30,7 @@ class Hogwild(Method):
     """
 
     family: ClassVar[str] = "shared memory"
+    synchronous: ClassVar[bool] = False
     survives_loss: ClassVar[bool] = True
     shares_parameters: ClassVar[bool] = True
     supports_replicas: ClassVar[bool] = True

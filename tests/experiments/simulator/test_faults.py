@@ -166,6 +166,7 @@ class Roll(Method):
 
     seen: dict
     survives_loss = True
+    synchronous = False
 
     async def step(self, node):
         await node.gradient()
@@ -316,6 +317,7 @@ def test_messages_sent_before_leaving_are_received_before_peer_lost_is_raised(sc
     @dataclass(frozen=True, kw_only=True)
     class Farewell(Method):
         survives_loss = True
+        synchronous = False
 
         async def step(self, node):
             if node.rank == 1:
@@ -346,6 +348,7 @@ def test_departure_notice_never_overtakes_a_simultaneous_message():
     class Farewell(Method):
         survives_loss = True
         number: int
+        synchronous = False
 
         async def step(self, node):
             if node.rank == 1:
@@ -374,6 +377,7 @@ def test_recv_from_a_departed_peer_fails_immediately():
     @dataclass(frozen=True, kw_only=True)
     class Late(Method):
         survives_loss = True
+        synchronous = False
 
         async def step(self, node):
             await node.sleep(0.2)
@@ -392,6 +396,7 @@ def test_recv_from_any_source_survives_a_departure():
     @dataclass(frozen=True, kw_only=True)
     class Anyone(Method):
         survives_loss = True
+        synchronous = False
 
         async def step(self, node):
             if node.rank:

@@ -51,6 +51,7 @@ def _network(layers: tuple[nn.Module, ...]) -> nn.Module:
 class Pulsing(Method):
     """Has a background role that sleeps in an endless loop."""
 
+    synchronous: ClassVar[bool] = False
     background: ClassVar[tuple[str, ...]] = ("pulse",)
 
     async def step(self, node: Node) -> None:
@@ -63,6 +64,8 @@ class Pulsing(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class Sleeping(Method):
+    synchronous = False
+
     async def step(self, node: Node) -> None:
         await node.sleep(0.01)
 

@@ -321,6 +321,8 @@ def test_it_cannot_continue_after_an_exception_inside_an_event(action, error):
 
 @dataclass(frozen=True, kw_only=True)
 class Loading(offbeat.Method):
+    synchronous = False
+
     async def step(self, node):
         node.load(node.parameters - 0.1 * (await node.gradient()).vector)
 

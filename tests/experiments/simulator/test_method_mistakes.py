@@ -18,6 +18,7 @@ from offbeat.testing.experiments import simulated
 @dataclass(frozen=True, kw_only=True)
 class Assigning(offbeat.Method):
     form: str
+    synchronous = False
 
     async def step(self, node):
         if self.form == "before the first step" and node.version == 0:
@@ -111,6 +112,8 @@ def test_short_and_intended_waits_get_no_note():
 
 @dataclass(frozen=True, kw_only=True)
 class Twice(offbeat.Method):
+    synchronous = False
+
     async def step(self, node):
         node.apply(gradient := await node.gradient())
         node.apply(gradient)
@@ -123,6 +126,8 @@ def test_the_first_advice_on_a_method_that_is_not_serial_sgd_is_to_find_the_bug(
 
 @dataclass(frozen=True, kw_only=True)
 class Impatient(offbeat.Method):
+    synchronous = False
+
     async def step(self, node):
         node.apply(node.gradient())
 
@@ -134,6 +139,7 @@ def test_a_forgotten_await_is_named():
 @dataclass(frozen=True, kw_only=True)
 class Correcting(offbeat.Method):
     loads: bool
+    synchronous = False
 
     async def step(self, node):
         node.apply(await node.gradient())
@@ -148,6 +154,8 @@ def test_a_load_right_after_a_step_takes_no_more_optimizer_time():
 
 
 class AveragingANumber(offbeat.Method):
+    synchronous = False
+
     async def step(self, node):
         await node.all_reduce(0.3)
 

@@ -470,6 +470,7 @@ class Lives(Method):
 
     worker: Callable
     survives_loss = True
+    synchronous = False
 
     async def step(self, node):
         raise AssertionError("there are no rounds")

@@ -135,6 +135,8 @@ def test_power_sgd_step_time_follows_the_low_rank_factors_of_a_transformer():
 
 def test_bytes_of_barriers_and_scalar_all_reduces_do_not_grow_with_the_timed_model():
     class Logging(Method):
+        synchronous = False
+
         async def step(self, node):
             gradient = await node.gradient()
             await node.all_reduce(torch.tensor(gradient.loss))
@@ -225,6 +227,8 @@ def test_automatic_bucket_size_trades_latency_against_overlap():
 
 def test_only_an_unmodified_gradient_overlaps_with_the_backward_pass():
     class Clipped(Method):
+        synchronous = False
+
         async def step(self, node):
             gradient = await node.gradient()
             node.apply(await node.all_reduce(gradient.vector.clamp_(-1, 1)), gradient.version)

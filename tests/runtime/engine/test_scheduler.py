@@ -289,6 +289,7 @@ class Everybody(Method):
 
     messages = (Never, Other)
     background = ("listen",)
+    synchronous = False
 
     async def step(self, node):
         await node.recv(Never, source=1 - node.rank)
@@ -316,6 +317,7 @@ class Later(ServerMethod):
     """The server forgets to answer."""
 
     messages = (Note,)
+    synchronous = False
 
     async def serve(self, node):
         await node.recv(Note)
@@ -403,6 +405,8 @@ def test_role_cannot_catch_the_error_for_an_unsupported_awaitable(script):
 
 @dataclass(frozen=True, kw_only=True)
 class Hasty(Method):
+    synchronous = False
+
     async def step(self, node):
         node.mix(scale=1.0)
 
@@ -418,6 +422,7 @@ def test_a_step_that_awaits_nothing_is_refused():
 @dataclass(frozen=True, kw_only=True)
 class HastyBeside(Method):
     background = ("listen",)
+    synchronous = False
 
     async def step(self, node):
         await node.gradient()
@@ -428,6 +433,8 @@ class HastyBeside(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class HastyServer(ServerMethod):
+    synchronous = False
+
     async def step(self, node):
         await node.gradient()
 
@@ -437,6 +444,8 @@ class HastyServer(ServerMethod):
 
 @dataclass(frozen=True, kw_only=True)
 class Deaf(Method):
+    synchronous = False
+
     async def step(self, node):
         node.send(node.rank, Note(0))
         while True:
@@ -456,6 +465,7 @@ def test_role_that_never_suspends_is_reported_as_an_infinite_loop(method, role):
 class Faulty(Method):
     background = ("listen",)
     at_rank: int = 2
+    synchronous = False
 
     async def step(self, node):
         await node.gradient()

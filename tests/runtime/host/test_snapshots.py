@@ -22,6 +22,7 @@ class Halt:
 
 @dataclass(frozen=True, kw_only=True)
 class Cancelling(Method):
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Halt,)
 
     async def step(self, node):
@@ -32,6 +33,7 @@ class Cancelling(Method):
 @dataclass(frozen=True, kw_only=True)
 class Elsewhere(Method):
     point: Tensor = field(default_factory=lambda: torch.ones(SIZE))
+    synchronous = False
 
     async def step(self, node):
         await node.gradient(at=self.point)
@@ -42,6 +44,7 @@ class Late(Method):
     """Requests a gradient, changes the parameters, and only then awaits the gradient."""
 
     change: str = "mix"
+    synchronous = False
 
     async def step(self, node):
         request = node.gradient()
@@ -125,6 +128,7 @@ class Rewriting(Method):
     """Sends a vector, or a clone of it, and then modifies the vector."""
 
     clones: bool = False
+    synchronous: ClassVar[bool] = False
     messages: ClassVar[tuple[type, ...]] = (Part,)
 
     async def step(self, node):

@@ -186,6 +186,8 @@ class Never:
 class Stuck(Method):
     """Every worker awaits a message that is never sent."""
 
+    synchronous = False
+
     async def step(self, node: Node) -> None:
         await node.gradient()
         await node.recv(Never, source=1 - node.rank)
@@ -245,6 +247,8 @@ def test_a_deadlock_is_reported_with_roles_types_and_heartbeats():
 @dataclass(frozen=True, kw_only=True)
 class Failing(Method):
     """Raises at its third round."""
+
+    synchronous = False
 
     async def step(self, node: Node) -> None:
         await node.gradient()
