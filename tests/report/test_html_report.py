@@ -44,6 +44,8 @@ from offbeat import Method
 
 @dataclass(frozen=True, kw_only=True)
 class Raising(Method):
+    synchronous = False
+
     async def step(self, node):
         raise KeyError("broken")
 """

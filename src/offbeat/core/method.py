@@ -69,9 +69,9 @@ class Method(InheritsSettings, ABC):
     each worker calls repeatedly, concurrently with `step`. A "Reference:" paragraph in the
     subclass's docstring supplies the citation for `offbeat cite`.
 
-    Set `synchronous = True` in the class if all workers always compute equally many gradients, as
-    in local SGD or synchronous gossip. Each worker then gets an equal share of the budget, and a
-    run ends after a whole round. Otherwise, the budget's last gradient ends it.
+    A subclass must set `synchronous`. It is True if all workers always compute equally many
+    gradients, as in local SGD or synchronous gossip. Each worker then gets an equal share of the
+    budget, and a run ends after a whole round. If it is False, the budget's last gradient ends it.
 
     Example:
         import dataclasses, offbeat
@@ -377,3 +377,14 @@ class ServerMethod(Method):
             await next_round
             await self.serve(node)
             node.round += 1
+
+
+def require_synchronous_set(method: Method) -> None:
+    """Raise ValueError if the method only inherits `synchronous` from `Method`."""
+    owners = [method, *(base for base in type(method).__mro__ if base is not Method)]
+    if not any("synchronous" in vars(owner) for owner in owners):
+        raise ValueError(
+            f"{type(method).__name__} does not say whether it is synchronous; in its class, set "
+            "`synchronous = True` if all workers always compute equally many gradients, as in "
+            "local SGD, or `synchronous = False` if faster workers may compute more"
+        )

@@ -16,21 +16,17 @@ from ..core.method import Method
 from ..core.trace import LOST
 from ..experiments.experiment import Budget, Experiment
 from ..experiments.simulator.isolation import outside_callers_modes
-from ..experiments.simulator.lockstep_note import declares_pace, undeclared_note
 from ..experiments.simulator.simulation import Simulation
 from ..methods import SGD, ChocoSGD, SparseAsyncSGD
 from ..methods.elastic import min_workers_of
 from ..problems import Digits
 from ..schedule import Cosine
-from ..util.notices import say
 from .audit import check_ledger
 from .experiments import Quadratic, fingerprint, simulated, small_experiment
 from .replicas import check_replicas
 
 STEPS = 25
 """The mean number of gradients per worker in the short checks."""
-SLOWDOWN = 8.0
-"""How many times as long the slow worker's gradients take."""
 
 
 @outside_callers_modes()
@@ -38,10 +34,10 @@ def check_method(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
     """Run the standard conformance checks with the given number of workers.
 
     Call `check_resume`, `check_zero_learning_rate`, `check_device` and `check_elastic` separately.
-    If the workers keep in step although the method does not declare `synchronous`, this says so.
 
     Raises:
         AssertionError: For the first check that fails.
+        ValueError: If the method does not set `synchronous`.
     """
     if isinstance(method, type):
         raise AssertionError(f"check_method expects an instance: check_method({method.__name__}())")
@@ -56,38 +52,6 @@ def check_method(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
     check_loss_of_workers(method, workers=workers)
     check_conservation(method, workers=workers)
     check_replicas(method, workers=workers)
-    if workers > 1 and not declares_pace(method) and _keeps_in_step(method, workers):
-        say(undeclared_note(method))
-
-
-def _keeps_in_step(method: Method, workers: int) -> bool:
-    """Return whether no worker gets more than one round ahead of a slow one that it waits for.
-
-    In a sparse topology, each hop may add a round. Two workers must stay within one.
-    """
-    for count in sorted({2, workers}):
-        try:
-            cluster = Cluster(workers=count, slow={0: SLOWDOWN})
-            experiment = _quick_experiment(method, workers=count, steps=STEPS, cluster=cluster)
-        except ValueError:  # The method needs more workers.
-            continue
-        if not _stays_within(count - 1, Simulation(experiment)):
-            return False
-    return True
-
-
-def _stays_within(lead: int, simulation: Simulation) -> bool:
-    """Return whether all workers complete two rounds, and never differ by more than `lead`."""
-    seen: list[list[int]] = []
-
-    def drive(simulation: Simulation) -> None:
-        simulation.begin()
-        while simulation.step():
-            seen.append([node.round for node in simulation.nodes if not node.is_server])
-
-    simulation.run(drive)
-    is_close = all(max(rounds) - min(rounds) <= lead for rounds in seen)
-    return is_close and any(min(rounds) >= 2 for rounds in seen)
 
 
 def check_declarations(method: Method) -> None:

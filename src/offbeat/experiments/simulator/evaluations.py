@@ -39,7 +39,6 @@ from .delivery import Post
 from .evaluation_schedule import next_evaluation
 from .fault_schedule import FaultSchedule
 from .gradients import Gradients
-from .lockstep_note import LockstepWatch
 from .loss_checks import checked_loss, loss_checks_for
 
 
@@ -53,7 +52,6 @@ class SimulationState(Protocol):
     post: Post
     gradients: Gradients
     fault_schedule: FaultSchedule
-    lockstep: LockstepWatch
     trace: Trace
     metrics: list[Metrics]
     steps: int

@@ -109,7 +109,6 @@ class Result:
         if has_continued and stop != "interrupted":
             notes += self._late_fault_notes()
         notes += self._overlap.notes
-        notes += simulation.lockstep.notes
         notes += schedule_notes(experiment, simulation.evaluation, rows, tracked)
         notes += schedule_length_notes(setup.schedule, rows[-1].samples if rows else 0)
         links = "unequal" if has_unequal_links(experiment.cluster) else "equal"
