@@ -182,10 +182,13 @@ def test_a_stream_batch_does_not_depend_on_earlier_reads():
     assert not torch.equal(stream.batch(rows)[0], stream.batch(rows + 200)[0])
 
 
-@pytest.mark.parametrize("data", [PAIRS, Stream(PAIRS)], ids=type)
-def test_workers_and_validation_get_disjoint_samples(data):
-    setup = ExperimentSetup(train(problem(data, batch_size=10), workers=3).experiment)
-    batches = [setup.data.train.batch(b.indices(k)) for b in setup.batches for k in range(6)]
+@pytest.mark.parametrize(
+    ("data", "validation", "workers", "steps"), [(PAIRS, 0.1, 3, 6), (Stream(PAIRS), None, 4, 5)]
+)
+def test_workers_and_validation_get_disjoint_samples(data, validation, workers, steps):
+    of = problem(data, batch_size=10, validation=validation)
+    setup = ExperimentSetup(train(of, workers=workers).experiment)
+    batches = [setup.data.train.batch(b.indices(k)) for b in setup.batches for k in range(steps)]
     seen = torch.cat([inputs[:, 0] for inputs, _ in [*batches, *setup.data.validation.batches(7)]])
     assert sorted(seen.tolist()) == sorted(X[:, 0].tolist())
 

@@ -54,7 +54,8 @@ class SavedExperiment:
         with suppress(ValueError):
             return self.experiment
         needed = {k: v for k, v in self.description.config.items() if k in _MODEL_SETTINGS}
-        return import_experiment(self.path, needed | {"method": "SGD", "cluster": {"workers": 1}})
+        others = {"method": "SGD", "cluster": {"workers": 1}, "data_version": 1}
+        return import_experiment(self.path, others | needed)
 
 
 class LazyExperiment:

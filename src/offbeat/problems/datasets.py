@@ -298,9 +298,8 @@ class StreamSplit(_LazySplit):
     Sample `i` of epoch `e` has index `e * len(split) + i`. Each pass has its own random state, so
     a sample depends only on its index and the seed, and can be read again to resume or replay.
 
-    Each worker reads the stream and skips the other workers' batches. The first samples are held
-    out for validation. If the stream shuffles itself, pass separate validation data, or the two
-    will overlap.
+    Each worker reads the stream and skips the other workers' batches. Nothing can be held out of
+    it, so tuning needs separate validation data.
 
     Args:
         dataset: an iterable whose `__iter__` starts a new pass. Its `set_epoch` is called, if any.

@@ -238,7 +238,7 @@ def _saved_run(run: Observation) -> Run:
     """Load a run with the cell's own problem, which its saved settings may be unable to rebuild."""
     saved, cell = load_run(run.folder), run.cell
     runner = runner_named(cell.runner)
-    version = {k: v for k, v in saved.description.config.items() if k == "data_version"}
+    version = {"data_version": saved.description.config.get("data_version", 1)}
     built = runner.build(runner.with_defaults(cell.settings, version))
     if isinstance(built, Experiment):
         saved.experiment = dataclasses.replace(built, seed=cell.seed)

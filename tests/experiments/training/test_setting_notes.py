@@ -128,14 +128,3 @@ def test_a_warmup_that_seems_to_be_in_epochs_has_a_note(method, schedule, advice
     run = offbeat.simulate(method, tiny_problem(20), schedule=schedule, **settings)
     found = [note for note in run.notes if note.startswith("schedule")]
     assert [advice in note for note in found] == [True] if advice else not found
-
-
-@pytest.mark.parametrize(
-    ("samples", "validation", "has_note"),
-    [(4, 0.1, True), (19, 0.5, True), (20, 0.1, False), (4, 0, False), (4, "data", False)],
-)
-def test_a_holdout_from_few_samples_has_a_note(samples, validation, has_note):
-    validation = tiny_problem(2).test if validation == "data" else validation
-    problem = tiny_problem(samples, validation=validation)
-    run = offbeat.simulate(methods.SGD(), problem, cluster=Cluster(workers=1), **SHORT)
-    assert any("validation=0" in note for note in run.notes) == has_note

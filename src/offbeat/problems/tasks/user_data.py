@@ -12,9 +12,11 @@ from typing import Literal, Self
 from offbeat.problems.holdout import S, hold_out
 from offbeat.util.fields import DERIVED, Default
 
-DataVersion = Literal[1, 2, 3]
+DataVersion = Literal[1, 2, 3, 4]
 """The rules for splitting and encoding. A saved model needs those that it was trained with."""
-LATEST_VERSION: DataVersion = 3
+ALL_OF_TRAIN: DataVersion = 4
+"""The version of the runs of a `Supervised` without `validation` that hold nothing out."""
+LATEST_VERSION: DataVersion = 4
 TEST_FRACTION = 0.2
 
 

@@ -23,6 +23,7 @@ from ...experiments.runs import Run
 from ...experiments.training.experiment_setup import ExperimentSetup
 from ...grid.savable import require_savable
 from ...problems import Problem
+from ...problems.tasks.user_data import LATEST_VERSION
 from ...tensors.parameters import trained_parameters
 from ...textio import yaml12
 from ...util.errors import RunError
@@ -106,10 +107,9 @@ class SimulationRunner(Runner):
             return experiment
         # Reuse the object that the user's function first returned, because runs can share a
         # simulation only if they have the same problem.
-        problem = self._problems.setdefault(
-            repr((recipe, experiment.data_version)), experiment.problem
-        )
-        return dataclasses.replace(experiment, problem=problem)
+        version = experiment.data_version or 1
+        problem = self._problems.setdefault(repr((recipe, version)), experiment.problem)
+        return dataclasses.replace(experiment, problem=problem, data_version=version)
 
     def build(self, settings: Settings) -> Experiment:
         """Build an experiment. The problem may be an object, and its batch size can be set."""
@@ -136,7 +136,9 @@ class SimulationRunner(Runner):
         rest = {k: v for k, v in settings.items() if k != "problem" and k not in options}
         # Parse with the actual batch size, which the budget must allow.
         rest[BATCH_SIZE_SETTING] = options.get(BATCH_SIZE_SETTING, problem.batch_size)
-        return self._with_problem(super().build(rest), problem, options)
+        experiment = self._with_problem(super().build(rest), problem, options)
+        version: Any = int(settings.get("data_version") or LATEST_VERSION)
+        return experiment.with_data_version(version)
 
     def _with_problem(self, experiment: Experiment, problem: Any, options: Settings) -> Experiment:
         """Return the experiment with `problem` changed by `options`, cached for equal cells."""
