@@ -35,6 +35,7 @@ from .syntax import is_generated
 _SCALARS = Number | np.generic | Enum | PurePath | torch.dtype | torch.device | range | None
 _COLLECTIONS = list | tuple | set | frozenset | dict
 _MAX_TEXT = 4096
+_WRITING_METHODS = ("append", "extend", "add", "add_", "copy_", "update", "setdefault")
 
 
 class Variable(NamedTuple):
@@ -51,11 +52,16 @@ class Variable(NamedTuple):
 def experiment_variables(experiment: Experiment) -> Iterator[Variable]:
     """Yield the variables of the problem, the optimizer, the method and the schedule."""
     parts = [experiment.problem, experiment.optimizer, experiment.method, experiment.schedule]
-    return _variables_in(list(reached(parts, _code_in)))
+    return variables_in(parts)
 
 
-def forward_variables(model: torch.nn.Module) -> Iterator[Variable]:
-    """Yield the variables of a model's `forward`, and of the code that it calls."""
+def variables_in(roots: Iterable[object]) -> Iterator[Variable]:
+    """Yield the variables of all of the user's code that these objects reach."""
+    return variables_among(list(reached(list(roots), _code_in)))
+
+
+def forward_code(model: torch.nn.Module) -> list[object]:
+    """Return what a model's `forward` reaches, without the methods that it does not call."""
     names = {"forward", "__call__"}
 
     def called(value: Any) -> Iterator[object]:
@@ -65,11 +71,23 @@ def forward_variables(model: torch.nn.Module) -> Iterator[Variable]:
                 yield each
 
     while True:
-        found = list(reached([model], called))
+        found = list(reached([*model.modules()], called))
         count = len(names)
         names.update(*(summarize_code(f.__code__)[2] for f in found if is_users_function(f)))
         if len(names) == count:
-            return _variables_in(found)
+            return found
+
+
+def stores_in(values: list[object]) -> set[str]:
+    """Return the names that the user's functions assign to, and "[]" if one changes a container."""
+    found = set[str]()
+    for function in filter(is_users_function, values):
+        for operation, argument in operations_of(function.__code__):
+            if operation in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR"):
+                found.add(argument)
+            elif operation == "STORE_SUBSCR" or argument in _WRITING_METHODS:
+                found.add("[]")
+    return found
 
 
 def _code_in(value: Any) -> Iterator[object]:
@@ -89,7 +107,8 @@ def _code_in(value: Any) -> Iterator[object]:
             yield each
 
 
-def _variables_in(values: list[object]) -> Iterator[Variable]:
+def variables_among(values: list[object]) -> Iterator[Variable]:
+    """Yield the variables of the user's functions and classes among these values."""
     functions = [f for f in values if is_users_function(f) and not is_generated(f.__code__)]
     names = {name for function in functions for name in _names_in(function.__code__)}
     found = [
@@ -139,11 +158,11 @@ def _is_named(key: str, cls: type, names: Collection[str]) -> bool:
 def _entries(
     name: str, value: Any, names: Collection[str], keys: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], Any]]:
-    members = _members_of(value)
+    members = members_of(value)
     if members is None:
         # A function or class under another name is a choice, as in `activation = nn.ReLU`.
         is_choice = inspect.isroutine(value) or isinstance(value, type)
-        if (is_choice and getattr(value, "__name__", name) != name) or _is_small(value):
+        if (is_choice and getattr(value, "__name__", name) != name) or is_small(value):
             yield keys, value
     elif len(keys) <= MAX_DEPTH:
         for key, item in members.items():
@@ -151,7 +170,7 @@ def _entries(
                 yield from _entries(key, item, names, (*keys, key))
 
 
-def _members_of(value: Any) -> dict[str, Any] | None:
+def members_of(value: Any) -> dict[str, Any] | None:
     """Return the entries of a namespace, an object of the user's or a dict with text as keys."""
     if isinstance(value, dict):
         return value if len(value) <= MAX_ITEMS and {*map(type, value)} == {str} else None
@@ -167,7 +186,7 @@ def _is_users_object(value: object) -> bool:
     return not isinstance(value, type | Enum) and is_users(type(value).__module__)
 
 
-def _is_small(value: Any, depth: int = 0) -> bool:
+def is_small(value: Any, depth: int = 0) -> bool:
     if isinstance(value, torch.Tensor):
         return not torch.nn.parameter.is_lazy(value) and value.numel() <= MAX_ITEMS
     if isinstance(value, np.ndarray):
@@ -175,5 +194,5 @@ def _is_small(value: Any, depth: int = 0) -> bool:
     if isinstance(value, _COLLECTIONS):
         items = value.values() if isinstance(value, dict) else value
         is_short = depth <= MAX_DEPTH and len(value) <= MAX_ITEMS
-        return is_short and all(_is_small(item, depth + 1) for item in items)
+        return is_short and all(is_small(item, depth + 1) for item in items)
     return isinstance(value, _SCALARS) or (isinstance(value, str) and len(value) <= _MAX_TEXT)
