@@ -61,6 +61,9 @@ def is_credential(name: object, value: object) -> bool:
     if not (isinstance(name, str) and isinstance(value, str) and value):
         return False
     name = _last_name(name)
+    if name.isupper():  # A constant or an environment variable, such as OPENAI_API_KEY.
+        endings = [each for each in NAMES if f"_{name.lower()}".endswith(f"_{each}")]
+        name = max(endings, key=len, default=name)
     if name == "token":
         return len(value) >= MIN_TOKEN_LENGTH or value == PLACEHOLDER
     return name in NAMES

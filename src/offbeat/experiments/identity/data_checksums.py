@@ -30,16 +30,40 @@ from .digest import Digester, crc
 
 MAX_ROWS, MAX_BYTES = 4096, 1 << 18
 """The most that is read of one tensor at a time, and so the size of its sample."""
+MAX_VIEW_BYTES = 1 << 26
+"""If the rows of a larger tensor overlap, as sliding windows do, its memory is read instead."""
 
 
 def data_checksums(problem: Problem, *, sampled: bool = False) -> dict[str, int]:
     """Return a checksum for the data in each of a problem's settings, such as "problem.train".
 
-    Every run records the `sampled` ones, which cover the shapes and evenly spaced rows, up to 4,096
-    rows or 256 KiB of each tensor. They can therefore miss an edit of a few rows.
+    The `sampled` ones cover the shapes and evenly spaced rows, up to 4,096 rows or 256 KiB of each
+    tensor. They serve to compare a run with one that has no `tensor_checksums`.
     """
     found = {name: data_checksum(v, sampled=sampled) for name, v in data_in(problem, "problem")}
     return {name: checksum for name, checksum in found.items() if checksum is not None}
+
+
+def tensor_checksums(problem: Problem) -> dict[str, list[int]]:
+    """Return checksums of all rows in each setting: of its floating-point tensors, and of the rest.
+
+    Only the first can depend on how a machine rounds.
+    """
+    found: dict[str, list[int]] = {}
+    for name, data in data_in(problem, "problem"):
+        tensors = [each for each in _tensors_of(data) if isinstance(each, Tensor)]
+        floats = [_all_rows(data, each) for each in tensors if each.is_floating_point()]
+        others = [_all_rows(data, each) for each in tensors if not each.is_floating_point()]
+        found[name] = [crc(floats), crc(others)]
+    return found
+
+
+def _all_rows(data: Any, tensor: Tensor) -> int | None:
+    is_large = tensor.layout == torch.strided and tensor.nbytes > MAX_VIEW_BYTES
+    if is_large and tensor.nbytes > tensor.untyped_storage().nbytes():
+        memory = tensor.new_empty(0).set_(tensor.untyped_storage())
+        return crc(_checksum(data, [tensor], sampled=True), Digester().digest(memory))
+    return _checksum(data, [tensor], sampled=False)
 
 
 def data_in(value: Any, name: str) -> Iterator[tuple[str, Any]]:
@@ -60,7 +84,11 @@ def data_in(value: Any, name: str) -> Iterator[tuple[str, Any]]:
 
 def data_checksum(data: Any, *, sampled: bool = False) -> int | None:
     """Return a checksum of the shapes and of all or evenly spaced rows, or None for other data."""
-    if (tensors := _tensors_of(data)) and all(isinstance(each, Tensor) for each in tensors):
+    return _checksum(data, _tensors_of(data), sampled)
+
+
+def _checksum(data: Any, tensors: list[Any], sampled: bool) -> int | None:
+    if tensors and all(isinstance(each, Tensor) for each in tensors):
         # Threads only slow down such small copies. The run itself reports unreadable data.
         with using_threads(1), suppress(LookupError, TypeError, ValueError, RuntimeError):
             return crc(*(list(_components(data, tensor, sampled)) for tensor in tensors))
