@@ -1,8 +1,7 @@
 """The checksums of variables in a run's record, and the rules for comparing them.
 
-No value is stored. "variables" has those that kept their values throughout the run, and "forward"
-those that the model's `forward` reads, as they were at the end. "rounded" names the ones that
-another processor may compute differently.
+No value is stored. "variables" has the checksums at the end of the run, and "changing" names those
+that it began with otherwise. "rounded" names those that another processor may compute differently.
 """
 
 from __future__ import annotations
@@ -19,47 +18,48 @@ import torch
 from ...util.credentials import hide_credentials, is_credential
 from ..experiment import Experiment
 from .digest import Digester, crc
-from .inputs import Inputs, combine_checksums, describe_change, differing_names
+from .inputs import describe_change
+from .other_machines import processor
 from .variables import Variable, experiment_variables, forward_code, stores_in, variables_among
 
+Checksums = dict[str, list[int]]
+"""By a name such as "args.width" or "p in Net.forward". Several variables may have one name."""
 _DEVICE = re.compile(r"(cpu|cuda|mps|xpu)(:\d+)?")
 
 
-def variable_checksums(experiment: Experiment) -> Inputs:
-    """Return a checksum for each variable, by a name such as "args.width" or "p in Net.forward"."""
+def variable_checksums(experiment: Experiment) -> Checksums:
     return _checksums(_named(experiment_variables(experiment)))
 
 
-def record_variables(
-    start: Inputs, experiment: Experiment, model: torch.nn.Module
-) -> dict[str, Any]:
+def record_variables(experiment: Experiment, start: Checksums | None) -> dict[str, Any]:
     """Return the entries of the record of a run that began with these `variable_checksums`."""
     named = list(_named(experiment_variables(experiment)))
     end = _checksums(named)
-    forward = _checksums(_named(variables_among(forward_code(model))))
     return {
-        "variables": {name: end[name] for name in end if start.get(name) == end[name]},
-        # The others belong to one instance of the model.
-        "forward": {name: forward[name] for name in forward if name in end},
+        "variables": end,
+        "changing": [name for name in end if start is not None and start.get(name) != end[name]],
         "rounded": sorted({name for name, value in named if _is_rounded(value)}),
     }
 
 
-def differing_variables(
-    one: Mapping[str, Any], other: Mapping[str, Any], seeds: tuple[int, int]
-) -> list[str]:
-    """Return the variables in which the records of two runs differ, unless they hold the seeds."""
-    ours = one.get("variables", {})
+def variable_change(
+    one: Mapping[str, Any], other: Mapping[str, Any], seeds: Iterable[int] = ()
+) -> str | None:
+    """Name the constant variables in which two records differ, unless they hold the two seeds."""
     theirs = other.get("variables", {})
-    ignored = () if one.get("processor") == other.get("processor") else one.get("rounded", ())
-    return [
+    changing = {*one.get("changing", ()), *other.get("changing", ())}
+    of_seeds = [[_checksum(seed)] for seed in seeds]
+    names = [
         name
-        for name in differing_names(ours, theirs)
-        if name not in ignored and (ours[name], theirs[name]) != tuple(map(_checksum, seeds))
+        for name, ours in _comparable(one, other.get("processor")).items()
+        if theirs.get(name, ours) != ours
+        and name not in changing
+        and [ours, theirs[name]] != of_seeds
     ]
+    return describe_change(names)
 
 
-def check_forward(record: Mapping[str, Any], model: torch.nn.Module, processor: int) -> str | None:
+def check_forward(record: Mapping[str, Any], model: torch.nn.Module) -> str | None:
     """Name the variables that a rebuilt model updates itself, if they changed since its run.
 
     Raises:
@@ -67,24 +67,25 @@ def check_forward(record: Mapping[str, Any], model: torch.nn.Module, processor: 
     """
     code = forward_code(model)
     stores = stores_in(code)
-    named = list(_named(variables_among(code)))
-    ignored = () if record.get("processor") == processor else record.get("rounded", ())
-    changed = differing_names(record.get("forward", {}), _checksums(named))
-    changed = [name for name in changed if name not in ignored]
-    # Such as a counter of calls, or a dict that fills with masks.
-    state = {
-        name
-        for name, value in named
-        if name.partition(" in ")[0].rpartition(".")[2] in stores
-        or ("[]" in stores and (isinstance(value, dict) or name not in record.get("variables", {})))
-    }
-    change = describe_change([name for name in changed if name not in state])
+    recorded = _comparable(record, processor())
+    is_state: dict[str, bool] = {}  # Such as a counter of calls, or a dict that fills with masks.
+    for name, value in _named(variables_among(code)):
+        if name in recorded and _checksum(value) not in recorded[name]:
+            is_assigned = name.partition(" in ")[0].rpartition(".")[2] in stores
+            may_be_filled = isinstance(value, dict) or name in record["changing"]
+            is_state[name] = is_assigned or (may_be_filled and "[]" in stores)
+    change = describe_change(sorted(name for name in is_state if not is_state[name]))
     if change:
         raise ValueError(
-            f"this is not the trained model, since {change} after the run; restore what `forward` "
-            "read during the run, or load run.state_dict into a model of your own"
+            f"this would not be the trained model, since {change} after the run; undo that, or "
+            "load run.state_dict into a model of your own"
         )
-    return describe_change(changed)
+    return describe_change(sorted(is_state))
+
+
+def _comparable(record: Mapping[str, Any], other_processor: int | None) -> Checksums:
+    rounded = () if record.get("processor") == other_processor else record.get("rounded", ())
+    return {name: each for name, each in record.get("variables", {}).items() if name not in rounded}
 
 
 def _named(variables: Iterable[Variable]) -> Iterator[tuple[str, Any]]:
@@ -121,11 +122,11 @@ def _is_rounded(value: object) -> bool:
     return isinstance(value, float) and float(f"{value:.6g}") != value
 
 
-def _checksums(named: Iterable[tuple[str, Any]]) -> Inputs:
+def _checksums(named: Iterable[tuple[str, Any]]) -> Checksums:
     found = defaultdict[str, set[int]](set)
     for name, value in named:
         found[name].add(_checksum(value))
-    return combine_checksums(found)
+    return {name: sorted(found[name]) for name in sorted(found)}
 
 
 def _checksum(value: Any) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from argparse import Namespace
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from enum import Enum
 from numbers import Number
 from pathlib import PurePath
