@@ -56,8 +56,9 @@ def test_custom_partition_receives_the_original_sample_indices(validation):
 def test_partition_that_ignores_the_validation_split_gets_an_error_or_note():
     whole = [(k == CAMERAS).nonzero().flatten() for k in range(4)]
     with pytest.raises(ValueError, match=r"90 training samples after .* positions in `targets`"):
-        ExperimentSetup(experiment(Given(parts=whole)))
-    [note] = ExperimentSetup(experiment(Given(parts=[part[part < 90] for part in whole]))).notes
+        ExperimentSetup(experiment(Given(parts=whole), validation=0.1))
+    kept = Given(parts=[part[part < 90] for part in whole])
+    [note] = ExperimentSetup(experiment(kept, validation=0.1)).notes
     assert "add a parameter `indices`" in note
 
 
