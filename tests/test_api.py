@@ -174,7 +174,7 @@ def test_only_an_optimum_that_is_no_minimizer_gets_a_note(is_minimizer):
 @pytest.mark.parametrize("optimum", [None, torch.zeros(3)])
 def test_a_constant_in_an_objective_does_not_make_it_barely_trained(optimum):
     problem = Objective(function=lambda x: x @ x + 50, start=torch.ones(3), optimum=optimum)
-    result = offbeat.compare_methods([SGD()], problem, rates=[0.1], **QUICK)
+    result = offbeat.compare_methods([SGD()], problem, rates=[0.1], seeds=[0], **QUICK)
     assert result.summary.shortfall_notes == []
 
 

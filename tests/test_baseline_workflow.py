@@ -156,7 +156,7 @@ def test_stop_iteration_ends_a_real_run(tmp_path):
 )
 def test_an_unknown_setting_suggests_its_full_name(full, capsys, tmp_path):
     name, hint = full.partition(".")[2], f"did you mean {full}"
-    compare = partial(offbeat.compare_methods, [AsyncSGD(), LocalSGD()])
+    compare = partial(offbeat.compare_methods, [AsyncSGD(), LocalSGD()], seeds=[0])
     for call in (
         lambda: offbeat.run_sweep(LocalSGD(), over={name: [1]}),
         lambda: offbeat.run_sweep(LocalSGD(), over={"seed": [0]}, **{name: 1}),

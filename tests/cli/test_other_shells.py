@@ -115,7 +115,7 @@ def test_a_study_skips_the_parts_that_need_linux(windows):
     "command",
     [
         SIMULATE,
-        ["compare", "AsyncSGD", *SMALL, "--tune", "none", "--jobs", "1"],
+        ["compare", "AsyncSGD", "--seeds", "0", *SMALL, "--tune", "none", "--jobs", "1"],
         ["study", "hogwild", "--scale", "smoke", "--part", "steps", "--jobs", "1"],
     ],
     ids=lambda command: command[0],

@@ -46,7 +46,9 @@ def test_a_problem_from_a_user_file_trains_and_repeats_from_its_saved_config(
 def test_compare_accepts_a_problem_from_a_user_file(tmp_path, capsys):
     options = ["--problem", f"{EXAMPLE}:spirals", "--cluster.workers", "2"]
     budget = ["--budget.samples", "600", "--rates", "0.1", "--out", str(tmp_path / "c")]
-    assert main(["compare", "SGD", "LocalSGD", *options, *budget]) == 0, capsys.readouterr().err
+    assert main(["compare", "SGD", "LocalSGD", "--seeds=0", *options, *budget]) == 0, (
+        capsys.readouterr().err
+    )
     assert "LocalSGD" in capsys.readouterr().out
     assert f"{EXAMPLE}:spirals" in (tmp_path / "c/LocalSGD/experiment.yaml").read_text()
 

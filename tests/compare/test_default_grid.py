@@ -44,7 +44,12 @@ def regression(scale=1.0, loss=F.mse_loss):
 
 
 def tuned(problem, methods=None, **options):
-    settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=160), "evaluate_every": 80}
+    settings = {
+        "cluster": Cluster(workers=2),
+        "budget": Budget(samples=160),
+        "evaluate_every": 80,
+        "seeds": [0],
+    }
     settings["target"] = "loss"
     return compare_methods(methods or [AsyncSGD()], problem, **settings | options)
 
@@ -297,7 +302,8 @@ def test_the_command_ignores_the_optimizers_rate_only_with_rates(
     rates, tmp_path, capsys, monkeypatch
 ):
     monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
-    line = "compare SGD --workers 1 --budget.samples 32 --optimizer.lr 0.01 --extend 0 --jobs 1"
+    line = "compare SGD --workers 1 --budget.samples 32 --optimizer.lr 0.01 --extend 0 --seeds 0"
+    line += " --jobs 1"
     assert main([*line.split(), *rates, "--out", str(tmp_path / "out")]) == 0
     printed = capsys.readouterr()
     assert ("--optimizer.lr has no effect" in printed.err) == bool(rates)

@@ -35,7 +35,7 @@ def title(results):
 
 def test_printed_comparisons_and_figures_report_an_edit(capsys):
     both = [
-        offbeat.compare_methods([method], optimizer=optimizer, **SHARED)
+        offbeat.compare_methods([method], optimizer=optimizer, seeds=[0], **SHARED)
         for method, optimizer in zip([AllReduceSGD(), AsyncSGD()], OPTIMIZERS, strict=True)
     ]
     joined = offbeat.compare_runs(both)
@@ -47,7 +47,9 @@ def test_printed_comparisons_and_figures_report_an_edit(capsys):
 
 def test_functions_that_one_comparison_varied_are_no_edit(tmp_path):
     varying = {"optimizer": OPTIMIZERS}
-    result = offbeat.compare_methods([AsyncSGD()], varying=varying, directory=tmp_path, **SHARED)
+    result = offbeat.compare_methods(
+        [AsyncSGD()], varying=varying, directory=tmp_path, seeds=[0], **SHARED
+    )
     for source in (result, tmp_path):
         assert NOTE not in offbeat.compare_runs(source).notes
         assert "changed" not in title(source)

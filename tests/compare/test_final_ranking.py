@@ -148,7 +148,7 @@ def test_a_missed_target_is_followed_by_the_final_values(row):
     assert missed == f"No run reached test loss 0.1. {answer(runs)}"
 
 
-def test_the_default_target_counts_only_in_a_comparison_on_digits(row):
+def test_the_default_target_does_not_rank_even_on_digits(row):
     def reaching(runs, **settings):
         for run in runs:
             metrics = [replace(each, accuracy=0.95 * k) for k, each in enumerate(run.metrics)]
@@ -156,7 +156,7 @@ def test_the_default_target_counts_only_in_a_comparison_on_digits(row):
 
     runs = row(AllReduceSGD, [1]) + row(AsyncSGD, [2])
     digits, other = list(reaching(runs, problem=Digits(batch_size=4))), list(reaching(runs))
-    assert "reaches 93% test accuracy" in compare_runs(digits).answer
+    assert "93%" not in compare_runs(digits).answer
     assert "reaches 93% test accuracy" in compare_runs(other, target=0.93).answer
     result = compare_runs(other)
     assert "reaches 80% test accuracy" in replace(result, target=0.8).answer
@@ -168,7 +168,11 @@ def test_the_default_target_counts_only_in_a_comparison_on_digits(row):
 
 @pytest.mark.parametrize(
     ("options", "is_given", "was_given"),
-    [({}, False, False), ({"target": 0.93}, True, False), ({"tune_for": "time"}, True, True)],
+    [
+        ({}, False, False),
+        ({"target": 0.93, "tune_for": "final"}, True, False),
+        ({"tune_for": "time"}, True, True),
+    ],
 )
 def test_a_directory_remembers_whether_its_target_was_given(options, is_given, was_given, tmp_path):
     result = compare_methods(
@@ -190,7 +194,9 @@ def test_a_directory_remembers_whether_its_target_was_given(options, is_given, w
 
 @pytest.mark.slow
 def test_an_answer_about_time_says_if_final_values_were_tuned():
-    compare = partial(compare_methods, [AsyncSGD()], LeastSquares(), rates=[0.01, 0.03], **SMALL)
+    compare = partial(
+        compare_methods, [AsyncSGD()], LeastSquares(), rates=[0.01, 0.03], seeds=[0], **SMALL
+    )
     final = compare(target="loss")
     assert "tuned for the final value, so these times may be longer than necessary" in final.answer
     assert "tuned" not in compare(target=f"loss={2 * final.target}", tune_for="time").answer

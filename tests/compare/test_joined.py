@@ -22,6 +22,7 @@ SHARED = {
     "cluster": Cluster(workers=2),
     "budget": Budget(samples=64),
     "evaluate_every": 16,
+    "seeds": [0],
 }
 TUNED = {"rates": [0.1], "tuning_seeds": [7], "target": "loss", "one_machine": True}
 

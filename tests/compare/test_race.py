@@ -61,7 +61,7 @@ def test_the_progress_bar_ends_at_its_total(rates, runs):
     counter = progress.Counter(lambda fraction, _: shown.append(fraction), 0, "run", log=False)
     options = {"budget": offbeat.Budget(samples=64), "evaluate_every": 64, "progress": counter}
     problem = LeastSquares(dimension=2, batch_size=4)
-    offbeat.compare_methods([AsyncSGD()], problem, tune="race", rates=rates, **options)
+    offbeat.compare_methods([AsyncSGD()], problem, tune="race", rates=rates, seeds=[0], **options)
     assert (counter.total, shown[-1]) == (runs, 1)
 
 

@@ -36,7 +36,9 @@ def test_suboptimality_is_minimized_and_plots_on_a_log_scale_unless_it_is_clearl
         budget=offbeat.Budget(samples=4),
         track=["workers"],
     )
-    result = compare_methods([AllReduceSGD()], experiment, rates=[0.1, 0.5], target="suboptimality")
+    result = compare_methods(
+        [AllReduceSGD()], experiment, rates=[0.1, 0.5], target="suboptimality", seeds=[0]
+    )
     assert result.entries[0].runs[0].metrics[-1]["suboptimality"] == 0
     assert "worker_loss" in result.summary.own
     assert result.plot(ax=Figure().add_subplot()).get_yscale() == "log"

@@ -26,6 +26,7 @@ SHARED = {
     "budget": Budget(samples=32),
     "evaluate_every": 32,
     "varying": {"delay": [0, 1]},
+    "seeds": [0],
 }
 OVER = {"method.local_steps": [1, 2], "method.topology": [Complete(), Ring()]}
 
@@ -209,7 +210,7 @@ def test_a_refusal_names_tuned_after_an_edit_of_the_code_but_not_of_the_data():
 
 def test_the_command_takes_the_earlier_directory(capsys, monkeypatch):
     monkeypatch.setattr("offbeat.cli.commands.compare._write_report", lambda *_: None)
-    line = "compare SGD --workers 1 --jobs 1 --evaluate_every 64 --budget.samples"
+    line = "compare SGD --seeds 0 --workers 1 --jobs 1 --evaluate_every 64 --budget.samples"
     assert main(f"{line} 32 --rates 0.07 --tuning_seeds 7 --out a".split()) == 0
     assert main(f"{line} 64 --tuned a --out b".split()) == 0
     assert "come from an earlier comparison" in capsys.readouterr().out

@@ -22,7 +22,12 @@ SIZES = {"problem.batch_size": [32, 8]}
 
 
 def compared(*listed, **options):
-    settings = {"cluster": Cluster(workers=2), "budget": Budget(samples=32), "evaluate_every": 32}
+    settings = {
+        "cluster": Cluster(workers=2),
+        "budget": Budget(samples=32),
+        "evaluate_every": 32,
+        "seeds": [0],
+    }
     return compare_methods(listed, LeastSquares(), rates=[0.01], plain=True, **settings | options)
 
 

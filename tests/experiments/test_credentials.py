@@ -105,7 +105,7 @@ def sweep(token=TOKEN, directory="out"):
 def compare(token=TOKEN, directory="out"):
     methods = [Reporting(api_key=token)]
     options = {"rates": [0.01, 0.1], "directory": directory}
-    comparison = offbeat.compare_methods(methods, problem_of(token), **options, **SMALL)
+    comparison = offbeat.compare_methods(methods, problem_of(token), seeds=[0], **options, **SMALL)
     print(comparison, comparison.to_dataframe().to_csv())
     return comparison.entries[0].runs[0].metrics[-1].loss
 
@@ -194,8 +194,10 @@ def test_refusals_do_not_quote_a_token():
         lambda: offbeat.simulate(AsyncSGD(), partial(from_pretrained, token=TOKEN)),
         lambda: offbeat.simulate(AsyncSGD(), problem_of(), directory="out", resume=True, **SMALL),
         lambda: offbeat.run_sweep(Reporting(), over={"method.api_key": [TOKEN, NEW_TOKEN]}),
-        lambda: offbeat.compare_methods([Reporting()], varying={"method.api_key": [TOKEN, "b"]}),
-        lambda: offbeat.compare_methods([factory]),
+        lambda: offbeat.compare_methods(
+            [Reporting()], varying={"method.api_key": [TOKEN, "b"]}, seeds=[0]
+        ),
+        lambda: offbeat.compare_methods([factory], seeds=[0]),
     ]
     for call in calls:
         with pytest.raises((TypeError, ValueError)) as raised:
@@ -306,7 +308,9 @@ COMMANDS = {
     "tensorboard": [["simulate", "--method", METHOD, *OPTIONS, "--log", "tensorboard"]],
     "wandb": [["simulate", "--method", METHOD, *OPTIONS, "--log", "wandb"]],
     "sweep": with_report("sweep", *OPTIONS, "--over", f"method={METHOD},AsyncSGD", "--jobs", "1"),
-    "compare": with_report("compare", METHOD, *OPTIONS, "--rates", "0.01,0.1", "--jobs", "1"),
+    "compare": with_report(
+        "compare", METHOD, *OPTIONS, "--rates=0.01,0.1", "--seeds=0", "--jobs=1"
+    ),
     "study": [["study", "study.yaml", *PROBLEM, "--jobs", "1", "--out", "out"]],
     "plan": [
         [

@@ -76,7 +76,9 @@ def sweep(factory, **options):
 
 def compare(factory, **options):
     problem = problem_of(factory)
-    comparison = offbeat.compare_methods([AsyncSGD()], problem, tune="none", **SMALL, **options)
+    comparison = offbeat.compare_methods(
+        [AsyncSGD()], problem, tune="none", seeds=[0], **SMALL, **options
+    )
     return comparison.runs["AsyncSGD"][0]
 
 

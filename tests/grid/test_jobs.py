@@ -39,7 +39,9 @@ def sweep(jobs, **settings):
 
 
 def compare(jobs):
-    return offbeat.compare_methods([SGD()], LeastSquares(), tune="none", jobs=jobs, **SMALL)
+    return offbeat.compare_methods(
+        [SGD()], LeastSquares(), tune="none", jobs=jobs, seeds=[0], **SMALL
+    )
 
 
 def test_minus_one_is_the_cores_divided_by_the_threads(pools, tmp_path):

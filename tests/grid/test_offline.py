@@ -46,6 +46,8 @@ def test_cells_that_need_the_file_fail_and_the_next_sweep_tries_again(jobs, site
 @pytest.mark.parametrize("is_saved", [False, True])
 def test_a_comparison_tries_once(is_saved, site, requests, tmp_path):
     options = SMALL | {"directory": tmp_path / "out" if is_saved else None}
-    comparison = offbeat.compare_methods([SGD(), AsyncSGD()], Downloaded(base=site[1]), **options)
+    comparison = offbeat.compare_methods(
+        [SGD(), AsyncSGD()], Downloaded(base=site[1]), seeds=[0], **options
+    )
     assert all("run once on the login node" in entry.error for entry in comparison.entries)
     assert requests == ["/a.gz"]

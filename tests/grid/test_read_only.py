@@ -68,7 +68,7 @@ def test_saved_runs_are_loaded_and_a_missing_one_is_refused(grid, protect):
     "command",
     [
         ["sweep", "--method", "AsyncSGD", "--over", "seed=0,1"],
-        ["compare", "AsyncSGD", "--rates", "0.01,0.03"],
+        ["compare", "AsyncSGD", "--rates", "0.01,0.03", "--seeds", "0"],
     ],
 )
 def test_a_command_prints_its_table_again(command, protect, capsys):

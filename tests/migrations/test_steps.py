@@ -28,7 +28,9 @@ def test_the_steps_after_a_version_are_applied_in_order():
 
 def test_a_new_step_of_configs_reaches_every_saved_experiment(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    offbeat.compare_methods([SGD()], LeastSquares(), tune="none", directory="out", **SMALL)
+    offbeat.compare_methods(
+        [SGD()], LeastSquares(), tune="none", directory="out", seeds=[0], **SMALL
+    )
     Path("own.yaml").write_text("method: SGD")
     paused = unpack("0.19.0", tmp_path / "stored") / "paused-async"
 

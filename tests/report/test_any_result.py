@@ -188,7 +188,7 @@ def test_one_machine_is_a_normal_worker_with_the_same_samples(tmp_path, capsys):
     assert torch.equal(baseline.vector, alone.vector)
     assert baseline.seconds == alone.seconds
     small = "--workers 2 --budget.samples 64 --problem.hidden 2 --rates 0.1,1 --jobs 1"
-    assert main(f"compare AsyncSGD --one_machine {small} --out {tmp_path}".split()) == 0
+    assert main(f"compare AsyncSGD --seeds 0 --one_machine {small} --out {tmp_path}".split()) == 0
     saved = offbeat.compare_runs(tmp_path).entries[-1]
     assert (saved.label, len(saved.trials)) == ("SGD (one machine)", 6)
     assert not rankings(tmp_path, "loss")[0].notes
@@ -209,7 +209,9 @@ def test_the_baseline_keeps_the_figure_against_a_varied_setting(varied, series):
 def test_the_final_figure_has_every_row_against_either_varied_setting():
     varying = {"method.local_steps": [1, 2], "cluster.workers": [2, 4]}
     methods = [AllReduceSGD(), LocalSGD()]
-    result = offbeat.compare_methods(methods, PROBLEM, varying=varying, tune="none", **SETTINGS)
+    result = offbeat.compare_methods(
+        methods, PROBLEM, varying=varying, tune="none", seeds=[0], **SETTINGS
+    )
     losses = sorted(entry.mean()["loss"] for entry in result.entries)
     failed = replace(result.entries[0], key="Mine", runs=[], rate=None, error="RuntimeError")
     (ranking,) = rankings(replace(result, entries=[*result.entries, failed]))
@@ -230,7 +232,9 @@ def test_the_final_figure_has_every_row_against_either_varied_setting():
 
 def test_a_result_that_can_mislead_is_never_the_headline():
     methods = [LocalSGD(local_steps=64), AllReduceSGD()]
-    result = offbeat.compare_methods(methods, PROBLEM, tune="none", target="loss", **SETTINGS)
+    result = offbeat.compare_methods(
+        methods, PROBLEM, tune="none", target="loss", seeds=[0], **SETTINGS
+    )
     isolated, averaged = (entry.mean()["seconds_to_target"] for entry in result.entries)
     assert isolated < averaged
     assert rankings(result)[0].answer.startswith("AllReduceSGD reaches")

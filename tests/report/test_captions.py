@@ -36,14 +36,14 @@ SHARED = {
     ],
 )
 def test_a_caption_gives_the_method_behind_a_custom_name(methods, varying, start):
-    result = offbeat.compare_methods(methods, varying=varying, **SHARED)
+    result = offbeat.compare_methods(methods, varying=varying, seeds=[0], **SHARED)
     for table in (result.table(), rankings(result)[0].table.table()):
         assert table.note.startswith(f"{start}Problem: ")
 
 
 @pytest.mark.slow
 def test_a_document_keeps_the_fact_of_a_note_but_not_its_advice(tmp_path):
-    result = offbeat.compare_methods([AsyncSGD(), DelayCompensatedSGD()], **SHARED)
+    result = offbeat.compare_methods([AsyncSGD(), DelayCompensatedSGD()], seeds=[0], **SHARED)
     for each in (result, offbeat.effect(result, "method")):
         offbeat.export_results(each, "document", tmp_path, metrics=["loss"])
         document = (tmp_path / "main.tex").read_text("utf-8")

@@ -575,7 +575,7 @@ def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
     (tmp_path / "raising_on_page.py").write_text(RAISING)
     methods = ["SGD", "ADPSGD", "raising_on_page.py:Raising"]
     options = ["--cluster.workers", "2", "--budget.samples", "320", "--jobs", "1"]
-    search = ["--rates", "0.1,1e10", "--target", "0.1"]
+    search = ["--rates", "0.1,1e10", "--target", "0.1", "--seeds", "0"]
     assert main(["compare", *methods, *options, *search, "--out", "out"]) == 0
     printed = capsys.readouterr().out.splitlines()
     notes = printed[

@@ -216,7 +216,7 @@ def raced(tmp_path_factory):
     methods = {"async": AsyncSGD(), "local": LocalSGD(), "all-reduce": AllReduceSGD()}
     shared = {"cluster": offbeat.Cluster(workers=4, slow={0: 3.0}), "tune": "none"}
     shared["budget"] = offbeat.Budget(samples=1280)
-    return offbeat.compare_methods(methods, directory=folder, **shared), folder
+    return offbeat.compare_methods(methods, directory=folder, seeds=[0], **shared), folder
 
 
 def latex_rows(text):

@@ -51,11 +51,13 @@ VALUES = {
 
 
 def sweep(method, over, problem=PROBLEM, **options):
-    return offbeat.run_sweep(method, problem, over, **SETTINGS | options)
+    return offbeat.run_sweep(method, problem, over, **SETTINGS | {"seeds": [0]} | options)
 
 
 def compare(methods, **options):
-    return offbeat.compare_methods(methods, PROBLEM, tuning_seeds=[7], **SETTINGS | options)
+    return offbeat.compare_methods(
+        methods, PROBLEM, tuning_seeds=[7], **SETTINGS | {"seeds": [0]} | options
+    )
 
 
 def text(result):

@@ -40,6 +40,7 @@ def result(directory):
         evaluate_every=16,
         plain=True,
         directory=directory,
+        seeds=[0],
     )
 
 
@@ -149,6 +150,7 @@ def test_each_varied_optimizer_has_a_panel_unless_the_axes_are_given():
         cluster=offbeat.Cluster(workers=2),
         budget=offbeat.Budget(samples=8),
         plain=True,
+        seeds=[0],
     )
     names = {panel.title: [line.name for line in panel.series] for panel in panels(varied)}
     assert names == {title: ["AsyncSGD", "LocalSGD"] for title in ("SGD(momentum=0.9)", "Adam")}

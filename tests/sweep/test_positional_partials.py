@@ -31,7 +31,7 @@ def train(kind, directory, *widths):
         named = zip((row.values[FACTORY] for row in rows), rows.runs, strict=True)
     else:
         entries = offbeat.compare_methods(
-            [SGD()], problem, varying=values, tune="none", directory=directory, **shared
+            [SGD()], problem, varying=values, tune="none", directory=directory, seeds=[0], **shared
         ).entries
         named = ((entry.varying[FACTORY], entry.runs[0]) for entry in entries)
     return {name: len(run.state_dict["0.bias"]) for name, run in named}

@@ -22,7 +22,7 @@ def samples(over, **settings):
 
 @pytest.mark.parametrize("over", [EPOCHS, {"budget.seconds": [0.5]}])
 def test_a_swept_or_varied_limit_replaces_the_default(over):
-    result = offbeat.compare_methods([SGD()], varying=over, tune="none", **SHARED)
+    result = offbeat.compare_methods([SGD()], varying=over, tune="none", seeds=[0], **SHARED)
     assert samples(over) == result.entries[0].runs[0].metrics[-1].samples > 40_000
 
 

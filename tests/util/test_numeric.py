@@ -233,6 +233,7 @@ def test_a_comparison_of_arrays_is_read_and_grows(tmp_path, array):
         varying={"optimizer.momentum": array([0.5])},
         tuning_seeds=array([9]),
         directory=tmp_path,
+        seeds=[0],
         **SMALL,
     )
     compare(seeds=array([0]))

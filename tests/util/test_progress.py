@@ -40,7 +40,7 @@ simulate = partial(offbeat.simulate, AsyncSGD(), **SETTINGS)
 CALLS = {
     "AsyncSGD": simulate,
     "sweep": partial(offbeat.run_sweep, AsyncSGD(), over={"seed": [0]}, **SETTINGS),
-    "compare": partial(offbeat.compare_methods, [AsyncSGD()], tune="none", **SETTINGS),
+    "compare": partial(offbeat.compare_methods, [AsyncSGD()], tune="none", seeds=[0], **SETTINGS),
     "analyze": lambda **options: offbeat.analyze(
         simulate(progress=False), measures=["eigenvalues"], **options
     ),

@@ -109,7 +109,7 @@ COMMANDS = {
         ),
         common={
             "--rates 0.03,0.1": "Learning rates to search.",
-            "--num_seeds 3": "Number of seeds to average over.",
+            "--num_seeds 5": "Number of seeds to average over. Defaults to 3.",
             "--target loss=0.3": "Metric value to reach; a bare number is an accuracy.",
             **_CLUSTER,
             **_TRAINING,

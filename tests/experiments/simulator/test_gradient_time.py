@@ -100,7 +100,7 @@ def test_a_failed_measurement_keeps_the_run(monkeypatch):
     "command",
     [
         "simulate --method SGD",
-        "compare SGD --tune none --jobs 1",
+        "compare SGD --tune none --seeds 0 --jobs 1",
         "sweep --method SGD --over seed=0 --jobs 1",
     ],
 )

@@ -56,7 +56,7 @@ def test_one_worker_matches_a_plain_loop_with_the_models_own_loss(problem):
 
 
 def test_compare_reports_perplexity(problem, tmp_path, capsys):
-    command = f"""compare AllReduceSGD DiLoCo(local_steps=4) AsyncSGD --problem CausalLM
+    command = f"""compare AllReduceSGD DiLoCo(local_steps=4) AsyncSGD --seeds 0 --problem CausalLM
         --problem.name {problem.name} --problem.text {problem.text} --problem.length 8
         --cluster.workers 2 --optimizer AdamW --optimizer.lr 0.01 --tune none --target perplexity
         --budget.samples 192 --evaluate_every 64 --jobs 1 --out {tmp_path}/out"""

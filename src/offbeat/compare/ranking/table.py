@@ -107,7 +107,7 @@ class ResultsTable:
         self.methods = methods
         self._methods = () if baseline else methods
         is_requested = goal and requested and requested.metric == goal.metric
-        self.has_target = bool(requested and is_requested and requested.applies_to(self.runs))
+        self.has_target = bool(requested and is_requested and not requested.is_default)
         self.is_target_reached = self.has_target and any(entry.reached for entry in entries)
         self.thresholds = budget_thresholds(self.runs)
         self.has_two_clocks = len({run.mode in UNMEASURED_MODES for run in self.runs}) > 1

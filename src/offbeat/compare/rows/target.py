@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from ...experiments.config_diff import settings
 from ...experiments.curves import (
     PERCENT_METRICS,
     PROGRESS_COLUMNS,
@@ -29,7 +28,6 @@ Mode = Literal["min", "max"]
 
 DEFAULT_TARGET = 0.93
 """The accuracy that CSV files measure times to if no target is given."""
-_DIGITS = "offbeat.problems.digits.Digits"
 
 LEAST_IMPROVEMENT = 0.1
 """The share of the median run's improvement that a run needs to count for an automatic target."""
@@ -173,18 +171,6 @@ class Target:
         round_down = decimal.Context(prec=4, rounding=decimal.ROUND_FLOOR)
         value = self.sign * float(round_down.create_decimal(str(min(best_scores))))
         return dataclasses.replace(self, value=value)
-
-    def applies_to(self, runs: Sequence[Run]) -> bool:
-        """Return whether this ranks the runs.
-
-        The default ranks only `Digits`, if it is reached and no budget stops at a loss.
-        """
-        if not self.is_default:
-            return True
-        if any(run.description.stops_at_loss for run in runs):
-            return False
-        problems = {settings(run.description.config).get("problem") for run in runs}
-        return problems == {_DIGITS} and any(map(self.first, runs))
 
     def require(self, *rows: Metrics) -> None:
         """Raise MissingMetric unless these evaluations include the target's metric."""

@@ -9,12 +9,13 @@ from typing import Any
 
 from ...util.numeric import as_number, convert_numbers
 from ..ranking.results import Tune, TuneFor
+from ..rows.settings import BATCH_SIZE
 from ..rows.target import Target
 
 
 @dataclass(frozen=True, kw_only=True)
 class SearchOptions:
-    """The fields have the names and defaults of the arguments."""
+    """The fields have the names of the arguments, and their defaults without a target."""
 
     rates: Sequence[float] | None = None
     over: Mapping[str, Sequence[Any]] | None = None
@@ -69,3 +70,14 @@ class SearchOptions:
         if self.over and tune == "none":
             name = next(iter(self.over))
             raise ValueError(f"cannot tune {name} when tune is none; use grid or optuna")
+
+
+def default_tune_for(
+    target: float | str | None, tune: Tune, over: Mapping[str, Any] | None, saved: Mapping[str, Any]
+) -> TuneFor:
+    """Return what a `saved` comparison tuned for, or else what ranks, if it can be tuned for."""
+    if tune in ("race", "none") or BATCH_SIZE in (over or ()):
+        return "final"
+    if saved:
+        return saved.get("tune_for", "final")
+    return "final" if target is None or math.isnan(Target.parse(target).value) else "time"

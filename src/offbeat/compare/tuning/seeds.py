@@ -13,6 +13,9 @@ from ...util.arguments import quoted
 from ...util.numeric import as_integers, as_number
 from .search import tuning_seeds
 
+DEFAULT_SEEDS = (0, 1, 2)
+"""The seeds of the final runs. An interval needs three."""
+
 
 class TuningSeeds(NamedTuple):
     """The seeds of the trials, and the seed of Optuna's sampler."""
