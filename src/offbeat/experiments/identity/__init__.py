@@ -5,7 +5,8 @@ Settings do not describe the user's code or data, so checksums do. Each decides 
 - May saved work be reused? `input_record` stores the checksums of everything that an experiment
   reaches (`inputs`) and the results of one minibatch (`fingerprint`). If a call has only new
   problems, `fixed_data` compares the data that it does not vary. `other_machines` has the rule for
-  work from another machine, which compares a `tolerant` description instead.
+  work from another machine, which compares a `tolerant` description instead. `named_rows` ties
+  each row to its own checksums, and `simulator.probe` sees what no checksum can.
 - Are runs seeds of one experiment? `edits` compares the user's `definitions`, by their bytecode or
   across Pythons by their `syntax`, and the row of the sweep or comparison that each run came from
   (`origins`).
