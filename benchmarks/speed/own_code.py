@@ -113,7 +113,14 @@ def run(problem: Supervised, scale: float) -> None:
 def comparison(problem: Supervised, scale: float) -> None:
     budget = offbeat.Budget(epochs=5 * scale)
     offbeat.compare_methods(
-        [AsyncSGD()], problem, cluster=CLUSTER, budget=budget, rates=RATES, extend=0, progress=False
+        [AsyncSGD()],
+        problem,
+        cluster=CLUSTER,
+        budget=budget,
+        rates=RATES,
+        extend=0,
+        seeds=[0],
+        progress=False,
     )
 
 

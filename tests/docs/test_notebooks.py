@@ -20,7 +20,7 @@ NOTEBOOKS = {
 SHORTER = {
     "seeds = [0, 1, 2]": "seeds = [0]",
     # Tuning for time cannot be combined with tune="none".
-    'tune_for="time", seeds=seeds': 'tune_for="time", rates=[lr], seeds=[0]',
+    "target=target, seeds=seeds": "target=target, rates=[lr], seeds=[0]",
     "seeds=seeds, over=over": "rates=[lr / 2, lr], seeds=[0], over={n: over[n][-1:] for n in over}",
     # `tuned` needs a comparison that selected its learning rates.
     "[AsyncSGD()], problem, seeds=seeds": "[AsyncSGD()], problem, rates=[lr], seeds=[0]",
