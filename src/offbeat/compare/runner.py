@@ -33,6 +33,7 @@ from .storage.directory import (
     open_comparison_directory,
 )
 from .storage.replacement import start_replacing
+from .storage.sampled import keep_sampled_points
 from .tuning.options import SearchOptions
 from .tuning.race import as_race
 from .tuning.search import RateSearch, best_trial, score_rate
@@ -94,6 +95,7 @@ class ComparisonRunner:
             rates_given=options.rates is not None and not version,
         )
         self.plan = replace(self.plan, manifest=locked.enter_context(opened))
+        keep_sampled_points(self.plan, self._searches)
         if advice := self._how_to_repeat():
             say(f"{self.plan.directory} keeps its tuning; to repeat the result elsewhere, {advice}")
 

@@ -87,6 +87,7 @@ class Search:
         seed: the seed of the TPE sampler.
         startup: the number of initial TPE trials that are drawn at random.
         coordinates: whether to search the lists one at a time. `samples` then limits the trials.
+        points: what an earlier search sampled, which is tried again in place of `samples`.
         scores: the trials so far.
 
     Raises:
@@ -101,6 +102,7 @@ class Search:
     seed: int = 0
     startup: int = 6
     coordinates: bool = False
+    points: Sequence[Values] = ()
     scores: list[tuple[Values, Score]] = field(default_factory=list[tuple[Values, Score]])
 
     def __post_init__(self) -> None:
@@ -138,6 +140,9 @@ class Search:
     def rounds(self) -> Iterator[list[Values]]:
         """Yield the values to try in each round. The caller appends the results to `scores`."""
         if not self.space:
+            return
+        if self.points:
+            yield from ([point] for point in self.points)
             return
         if self.samples or self.coordinates:
             yield from self._descend() if self.coordinates else self._sample()
