@@ -146,7 +146,7 @@ def _write_metrics(path: Path, rows: Sequence[Metrics], *, retry: bool = True) -
     return names
 
 
-def read_run(folder: Path) -> dict[str, Any]:
+def read_run(folder: Path, *, with_trace: bool = True) -> dict[str, Any]:
     """Return the fields of the `Run` that a directory stores.
 
     Raises:
@@ -175,10 +175,7 @@ def read_run(folder: Path) -> dict[str, Any]:
     with _reading(folder / "experiment.yaml") as path:
         description = describe_saved(config, record.get("description"))
         experiment = SavedExperiment(path, description)
-    if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
-        raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
-    with _reading(folder / "trace.npz", sizes) as path:
-        trace = Trace.load(path)
+    trace = _load_trace(folder, sizes) if with_trace else Trace()
     vector, buffers = _load_model(folder, record, layout, is_script=description.is_script)
     if sizes and PYTHON_STATE_FILE in sizes:
         with _reading(folder / PYTHON_STATE_FILE, sizes) as path:
@@ -193,6 +190,13 @@ def read_run(folder: Path) -> dict[str, Any]:
         "summary": str(record.get("summary") or ""),
         **outcome,
     }
+
+
+def _load_trace(folder: Path, sizes: Mapping[str, int] | None) -> Trace:
+    if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
+        raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
+    with _reading(folder / "trace.npz", sizes) as path:
+        return Trace.load(path)
 
 
 def read_cell_run(folder: Path, metrics: list[dict[str, float]]) -> SavedRun:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from ..experiments.earlier_runs import move_run_in, read_record
 from ..experiments.run_files import RUN_FILES
+from ..experiments.simulator.other_releases import failed_under_other_release
 from ..util.earlier import keep_earlier
 from ..util.files import PARTIAL_PREFIX, content_names, move
 from ..util.replacing import keeping_run
+from ..util.version import __version__
 
 CELLS_FOLDER, RESULT_FILE = "cells", "cell.json"
+RELEASE_KEY = "release"
+"""Under this key, a result without a run has the version of offbeat that wrote it."""
 CHECKPOINTS_PREFIX = ".checkpoints-"
 """The prefix of the folders that hold the checkpoints of unfinished cells."""
 
@@ -45,7 +49,8 @@ def atomic_folder(folder: Path) -> Generator[Path]:
 def _failed_attempt(folder: Path) -> list[Path]:
     """Return the paths of a cell that has no result to keep: it failed, or it saved no run."""
     has_no_run = (folder / RESULT_FILE).exists() and not (folder / "run.json").exists()
-    return [*folder.iterdir()] if has_no_run or read_record(folder).get("error") else []
+    has_failed = read_record(folder).get("error") and not failed_under_other_release(folder)
+    return [*folder.iterdir()] if has_no_run or has_failed else []
 
 
 def is_foreign(path: Path) -> bool:
@@ -76,3 +81,8 @@ def read_result(folder: Path) -> Any:
         return json.loads((folder / RESULT_FILE).read_bytes())
     except (FileNotFoundError, ValueError):
         return None
+
+
+def is_from_this_release(result: Mapping[str, Any]) -> bool:
+    """Return whether this release wrote a result that has no run."""
+    return result.get(RELEASE_KEY) == __version__

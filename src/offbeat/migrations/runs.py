@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,8 @@ from typing import Any
 from safetensors.torch import load_file
 
 from ..util.credentials import hide_credentials, hide_in_command
-from .format import Format
+from ..util.version import __version__
+from .format import FORMAT_KEY, Format
 
 _DECLARATIONS = {
     "SGD": ["_never_communicates"],
@@ -36,6 +38,12 @@ class SavedRun:
     record: dict[str, Any]
     config: dict[str, Any]
     metrics: list[dict[str, float]]
+
+
+def is_from_other_release(record: Mapping[str, Any]) -> bool:
+    """Return whether another release wrote a run.json. The format tells development versions."""
+    release = dict(record.get("versions") or {}).get("offbeat")
+    return release != __version__ or record.get(FORMAT_KEY) != RUN.version
 
 
 def _complete(run: SavedRun) -> None:
