@@ -63,7 +63,8 @@ method = getattr(offbeat.methods, options.method)()  # offbeat
 generator = torch.Generator().manual_seed(rank)
 own = options.checkpoint and options.checkpoint.with_suffix(f".{rank}.pt")  # one for each rank
 
-with offbeat.distribute(model, optimizer, method=method, scaler=scaler) as optimizer:  # offbeat
+settings = {"method": method, "scaler": scaler, "sync_gradients": True}  # offbeat
+with offbeat.distribute(model, optimizer, **settings) as optimizer:  # offbeat
     if own and own.exists():
         saved = torch.load(own)
         optimizer.load_state_dict(saved["optimizer"])

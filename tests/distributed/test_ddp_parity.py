@@ -1,8 +1,8 @@
 """Scripts that work under DDP give the same result under AllReduceSGD."""
 
 import contextlib
+import functools
 import gc
-import io
 from unittest import mock
 
 import pytest
@@ -41,15 +41,26 @@ test_ddp_scripts_give_the_same_result_under_distribute = pytest.mark.slow(case.a
 
 
 @case
-def clipping_local_gradients_is_reported(rank):
-    for loop, option, count in ((clipped, None, 1), (clipped, False, 0), (train, None, 0)):
+def changing_gradients_before_they_are_averaged_is_refused(rank):
+    def clip(model):
+        nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+
+    def replace(model):
+        model[0].bias.grad = model[0].bias.grad.sign()
+
+    for change in (clip, replace):
         model = mlp()
-        with (
-            contextlib.redirect_stderr(io.StringIO()) as said,
-            distribute(model, sgd(model), sync_gradients=option) as optimizer,
-        ):
-            loop(model, optimizer, rank)
-        assert said.getvalue().count("pass sync_gradients=True") == count * (rank == 0)
+        with distribute(model, sgd(model)) as optimizer:
+            train(model, optimizer, rank, range(2))
+            before = flat(model)
+            with pytest.raises(ValueError, match="pass sync_gradients=True"):
+                train(model, optimizer, rank, range(1), functools.partial(change, model))
+            assert flat(model).equal(before)
+            optimizer.zero_grad(set_to_none=False)
+            optimizer.step()
+    with distribute(model, sgd(model), sync_gradients=False) as optimizer:
+        clipped(model, optimizer, rank)
+    assert is_same_on_all_ranks(flat(model))
 
 
 @case

@@ -85,7 +85,10 @@ def mixed_precision(out: Path) -> None:
             model, scaler = small(), scaler_of()
             sgd = torch.optim.SGD(model.parameters(), lr=0.1)
             method, scales = getattr(methods, name)(), []
-            with distribute(model, sgd, method=method, scaler=scaler, timeout=60) as optimizer:
+            options = {"sync_gradients": False} if unscale else {}  # Each rank clips its own.
+            with distribute(
+                model, sgd, method=method, scaler=scaler, timeout=60, **options
+            ) as optimizer:
                 for step in range(ATTEMPTS):
                     attempt(model, optimizer, scaler, step, rank, unscale)
                     scales.append(scaler.get_scale())

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import io
 from unittest import mock
 
 import pytest
@@ -161,19 +160,6 @@ def gloo_agrees_with_the_transport_despite_uneven_loaders_and_saves(rank):
                 train(model, optimizer, rank, range(2, counts[rank]))
             results.append(flat(model))
         assert_close(*results, method)
-
-
-@two
-@remote
-def overlap_is_suggested_once(rank):
-    for option, count in ((None, 1), (False, 0)):
-        model = mlp()
-        with (
-            contextlib.redirect_stderr(io.StringIO()) as said,
-            distribute(model, sgd(model), sync_gradients=option) as optimizer,
-        ):
-            train(model, optimizer, rank, range(2))
-        assert said.getvalue().count("overlaps the two") == count * (rank == 0)
 
 
 @two

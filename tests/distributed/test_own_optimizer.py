@@ -300,6 +300,30 @@ def the_optimizer_steps_on_the_training_thread(rank):
 
 
 @case
+def late_weights_are_refused_only_if_the_method_may_have_used_the_initial_ones(rank):
+    for method in (methods.AllReduceSGD(), methods.LocalSGD(), methods.ADPSGD()):
+        model = mlp()
+        other = {name: value + 1 for name, value in model.state_dict().items()}
+        refused = pytest.raises(ValueError, match="load weights before distribute")
+        with distribute(model, sgd(model), method, sync_gradients=True) as optimizer:
+            model.load_state_dict(other)
+            with contextlib.nullcontext() if method.synchronous else refused:
+                train(model, optimizer, rank, range(1))
+
+
+@case
+def a_resumed_loop_may_evaluate_before_its_first_step(rank):
+    model = mlp()
+    with distribute(model, sgd(model), methods.ADPSGD()) as optimizer:
+        train(model, optimizer, rank)
+        optimizer.load_state_dict(optimizer.state_dict(exact=True))
+        with optimizer.consensus():
+            pass
+        train(model, optimizer, rank)
+        assert optimizer.completed_steps == 12
+
+
+@case
 def diloco_resumes_from_one_state_dict_loaded_before_the_block(rank):
     expected = mlp()
     with distribute(expected, torch.optim.SGD(expected.parameters(), 0.1), DILOCO) as optimizer:
@@ -328,9 +352,8 @@ def diloco_resumes_from_one_state_dict_loaded_before_the_block(rank):
     model.load_state_dict(weights)
     state["param_groups"][0]["offbeat"]["nodes"][0][:64] = 0
     inner.load_state_dict(state)
-    with distribute(model, inner, DILOCO) as optimizer:
-        assert optimizer.completed_steps == 0
-        train(model, optimizer, rank, range(4))
+    with pytest.raises(ValueError, match="method state in the loaded optimizer cannot be restored"):
+        distribute(model, inner, DILOCO)
 
 
 class Codebook(nn.Module):
@@ -426,12 +449,27 @@ def test_schedule_free_eval_inside_consensus_lasts_until_train_is_called():
             optimizer.load_state_dict(saved)
 
 
-def test_loading_weights_after_distribute_prints_a_warning_under_diloco(capsys):
+def test_loading_other_weights_after_distribute_is_refused_under_diloco():
+    model = mlp()
+    other = {name: value + 1e-4 for name, value in model.state_dict().items()}
+    with distribute(model, sgd(model), DILOCO) as optimizer:
+        model.load_state_dict(other)
+        with pytest.raises(ValueError, match=r"load weights before distribute\(\)"):
+            train(model, optimizer, 0)
+        assert optimizer.completed_steps == 0
+
+
+def test_a_loop_may_load_the_same_weights_and_decay_them_before_its_first_step():
+    @torch.no_grad()
+    def decay():
+        for parameter in model.parameters():
+            parameter.mul_(0.9)
+
     model = mlp()
     with distribute(model, sgd(model), DILOCO) as optimizer:
         model.load_state_dict(mlp().state_dict())
-        train(model, optimizer, 0)
-    assert capsys.readouterr().err.count("load weights before distribute()") == 1
+        train(model, optimizer, 0, range(2), decay)
+        assert optimizer.completed_steps == 2
 
 
 @pytest.mark.parametrize("method", [DILOCO, methods.ADPSGD(), methods.AsyncSGD()], ids=str)

@@ -222,6 +222,16 @@ def replicas_run_methods_and_optimizers_that_need_whole_tensors(rank):
 
 
 @case
+def clipping_before_the_workers_average_is_refused(rank):
+    model = unsharded()
+    clip = functools.partial(nn.utils.clip_grad_norm_, [*model.parameters()], 0.3)
+    with distribute(model, sgd(model), ranks_per_worker=2) as optimizer:
+        train(model, optimizer, rank, range(1))
+        with pytest.raises(ValueError, match="pass sync_gradients=True"):
+            train(model, optimizer, rank, range(1), clip)
+
+
+@case
 def all_reduce_between_replicas_equals_ddp(rank):
     def run(block):
         torch.manual_seed(0)
@@ -376,3 +386,9 @@ def launch_keeps_ddp_or_fsdp_within_each_machine(rank):  # Last, because it patc
             (saved := unsharded()).load_state_dict(torch.load(path))
             path.unlink()
             assert_close(flat(saved), expected, wrap)
+    hooks._session.cache_clear()
+    Settings(method=methods.AllReduceSGD(), options=options).export()
+    model = sharded_over_all_ranks(unsharded())
+    clip = functools.partial(nn.utils.clip_grad_norm_, [*model.parameters()], 0.3)
+    train(model, sgd(model), rank, range(3), clip)  # The script cannot pass sync_gradients.
+    hooks.finish(succeeded=True)

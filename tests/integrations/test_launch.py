@@ -174,7 +174,8 @@ def like_ddp(out, keeps_ddp):
         torch.testing.assert_close(result, ddp, **exact)
     with pytest.raises(RunError, match="only some ranks loaded a checkpoint"), all_reduce():
         scripts.resumed_on_one_rank()
-    with all_reduce():  # Uneven inputs can also leave the ranks at different steps.
+    different = "different checkpoints: step 3 on rank 0 and step 2 on rank 1"
+    with pytest.raises(RunError, match=different), all_reduce():
         resumed_from(after_steps(3 - dist.get_rank()))
     print("cross-validation", flush=True)
     with all_reduce(consensus_file=out / "fold.pt"):
@@ -205,8 +206,6 @@ def like_ddp(out, keeps_ddp):
 def test_launch_with_all_reduce_sgd_matches_plain_ddp(keeps_ddp, tmp_path):
     ended = run_ranks(like_ddp, 2, tmp_path, keeps_ddp)
     assert_fine(ended)
-    (warning,) = re.findall("may have loaded different checkpoints: (.*?);", ended[0].output)
-    assert warning == "step 3 on rank 0 and step 2 on rank 1"
     last = ended[0].output.partition("cross-validation")[2]
     steps = re.findall(r"AllReduceSGD: rank 0 took (\d+) steps", last)
     assert steps == ["6", "3", "4"] + ["2"] * keeps_ddp
@@ -349,8 +348,7 @@ def test_ranks_must_resume_from_the_same_save(tmp_path):
     for rank, each in enumerate(ended):
         fresh, own, copies, stale, missing = each.output.split("next job\n")[1:]
         assert "error" not in fresh + own + copies
-        assert ("may have loaded different checkpoints" in own) == (rank == 0)
-        assert "different checkpoints" not in copies
+        assert "different checkpoints" not in own + copies
         assert (
             "error: the ranks loaded different checkpoints: step 4 on rank 0 and step 2 on "
             "ranks 1, 2; load the latest"

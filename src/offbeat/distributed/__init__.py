@@ -96,7 +96,8 @@ def distribute(
         sync_gradients: Whether `AllReduceSGD` averages `.grad` in each backward pass, as DDP does,
             instead of in `step()`. Use it to clip or inspect the mean gradient, and to overlap
             communication between machines with backward. By default it is enabled if the model
-            has a DDP wrapper. Other methods ignore it.
+            has a DDP wrapper. A loop that changes `.grad` without one must pass True or False.
+            Other methods ignore it.
         mesh: If a worker's ranks hold different parts of the model, the one-dimensional
             `DeviceMesh` across workers. By default it is inferred from DTensor parameters.
         ranks_per_worker: The number of consecutive ranks that form one worker, such as the GPUs of

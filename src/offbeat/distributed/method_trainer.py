@@ -38,7 +38,7 @@ from .checkpointing.remains import StoppedState, require_finite
 from .consensus import consensus_model
 from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffers
 from .model.inner_optimizer import require_copyable
-from .model.trained_parameters import TrainedParameters
+from .model.trained_parameters import EMBEDDED_STATE_KEY, TrainedParameters
 from .model.write_guard import WriteGuard
 from .monitoring.counters import WAITING
 from .options import Options
@@ -250,6 +250,7 @@ class MethodTrainer(RankTrainer):
         self.absences = None if omits_absences else AbsenceReporter(channel)
         self._may_advise_sharing = method.can_share_batches and self.size > 1 and not trained.shard
         self.stepper = Stepper(rank_host, trained, self.gradients, self.guard, counts)
+        self.cleanup.callback(self.stepper.remove_hooks)
         averager = self.membership.averager_type(
             trained,
             channel,
@@ -282,16 +283,19 @@ class MethodTrainer(RankTrainer):
             self.checkpoints.check_on_all_ranks(saved)
             self.load_state_dict(saved)
         except ValueError as error:
-            if self.rank == 0:
-                say(f"the loaded method state is ignored: {error}")
+            raise ValueError(
+                f"the method state in the loaded optimizer cannot be restored: {error}. To start "
+                f"the method anew, delete optimizer.param_groups[0][{EMBEDDED_STATE_KEY!r}]"
+            ) from error
 
     def _replace_ddp(self) -> None:
         """Disable the module's DDP wrappers, and average gradients in their place if required."""
-        averager, options = cast(GradientAverager, self.averager), self.options
+        averager = self.averager
+        options = self.options
         if options.sync_gradients:
             averager.average_after_backward()
         elif options.sync_gradients is None:
-            averager.advise(may_overlap=options.follows_wrapper)
+            averager.watch()
 
         def on_wrapper(wrapper_size: int, is_new: bool) -> None:
             self.guard.expects_write |= is_new  # DDP's constructor broadcasts the parameters.
@@ -338,6 +342,8 @@ class MethodTrainer(RankTrainer):
             self._gradient_check.require_finite(self.completed_steps + 1, local_sample)
         if self._in_lockstep and self._discarded.begin_step():
             return False  # `zero_grad()` has already taken this step.
+        if self._in_lockstep:
+            self.averager.require_unchanged()
         is_averaged = self._in_lockstep and self.averager.consume()
         with self._stepping():
             is_taken = overflow is None or not self.membership.skips_step(overflow=bool(overflow))

@@ -311,17 +311,17 @@ class Checkpoints:
         if embedded is not None and embedded.get("method") != type(self._method).__qualname__:
             embedded = None  # Ignore another method's state, so that users can switch methods.
         applies = torch.tensor([embedded is not None])
-        if embedded is not None and self._channel.rank == 0:
-            if self.is_recorded:
-                applies[0] = False
-                say("the loaded method state is ignored, because this job is recorded")
-            elif embedded.get("checksum") != checksum_of_values(self.trained.named):
-                applies[0] = False
-                say(
-                    "the loaded method state is ignored, because the model's parameters are not "
-                    "those that were saved with it; to keep it, call load_state_dict() on the "
-                    "optimizer that distribute() returns"
-                )
+        if (
+            embedded is not None
+            and self._channel.rank == 0
+            and embedded.get("checksum") != checksum_of_values(self.trained.named)
+        ):
+            applies[0] = False
+            say(
+                "the loaded method state is ignored, because the model's parameters are not "
+                "those that were saved with it; to keep it, call load_state_dict() on the "
+                "optimizer that distribute() returns"
+            )
         broadcast(self._channel, 0, [applies], "rank 0's loaded state")
         if not applies:
             return None

@@ -255,6 +255,12 @@ class DDPGroupTrainer(RankTrainer):
         self._has_global_mean, options = False, self.options
         if options.sync_gradients or (options.follows_wrapper and self._has_ddp_wrapper):
             self.average_gradients()
+        elif (
+            options.sync_gradients is None
+            and self.size > 1
+            and applies_mean_gradient(options.method)
+        ):
+            self.averager.remember(self.trained.parameters)
 
     def _average_within_worker(self) -> None:
         if not self.averager.is_averaged:
@@ -280,6 +286,8 @@ class DDPGroupTrainer(RankTrainer):
     def step(self, loss: Any) -> bool:
         self.mark_stepped()
         self._average_within_worker()
+        if not self._has_global_mean:
+            self.averager.require_unchanged()
         found_inf: Tensor | None = getattr(self._proxy, "found_inf", None)
         # If the gradients of any rank have overflowed, the whole worker counts as overflowed.
         if found_inf is not None:

@@ -7,11 +7,14 @@
 - Writes to the parameters and `optimizer.eval()`, but only in jobs where copies of the optimizer
   take the steps on a separate vector (see `Options.copy_reason`). The next step would overwrite the
   change.
+
+`LateWeights` rejects weights that the loop loads after the method has started from other ones.
 """
 
 from __future__ import annotations
 
 import itertools
+from contextlib import ExitStack
 from typing import Any, NoReturn
 
 import torch
@@ -29,6 +32,8 @@ from .trained_parameters import TrainedParameters
 _TRAINED_BY_GUARD: dict[WriteGuard, set[Tensor]] = {}
 """The parameters that each open block trains."""
 _INTEGER_OF_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+SAMPLED_VALUES = 256
+"""The number of values of each parameter that tell other weights from the initial ones."""
 
 
 def is_distributed(parameter: Tensor) -> bool:
@@ -149,3 +154,42 @@ class WriteGuard:
             f"{type(self._optimizer).__name__}.eval() would do nothing, because a copy of the "
             f"optimizer takes the steps in {self._copy_reason}; call it after the block"
         )
+
+
+class LateWeights:
+    """Checks whether all parameters were overwritten before the first gradient.
+
+    Later writes, such as those of SAM or of a manual weight decay, are part of an update.
+    """
+
+    def __init__(self, trained: TrainedParameters, guard: WriteGuard, method: str) -> None:
+        self._parameters = trained.parameters
+        self._guard = guard
+        self._method = method
+        self._initial = [(p._version, _sample(p).clone()) for p in self._parameters]
+        self._hooks = ExitStack()
+        for parameter in self._parameters:
+            if parameter.requires_grad:
+                self._hooks.enter_context(parameter.register_post_accumulate_grad_hook(self.check))
+
+    def check(self, *_: Tensor) -> None:
+        """Raise ValueError if they were. Once it has passed, it checks nothing."""
+        if not self._initial:
+            return
+        pairs = list(zip(self._parameters, self._initial, strict=True))
+        is_written = all(p._version != version for p, (version, _) in pairs)
+        is_unexpected = is_written and not self._guard.expects_write
+        if is_unexpected and not all(_sample(p).equal(values) for p, (_, values) in pairs):
+            raise ValueError(
+                f"all parameters were overwritten before the first step, which {self._method} "
+                "would treat as an update of the model that it started from; load weights before "
+                "distribute(), or also load the optimizer's state dict"
+            )
+        self._initial = []
+
+    def close(self) -> None:
+        self._hooks.close()
+
+
+def _sample(parameter: Tensor) -> Tensor:
+    return local(parameter).flatten()[:SAMPLED_VALUES]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -19,7 +19,6 @@ from torch.utils.hooks import RemovableHandle
 from ...runtime.host.devices import without_autocast
 from ...tensors.missing import missing_tensors
 from ...tensors.parameters import PiecewiseVector
-from ...util.notices import say
 from ...util.torch_private import ACCUMULATION_HOOKS, after_backward, current_autograd_node
 from ..model.buffers import BufferBroadcast, SharedBuffers
 from ..model.trained_parameters import TrainedParameters
@@ -53,8 +52,9 @@ class BackwardAverager(ABC):
         """The sum of the last parameter's local gradient, which shows where a NaN came from."""
         self._automatic = self._paused = self._wrapper_paused = False
         self._hooks: list[RemovableHandle] = []
-        self._gradient_versions: dict[Tensor, int] | None = None
-        """Each `.grad._version` after backward, which reveals later edits. None unless advising."""
+        self._is_watching = False
+        self._versions: dict[Tensor, tuple[int, int] | None] = {}
+        """The version of each `.grad` that this step's backward passes left, if it is watched."""
         self.shared_buffers = SharedBuffers()
         """Returns the buffers that DDP would broadcast from rank 0."""
         self._has_begun = False
@@ -65,7 +65,7 @@ class BackwardAverager(ABC):
         """Replace `.grad` with the mean of all ranks, unless it is the mean already."""
         if not self._applies or self.is_averaged:
             return
-        self._gradient_versions = None
+        self._versions.clear()
         self._register_hooks()
         tensors = self._trained.gradients()
         self.sample = tensors[-1].sum()
@@ -85,8 +85,28 @@ class BackwardAverager(ABC):
 
     def average_after_backward(self) -> None:
         """From now on, average at the end of each backward pass."""
-        self._automatic, self._gradient_versions = True, None
+        self._automatic = True
+        self._is_watching = False
         self._register_hooks()
+
+    def watch(self) -> None:
+        """Until averaging is automatic, `remember` each gradient that a backward pass computes."""
+        self._is_watching = True
+        self._register_hooks()
+
+    def remember(self, parameters: Iterable[Tensor]) -> None:
+        """Let `require_unchanged` check the present gradients of these parameters."""
+        for parameter in parameters:
+            self._versions[parameter] = _gradient_version(parameter)
+
+    def require_unchanged(self) -> None:
+        """Raise ValueError if the loop has changed a gradient that `step()` has yet to average."""
+        if any(_gradient_version(p) not in (None, seen) for p, seen in self._versions.items()):
+            raise ValueError(
+                "the loop changed the gradients before they were averaged, so clipping would act "
+                "on each worker's own gradient, and not on the mean as under DDP; to change the "
+                "mean, pass sync_gradients=True to distribute(), and otherwise sync_gradients=False"
+            )
 
     def follow_wrapper(self, syncs: bool) -> None:
         """Honor `no_sync` of a disabled DDP wrapper."""
@@ -102,6 +122,7 @@ class BackwardAverager(ABC):
 
     def consume(self) -> bool:
         """Return whether this step's gradients are already averaged, and reset the flag."""
+        self._versions.clear()
         averaged, self.is_averaged = self.is_averaged, False
         return averaged
 
@@ -109,6 +130,7 @@ class BackwardAverager(ABC):
         """Record that the loop clears `.grad`. Return whether averaging was left to `step()`."""
         is_left_to_step = not (self.is_averaged or self._automatic)
         self.is_averaged = False
+        self._versions.clear()
         return is_left_to_step or not self._applies
 
     def remove_hooks(self) -> None:
@@ -126,8 +148,8 @@ class BackwardAverager(ABC):
 
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
         self.is_averaged = False
-        if self._gradient_versions is not None and parameter.grad is not None:
-            self._gradient_versions[parameter] = parameter.grad._version
+        if self._is_watching:
+            self.remember([parameter])
         if self._automatic and not (self._paused or self._wrapper_paused):
             after_backward(self._after_backward)
             if self._reducer is not None and self._reducer.overlaps:
@@ -188,7 +210,6 @@ class GradientAverager(BackwardAverager):
         reducer = Reducer.if_useful(trained, channel, backends) if applies else None
         super().__init__(trained, reducer, applies=applies, communicating=communicating)
         self._channel, self._counts, self._backends = channel, counts, backends
-        self._may_overlap = False
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
         self._has_begun, self._deferred = False, None
@@ -216,27 +237,8 @@ class GradientAverager(BackwardAverager):
         )
         wait_for_mean(channel, start_mean(channel, values))
 
-    def advise(self, *, may_overlap: bool) -> None:
-        """Watch the first step, so that `consume` can recommend `sync_gradients=True`."""
-        self._may_overlap = may_overlap and self._reducer is not None and self._reducer.overlaps
-        if self._applies and self._channel.rank == 0:
-            self._gradient_versions = {}
-            self._register_hooks()
 
-    def consume(self) -> bool:
-        if self._gradient_versions is not None:
-            versions, self._gradient_versions = self._gradient_versions, None
-            self.remove_hooks()
-            if any(p.grad is not None and p.grad._version != v for p, v in versions.items()):
-                say(
-                    "gradients were modified before they were averaged, so clipping acts on each "
-                    "rank's own gradient; pass sync_gradients=True to distribute() to clip the "
-                    "mean as DDP does, or sync_gradients=False to hide this message"
-                )
-            elif self._may_overlap:
-                say(
-                    "gradients are averaged in step(), after backward; sync_gradients=True in "
-                    "distribute() overlaps the two as DDP does (accumulate under no_sync()), and "
-                    "sync_gradients=False hides this message"
-                )
-        return super().consume()
+def _gradient_version(parameter: Tensor) -> tuple[int, int] | None:
+    """Return a value that changes if `.grad` is written to or replaced, or None without one."""
+    gradient = parameter.grad
+    return None if gradient is None else (id(gradient), gradient._version)

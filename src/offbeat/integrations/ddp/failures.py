@@ -107,8 +107,8 @@ class ResumeCheck:
                 return sorted(map(json.loads, self._store.get(key).splitlines()))
         return []
 
-    def require_agreement(self, warn: Callable[[str], None]) -> None:
-        """Raise or warn if the ranks loaded different checkpoints. All must have announced."""
+    def require_agreement(self, *, is_synchronous: bool) -> None:
+        """Raise RunError if the ranks loaded different checkpoints. All must have announced."""
         loaded = dict(self._read_announcements("loaded"))
         if loaded and (fresh := self._read_announcements("fresh")):
             raise RunError(
@@ -120,10 +120,9 @@ class ResumeCheck:
         }
         if text := describe_save_mismatch(known):
             raise RunError(text)
-        if len({steps for _, steps in known.values()}) > 1:
-            warn(
-                f"the ranks may have loaded different checkpoints: {steps_by_rank(known)}; unless "
-                f"each rank saved its own state after these steps, {LOAD_LATEST}"
+        if is_synchronous and len({steps for _, steps in known.values()}) > 1:
+            raise RunError(
+                f"the ranks loaded different checkpoints: {steps_by_rank(known)}; {LOAD_LATEST}"
             )
 
 

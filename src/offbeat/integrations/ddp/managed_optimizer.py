@@ -58,7 +58,7 @@ class ManagedOptimizer:
         self.is_sharded = not all(isinstance(each, DistributedDataParallel) for each in wrappers)
         self._is_like_ddp = applies_mean_gradient(settings.method) and not self.is_sharded
         """Whether the method only applies the mean gradient, so its results must match DDP's."""
-        self.distributed = _distribute_over_group(model, self.inner, settings)
+        self.distributed = _distribute_over_group(model, self.inner, settings, self.is_sharded)
         self.steps, self._will_restart = 0, will_restart()
         self.has_loaded_weights = False
         """Whether the script has loaded a state dict into the model since its last step."""
@@ -145,7 +145,7 @@ def unwrap_ddp(wrapper: nn.Module) -> nn.Module:
 
 
 def _distribute_over_group(
-    model: nn.Module, optimizer: Optimizer, settings: Settings
+    model: nn.Module, optimizer: Optimizer, settings: Settings, is_sharded: bool
 ) -> DistributedOptimizer:
     """Enter `distribute` on the ranks of the process group, by hiding the launcher's variables."""
     with patch.dict(os.environ):
@@ -158,6 +158,7 @@ def _distribute_over_group(
             optimizer,
             method=settings.method,
             tolerate_failures=False,  # The script's process group cannot survive a failure.
+            sync_gradients=is_sharded or None,  # FSDP2 averages in backward too, as DDP does.
             **settings.options,
         ).__enter__()
 

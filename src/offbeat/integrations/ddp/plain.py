@@ -145,7 +145,7 @@ class PlainSession:
             # The first all-reduce is complete, so every rank has announced what it loaded.
             if model.reductions == 1:
                 model.remove_hooks(keep=model.last_ready)
-                model.resume_check.require_agreement(self._reporter.say_once)
+                model.resume_check.require_agreement(is_synchronous=True)
 
     def _start_measuring(self, wrapper: DistributedDataParallel) -> _Model | None:
         """Start monitoring a wrapper, or return None if its model does not train.

@@ -243,7 +243,7 @@ class Session:
             managed = ManagedOptimizer(optimizer, wrappers, self._settings)
             self._all_managed.append(managed)
         at_exit.register(self._finish_at_exit)
-        resume.require_agreement(self._reporter.say_once)
+        resume.require_agreement(is_synchronous=self._settings.method.synchronous)
         self._collectives.start()
         watch_end_of_training(self._on_training_end, self._patches)
         self._reporter.opened(managed.modules, managed.distributed.world_size)
