@@ -51,7 +51,7 @@ COMPARED := AllReduceSGD DPSGD LocalSGD BackupSyncSGD AsyncSGD ADPSGD
 
 demo: $(HAS_OFFBEAT)
 	rm -rf demo
-	$(BIN)/offbeat compare $(COMPARED) --config examples/digits.yaml --cluster.backward 0.67 --tune_for time --seeds 0,1,2 --out demo/comparison
+	$(BIN)/offbeat compare $(COMPARED) --config examples/digits.yaml --tune_for time --seeds 0,1,2 --out demo/comparison
 	$(BIN)/offbeat run --method AsyncSGD --optimizer.lr 0.1 --workers 2 --out demo/real --plots
 	$(BIN)/offbeat replay demo/real
 

@@ -5,7 +5,7 @@ import re
 
 import griffe
 
-WITH_UNITS = {"latency": "100us", "bandwidth": "1Gbit/s", "bucket_size": "25MiB"}
+WITH_UNITS = {"latency": "100us", "bandwidth": "1Gbit/s"}
 """The defaults of `Cluster` that are easier to read with a unit."""
 REWRITES = {
     r"dict\[.*\]\(\)": "{}",

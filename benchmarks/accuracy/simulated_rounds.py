@@ -110,7 +110,9 @@ def simulated(scheme: str, bandwidth: float) -> float:
     ends: list[list[float]] = [[] for _ in range(WORKERS)]
     method = Timed(round=GOSSIP.get(scheme, all_reduce), ends=ends)
     algorithm = cast(AllReduce, scheme) if scheme in ALL_REDUCES else "ring"
-    cluster = Cluster(workers=WORKERS, latency=LATENCY, bandwidth=bandwidth, all_reduce=algorithm)
+    cluster = Cluster(
+        workers=WORKERS, latency=LATENCY, bandwidth=bandwidth, all_reduce=algorithm, backward=0
+    )
     budget = offbeat.Budget(seconds=1e6)
     experiment = small_experiment(method, workers=WORKERS, cluster=cluster, budget=budget)
     run = Simulation(experiment).run()

@@ -117,6 +117,7 @@ def experiment(samples: int, waiting: float, workers: int = 4) -> offbeat.Experi
             compute=Lognormal(seconds=0.02, sigma=0.2),
             bandwidth=BANDWIDTH,
             latency=waiting,
+            backward=0,  # Real runs do not overlap.
         ),
         optimizer=functools.partial(torch.optim.SGD, lr=0.1),
         budget=offbeat.Budget(samples=samples),

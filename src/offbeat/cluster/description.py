@@ -48,6 +48,8 @@ DType = Literal["float64", "float32", "bfloat16", "float16"]
 NetworkKind = Literal["tcp", "rdma", "measured"]
 DDP_BUCKET_BYTES = 25 << 20
 """The default bucket size of `DistributedDataParallel`, in bytes."""
+BACKWARD_SHARE = 2 / 3
+"""The share of a gradient's time that backward takes, which is about twice that of forward."""
 MAX_PARAMETERS = 10**13
 WORK_FIELDS = (
     "optimizer_seconds",
@@ -98,9 +100,11 @@ class Cluster:
         dtype: time messages in this dtype. Defaults to that of the trained model.
         shapes: parameter shapes of the timed model. If `parameters` is also set, it takes
             precedence, and the five `*_seconds` costs scale from this size to that one.
-        backward: fraction of a gradient's time spent in the backward pass, typically 0.67.
-            Gradient all-reduce overlaps with it in buckets, as in DDP; 0 disables overlap.
+        backward: fraction of a gradient's time spent in the backward pass. Gradient all-reduce
+            overlaps with it in buckets, as in DDP; 0 disables overlap. Default: 2/3 for a timed
+            model above 1 MiB, with priced collectives and equal links, and 0 otherwise.
         bucket_size: bytes per gradient bucket, or "auto" for the fastest size of at least 25MiB.
+            Default: 25MiB if `backward` is set, and "auto" otherwise.
         optimizer_seconds: time for an optimizer step on the whole model.
         average_seconds: time to add or copy one received model.
         compress_seconds: time to compress the whole model.
@@ -133,8 +137,8 @@ class Cluster:
     parameters: Count | None = field(default=None, metadata=OMIT_DEFAULT)
     dtype: DType | None = field(default=None, metadata=OMIT_DEFAULT)
     shapes: tuple[tuple[int, ...], ...] = field(default=(), metadata=OMIT_DEFAULT)
-    backward: float = field(default=0.0, metadata=OMIT_DEFAULT)
-    bucket_size: Count = field(default=DDP_BUCKET_BYTES, metadata=OMIT_DEFAULT)
+    backward: float | None = field(default=None, metadata=OMIT_DEFAULT)
+    bucket_size: Count | None = field(default=None, metadata=OMIT_DEFAULT)
     optimizer_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
     average_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
     compress_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
@@ -223,12 +227,12 @@ class Cluster:
             raise ValueError(f"cluster.shapes has {size} parameters; it must have from 1 to 10T")
         if (batch_size := self.timed_batch_size) is not None and batch_size < 1:
             raise ValueError(f"cluster.timed_batch_size is {batch_size}; it must be at least 1")
-        if not 0 <= self.backward <= 1:
+        if self.backward is not None and not 0 <= self.backward <= 1:
             raise ValueError(
                 f"cluster.backward is {self.backward:g}; it must be a fraction from 0 to 1, "
                 "such as 0.67"
             )
-        if self.bucket_size != "auto" and self.bucket_size < 1024:
+        if self.bucket_size not in (None, "auto") and self.bucket_size < 1024:
             raise ValueError(
                 f"cluster.bucket_size is {self.bucket_size} bytes; it must be at least 1KiB "
                 "(DDP uses 25MiB)"

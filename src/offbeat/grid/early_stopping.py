@@ -176,6 +176,8 @@ class EarlyStopping:
 def _folder_name(task: Task[Any], experiment: Experiment) -> str:
     """Return the folder name of a screening run, which changes with its settings or files."""
     config = to_config(experiment, print_numbers=True)
+    if not experiment.cluster.backward:  # The names of saved screenings do not depend on a 0.
+        config["cluster"].pop("backward", None)
     sources = [file.read_bytes() for file in files_of(config)]
     identity = task.folder and task.folder.name, without_folders(config), sources
     return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]

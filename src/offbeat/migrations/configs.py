@@ -46,11 +46,16 @@ def has_data_version_1(settings: Config) -> bool:
 
 
 def _write_out_defaults(settings: Config) -> None:
-    """Releases up to 0.13 counted begun gradients, and those up to 0.19 omitted that value."""
+    """Releases up to 0.13 counted begun gradients, and those up to 0.19 omitted that value.
+
+    Up to release 0.19, all-reduce did not overlap by default.
+    """
     if not is_saved(settings):
         return
     if isinstance(settings["budget"], dict):
         settings["budget"].setdefault("counts", "begun")
+    if isinstance(settings["cluster"], dict):
+        settings["cluster"].setdefault("backward", 0.0)
     add_encoding(settings)
 
 

@@ -14,6 +14,7 @@ def _add_rules(marker: dict[str, Any]) -> None:
     """Release 0.2.0 left the marker empty, and 0.3.0 wrote only its format."""
     marker.setdefault("data_version", 2)
     marker.setdefault("counts", "begun")
+    marker["backward"] = 0.0  # Up to release 0.19, all-reduce did not overlap by default.
 
 
 def _add_choices(results: dict[str, Any]) -> None:

@@ -60,5 +60,5 @@ def on_machines(cluster: Cluster, ranks: Sequence[int]) -> Cluster:
         access={new_rank[k]: link for k, link in cluster.access.items() if k in new_rank},
         sites=sites if spans_sites else (),
         backbone=cluster.backbone if spans_sites else None,
-        backward=cluster.backward / factor,  # Only the last accumulated batch overlaps.
+        backward=(cluster.backward or 0) / factor,  # Only the last accumulated batch overlaps.
     )

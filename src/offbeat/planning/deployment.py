@@ -13,6 +13,7 @@ from typing import Any, Literal
 import torch
 
 from ..cluster import Cluster
+from ..cluster.description import DDP_BUCKET_BYTES
 from ..cluster.speeds import mean_seconds
 from ..collectives import BACKENDS
 from ..collectives.bucketed import BUCKETS_IN_FLIGHT, LARGE_MODEL_BYTES, bucket_count
@@ -140,7 +141,7 @@ class Deployment:
         if cluster.bucket_size == "auto":
             return 1
         # During backward, several gradient buckets are in flight at once and share the wait.
-        bucket_bytes = min(nbytes, cluster.bucket_size)
+        bucket_bytes = min(nbytes, cluster.bucket_size or DDP_BUCKET_BYTES)
         return bucket_count(bucket_bytes, cluster.workers) / min(
             BUCKETS_IN_FLIGHT, nbytes // bucket_bytes
         )
@@ -150,7 +151,7 @@ class Deployment:
         """The keyword arguments of `distribute` that the prediction assumes."""
         options: dict[str, Any] = {"method": self.method}
         if self.keeps:
-            options["sync_gradients"] = self.cluster.backward > 0
+            options["sync_gradients"] = bool(self.cluster.backward)
         elif self.gpus > 1:
             options["ranks_per_worker"] = self.gpus
         if self._all_reduce is not None:

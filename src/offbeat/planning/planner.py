@@ -20,6 +20,7 @@ from typing import Literal
 import torch
 
 from ..cluster import Cluster
+from ..cluster.description import BACKWARD_SHARE, DDP_BUCKET_BYTES
 from ..cluster.speeds import worker_seconds
 from ..cluster.units import parse_bytes, parse_count, parse_seconds
 from ..collectives.bucketed import gradient_bucket_size
@@ -61,8 +62,6 @@ from .results import BALANCED_SUFFIX, TIE_FRACTION, Baseline, MapCell, Plan, Row
 from .search import search
 from .suggestions import suggest
 
-BACKWARD_SHARE = 2 / 3
-"""The share of a step that backward takes, which is about twice that of forward."""
 MAP_GRID = tuple(product((1.0, 2.0, 4.0), (0.01, 0.1, 1.0, 10.0, 100.0)))
 """The cells of the winner map, as (slowdown of the slowest worker, bandwidth multiplier)."""
 MAX_MESSAGES_PER_ROUND = 3000
@@ -352,12 +351,12 @@ def _with_model(
 
 def _with_buckets(cluster: Cluster, bucket_size: int | str | None) -> Cluster:
     """Set the gradient bucket size, by default to the one that the real job would use."""
-    if bucket_size is None and cluster.bucket_size == Cluster.bucket_size:
+    if bucket_size is None and cluster.bucket_size is None:
         nbytes = clusters.parameter_count(cluster) * model_dtype(cluster).itemsize
         on_backend = deploy(AllReduceSGD(), cluster).on_backend
         bucket_size = gradient_bucket_size(nbytes, on_backend=on_backend)
         if on_backend:  # The job would keep DDP, whose buckets are larger.
-            bucket_size = max(bucket_size, Cluster.bucket_size)
+            bucket_size = max(bucket_size, DDP_BUCKET_BYTES)
     return cluster if bucket_size is None else replace(cluster, bucket_size=bucket_size)
 
 
@@ -375,7 +374,7 @@ def _with_step_time(cluster: Cluster, step_seconds: float | str | None, overlap:
         )
     if not overlap:
         return replace(cluster, backward=0.0)
-    return replace(cluster, backward=cluster.backward or BACKWARD_SHARE)
+    return replace(cluster, backward=BACKWARD_SHARE) if cluster.backward is None else cluster
 
 
 @dataclass(frozen=True, kw_only=True)

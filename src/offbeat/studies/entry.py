@@ -31,7 +31,7 @@ from .measures import Measurements
 from .results import StudyResult, reported_measures
 from .saved import save_results
 from .schema import Entry, Settings, Study, StudyError, Tuning
-from .store import open_store
+from .store import open_store, read_marker
 from .validation import check_study, locate_errors
 
 ENTRY_ARM = "Entry"
@@ -126,10 +126,11 @@ def run_entry(
     _restore_saved(saved, planner, data)
     searches = list(saved.searches)
     rule = rule_of(study, Path(directory), default=rule_of(study, saved.directory))
+    backward = read_marker(saved.directory).get("backward")
     total_runs = sum(sum(run_counts[name]) for name in entry_only.selected)
     with (
         count_runs(progress or False, study.name, total_runs) as advance,
-        open_store(Path(directory), Execution(**execution), advance, rule) as store,
+        open_store(Path(directory), Execution(**execution), advance, rule, backward) as store,
     ):
         for name in entry_only.selected:
             with locate_errors(study, f"parts.{name}"):

@@ -20,7 +20,7 @@ from offbeat.testing import small_experiment
 
 ALGORITHMS = ["ring", "whole-ring", "direct", "tree", "server", "shared"]
 COMPRESSORS = [Identity(), Half(), TopK(), RandomK(), Sign(), E3M0(), QSGD(bits=4, unbiased=False)]
-BASE = Cluster(workers=4, compute=Constant(seconds=1), latency=0, bandwidth="1GB/s")
+BASE = Cluster(workers=4, compute=Constant(seconds=1), latency=0, bandwidth="1GB/s", backward=0)
 GIGABYTE = {"parameters": "250M"}
 """A model that takes one second to send."""
 TWO_SITES = {
@@ -209,6 +209,30 @@ def test_overlap_puts_all_reduce_ahead_of_gossip_on_a_fast_network():
     assert step_seconds(m.AllReduceSGD(), **settings) == close(1.63)
     assert step_seconds(m.StochasticGradientPush(), backward=0.67, **settings) == close(1.32)
     assert 1 < step_seconds(m.AllReduceSGD(), backward=0.67, **settings) < 1.01
+
+
+@pytest.mark.parametrize("latency", [0, "50ms"])
+def test_a_large_model_overlaps_by_default_and_is_never_slower(latency):
+    default, automatic, without = (
+        step_seconds(m.AllReduceSGD(), latency=latency, **overlap, **GIGABYTE)
+        for overlap in ({"backward": None}, {"backward": 2 / 3, "bucket_size": "auto"}, {})
+    )
+    assert default == automatic <= without
+    assert latency or default < 0.8 * without
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"parameters": 1 << 18},
+        {"trained": ((1 << 19,),), "collectives": "messages"},
+        TWO_SITES | GIGABYTE,
+    ],
+)
+def test_small_models_messages_and_unequal_links_do_not_overlap_by_default(settings):
+    run = simulate(m.AllReduceSGD(), backward=None, **settings)
+    assert run.seconds == simulate(m.AllReduceSGD(), **settings).seconds
+    assert "cluster" not in run.resolved
 
 
 def test_buckets_hold_whole_tensors_in_reverse_order():

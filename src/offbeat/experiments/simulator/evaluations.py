@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from ...cluster import Cluster
 from ...core.method import Holder, Method, ModelLost
 from ...core.node import Node
 from ...core.trace import Rows, Trace
@@ -46,6 +47,7 @@ class SimulationState(Protocol):
     """The part of `Simulation` that `Evaluations` and `Result` use."""
 
     experiment: Experiment
+    cluster: Cluster
     method: Method
     setup: ExperimentSetup
     scheduler: Scheduler

@@ -62,6 +62,7 @@ settings:
       - {kind: crash, rank: 7, at: "{{ 0.4 * duration }}"}
   cluster.compute.seconds: "{{ gradient_seconds }}"
   cluster.parameters: {smoke: omit, quick: omit, default: 25.6M}
+  cluster.backward: {smoke: omit, quick: omit, default: 0}
   cluster.bandwidth: {smoke: omit, quick: omit, default: 1.25e9}
   budget.seconds: "{{ duration }}"
   evaluate_every: "{{ max(800, int(4 * duration / gradient_seconds)) }}"

@@ -18,6 +18,7 @@ from ....transport.wire.tls import TLS
 from ....util.errors import RunError
 from ....util.notices import say
 from ...config_diff import (
+    BACKWARD_SETTING,
     COUNTS_SETTING,
     differing_settings,
     format_setting,
@@ -203,7 +204,8 @@ class RemoteMachines:
         """Return the reason to reject this offer, or None to accept it."""
         theirs = settings(without_folders(offer.experiment))
         differences = differing_settings(self._settings, theirs)
-        differences = [name for name in differences if name != COUNTS_SETTING]  # `Start` has it.
+        # A resumed coordinator may keep both. `Start` has the rule, and real runs ignore overlap.
+        differences = [n for n in differences if n not in (COUNTS_SETTING, BACKWARD_SETTING)]
         if differences:
             name = differences[0]
             there, here = (format_setting(flat, name) for flat in (self._settings, theirs))
