@@ -24,6 +24,7 @@ from ..experiments.runs import Metrics
 from ..experiments.serialization import to_config
 from ..util.errors import Failure, failure_of
 from ..util.labels import optimizer_class
+from ..util.version import __version__
 from .storage import read_result, write_result
 from .tasks import Outcome, Task, TrialTask
 
@@ -49,8 +50,9 @@ class _Screening(Task[Losses]):
 
     def load(self, folder: Path) -> Losses | None:
         match read_result(folder):
-            case [float(initial), float(loss)]:
-                return initial, loss
+            case [float(initial), float(loss), *release]:
+                # A run that failed under another release trains again.
+                return None if math.isnan(loss) and release != [__version__] else (initial, loss)
             case _:
                 return None
 
@@ -59,7 +61,7 @@ class _Screening(Task[Losses]):
         if run is None or not run.metrics or failure_of(run.error).is_exception:
             return math.nan, math.nan
         losses = float(run.metrics[0].loss), math.nan if run.error else float(run.metrics[-1].loss)
-        write_result(folder, losses)
+        write_result(folder, [*losses, __version__])
         return losses
 
 

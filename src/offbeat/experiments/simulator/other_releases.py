@@ -20,10 +20,7 @@ from ..run_files import read_run
 from ..runs import Run
 from ..training.determinism import seeded
 from .isolation import outside_callers_modes
-
-ROUNDING = 1e-4
-COARSE_ROUNDING = 1e-2
-"""The relative change of a metric that counts as rounding, and that in 16 bits or on a GPU."""
+from .probe import HALF_ROUNDING, ROUNDING
 
 
 def failed_under_other_release(folder: Path) -> bool:
@@ -32,19 +29,21 @@ def failed_under_other_release(folder: Path) -> bool:
     return bool(record.get("error")) and is_from_other_release(record)
 
 
-def models_to_check(runs: Iterable[tuple[Path, Experiment]]) -> list[tuple[Path, Experiment]]:
-    """Of these folders, return one for each problem, with a model that another release trained."""
-    by_problem: dict[int, tuple[Path, Experiment]] = {}
-    for folder, experiment in runs:
-        if id(experiment.problem) not in by_problem and _has_model_to_check(folder):
-            by_problem[id(experiment.problem)] = folder, experiment
-    problems = distinct_parts({"problem": each.problem} for _, each in by_problem.values())
-    return [by_problem[id(problem)] for _, problem in problems]
-
-
-def _has_model_to_check(folder: Path) -> bool:
+def has_model_of_other_release(folder: Path) -> bool:
+    """Return whether a folder has a run that another release finished without an error."""
     record = read_record(folder)
     return bool(record) and not record.get("error") and is_from_other_release(record)
+
+
+def changed_model(runs: Iterable[tuple[Path, Experiment]]) -> str | None:
+    """Apply `changed_metric` to one model of another release for each problem of these runs."""
+    by_problem: dict[int, tuple[Path, Experiment]] = {}
+    for folder, experiment in runs:
+        if id(experiment.problem) not in by_problem and has_model_of_other_release(folder):
+            by_problem[id(experiment.problem)] = folder, experiment
+    problems = distinct_parts({"problem": each.problem} for _, each in by_problem.values())
+    changes = (changed_metric(*by_problem[id(problem)]) for _, problem in problems)
+    return next(filter(None, changes), None)
 
 
 def changed_metric(folder: Path, experiment: Experiment) -> str | None:
@@ -65,7 +64,7 @@ def changed_metric(folder: Path, experiment: Experiment) -> str | None:
             "code and data that trained it, or choose another directory"
         ) from error
     is_precise = run.vector.itemsize >= 4 and torch.device(experiment.device).type == "cpu"
-    tolerance = ROUNDING if is_precise else COARSE_ROUNDING
+    tolerance = ROUNDING if is_precise else HALF_ROUNDING
     first = run.metrics[0].as_dict()
     for name, saved in run.metrics[-1].as_dict().items():
         now = metrics.get(name, saved)
