@@ -1,11 +1,15 @@
-"""Every run records a sample of its tensors, so that other data is noticed."""
+"""Every run records checksums of its tensors, so that other data is noticed."""
 
 import pytest
 import torch
 from torch.utils.data import Subset, TensorDataset
 
 import offbeat
-from offbeat.experiments.identity.data_checksums import data_checksum, data_checksums
+from offbeat.experiments.identity.data_checksums import (
+    data_checksum,
+    data_checksums,
+    tensor_checksums,
+)
 from offbeat.methods import SGD, AsyncSGD
 from offbeat.problems import Split
 from offbeat.report.runs.curves import chart_of
@@ -50,7 +54,7 @@ def test_other_data_is_not_resumed_and_moves_the_earlier_run(tmp_path, capsys, k
         moves(1, resume=True)
 
 
-def test_rows_with_different_data_for_one_seed_have_a_note():
+def test_rows_with_different_data_for_one_seed_are_refused_or_have_a_note():
     def runs(method, slopes):
         problems = enumerate(regression(train=line(slope)) for slope in slopes)
         return [offbeat.simulate(method, each, seed=seed, **SMALL) for seed, each in problems]
@@ -58,9 +62,38 @@ def test_rows_with_different_data_for_one_seed_have_a_note():
     note, first = "different data in problem.train", runs(SGD(), [1, 2])
     assert note not in str(offbeat.compare_runs(first + runs(AsyncSGD(), [1, 2])))
     mixed = first + runs(AsyncSGD(), [1, 3])
-    assert note in offbeat.compare_runs(mixed).table().note
+    for varying in ([], ["problem.batch_size"]):
+        with pytest.raises(ValueError, match=f"{note} .*--varying problem"):
+            offbeat.compare_runs(mixed, varying=varying)
+    assert note in offbeat.compare_runs({"one": mixed[:2], "two": mixed[2:]}).table().note
     chart = chart_of(rankings(mixed)[0], ["loss"])
     assert note in chart.caption
     assert "different data" in chart.panels[0].title
     named = offbeat.compare_runs(mixed, varying=["problem.train"])
     assert note not in str(named) + rankings(named)[0].answer
+
+
+@pytest.mark.parametrize("processor", ["same", "other"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.int64])
+def test_one_other_row_is_refused_unless_another_processor_may_have_rounded_it(dtype, processor):
+    x, runs = torch.zeros(5000, 1), []
+    for method, value in [(SGD(), 0), (AsyncSGD(), 1)]:
+        y = x.to(dtype).index_fill(0, torch.tensor(4998), value)
+        problem = regression(train=TensorDataset(x, y), augment=lambda x, y: (x, y.float()))
+        runs.append(offbeat.simulate(method, problem, **SMALL))
+    assert runs[0].inputs["data"] == runs[1].inputs["data"]
+    runs[1].inputs["processor"] += processor == "other"
+    if processor == "other" and dtype.is_floating_point:
+        assert "round differently" in offbeat.compare_runs(runs).table().note
+    else:
+        with pytest.raises(ValueError, match=r"different data in problem\.train"):
+            offbeat.compare_runs(runs)
+
+
+def test_sliding_windows_are_read_through_their_memory():
+    tokens = torch.zeros(1_000_000)
+    windows = tokens.unfold(0, 500_000, 1)  # 1 TB
+    problem = regression(train=TensorDataset(windows, tokens[: len(windows)].clone()))
+    before = tensor_checksums(problem)
+    tokens[-2] = 1
+    assert tensor_checksums(problem) != before

@@ -95,7 +95,7 @@ def test_the_order_decides_among_loose_runs(order):
     assert ("Their order decided" in str(ranking.notes)) == ("b" in order)
     if order.count("a0") == 2:
         with pytest.raises(ValueError, match="have the same experiment and seed"):
-            offbeat.compare_runs(runs)
+            offbeat.compare_runs(runs, varying=["problem"])
     else:
-        assert "Their order decided" in str(offbeat.compare_runs(runs))
+        assert "Their order decided" in str(offbeat.compare_runs(runs, varying=["problem"]))
         assert without_advice(ranking.notes)[-1].endswith("decided which are averaged")

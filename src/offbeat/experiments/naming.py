@@ -66,6 +66,7 @@ def group_runs(
     ignored: Collection[str] = (),
     tuned: Collection[str] = (),
     by_problem: bool = True,
+    are_named: bool = False,
 ) -> list[Group]:
     """Return the groups in the order of their first runs. Their names need not be distinct.
 
@@ -77,6 +78,7 @@ def group_runs(
         ignored: other settings that may differ within a group.
         tuned: settings that were selected for each group, and so do not define it.
         by_problem: whether each problem is shown separately, so that names need not mention it.
+        are_named: whether the user chose the `labels`, so that variables may differ under one.
     """
     labels = labels or [run.description.label for run in runs]
     flats = comparable_settings(runs, tuned)
@@ -105,7 +107,7 @@ def group_runs(
         base_names = [labels[members[0]] for members in index_lists]
         names, values = _name_groups(firsts, shown, base_names, tuned)
         for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
-            versions, notes = split_at_edits(runs, members)
+            versions, notes = split_at_edits(runs, members, is_named=are_named)
             stages = stage_names(runs, versions) if notes == [ORDER_NOTE] else []
             notes = [] if stages else notes
             for number, indices in enumerate(versions, 1):

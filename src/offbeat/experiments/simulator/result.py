@@ -87,7 +87,7 @@ class Result:
             _proof_failure=setup.proof_failure,
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
-            inputs=record_code(simulation.experiment, setup.models.checksum),
+            inputs=record_code(simulation.experiment, setup.models.checksum, setup.variables),
         )
 
     def notes(self, stop: Stop | None, rows: list[Metrics]) -> list[str]:
