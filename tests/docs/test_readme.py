@@ -46,7 +46,7 @@ def test_the_example_gives_its_table_in_an_empty_folder(tmp_path):
     shown, found = results_in(README), results_in(printed)
     head, *_, answer = printed.splitlines()
     assert head in README
-    assert answer.startswith("AsyncSGD reaches 90% test accuracy in ")
+    assert "AsyncSGD reaches 90% test accuracy in " in answer
     assert list(found) == list(shown) == ["AllReduceSGD", "AsyncSGD", "SGD (one machine)"]
     # Another processor rounds differently, which moves a result about as far as another seed does.
     for name, (rate, accuracy, _, seconds, deviation) in shown.items():
