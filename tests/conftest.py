@@ -22,11 +22,9 @@ from typing import Any
 import hypothesis
 import pytest
 
-from offbeat.analysis import runs as analysis_runs
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.simulator import speed_advice
 from offbeat.experiments.simulator.gradient_time import dismiss_gradient_time
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
@@ -105,7 +103,7 @@ def no_gradient_notice():
     """The notice appears once per process, so it would reach whichever test runs first."""
     dismiss_gradient_time()
     # These notices depend on the machine's speed.
-    speed_advice.LONG_SECONDS = analysis_runs.LONG_SECONDS = progress.REPORT_SECONDS = math.inf
+    progress.REPORT_SECONDS = math.inf
     notices.NOTICE_SECONDS = math.inf
 
 

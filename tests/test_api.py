@@ -126,11 +126,11 @@ def test_failures_and_notes_are_printed_once_and_displayed(name, capsys):
         assert text.count("created in eval mode") == 1
 
 
-def test_a_note_is_printed_once_for_each_problem(capsys):
-    one, other = with_a_note(), with_a_note(nn.functional.l1_loss)
-    for problem, seed, count in [(one, 0, 1), (one, 1, 0), (other, 0, 1)]:
+def test_a_note_is_printed_once_by_each_call(capsys):
+    problem = with_a_note()
+    for seed in range(2):
         offbeat.simulate(SGD(), problem, seed=seed, **QUICK)
-        assert capsys.readouterr().err.count("created in eval mode") == count
+        assert capsys.readouterr().err.count("created in eval mode") == 1
 
 
 @pytest.mark.parametrize(

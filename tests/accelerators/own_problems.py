@@ -119,7 +119,7 @@ def test_running_out_of_memory_in_a_backend_names_it(monkeypatch):
 def test_a_model_that_leaves_its_device_gets_a_note():
     for device in "cpu", DEVICE:
         run = simulate(lambda: normalized().to(DEVICE), device=device)
-        assert any(f"pass --device {DEVICE}" in note for note in run.notes) == (device == "cpu")
+        assert any(f"set device to {DEVICE}" in note for note in run.notes) == (device == "cpu")
 
 
 def test_a_comparison_can_send_its_final_run_to_another_process():

@@ -11,7 +11,6 @@ import torch
 
 import offbeat
 from offbeat.cli import main
-from offbeat.experiments.simulator import speed_advice
 from offbeat.grid import backends, executor, job_memory
 from offbeat.grid.tasks import Task
 from offbeat.methods import SGD, AllReduceSGD
@@ -51,19 +50,6 @@ def test_minus_one_is_the_cores_divided_by_the_threads(pools, tmp_path):
     options = "--problem LeastSquares --workers 1 --budget.samples 32 --over seed=0,1 --jobs -1"
     assert main(["sweep", "--method", "SGD", *options.split(), "--out", str(tmp_path / "a")]) == 0
     assert pools == [8, 2, 1, 8]
-
-
-def test_only_python_advises_more_jobs(monkeypatch, tmp_path):
-    said = []
-    monkeypatch.setattr(speed_advice, "LONG_SECONDS", -1)
-    monkeypatch.setattr(speed_advice, "available_cores", lambda: 8)
-    monkeypatch.setattr(speed_advice, "say_once", said.append)
-    options = "--problem LeastSquares --workers 1 --budget.samples 32 --jobs 1"
-    for command in ("sweep --method SGD --over seed=0,1", "compare SGD --tune none --seeds 0,1"):
-        assert main([*f"{command} {options} --out".split(), str(tmp_path / command[0])]) == 0
-    assert not said
-    offbeat.run_sweep(SGD(), LeastSquares(), {"seed": [0, 1]}, jobs=1, **SMALL)
-    assert said == ["some of the 8 cores were idle; to use them, pass jobs=-1"]
 
 
 RNG = np.random.default_rng(0)

@@ -49,4 +49,4 @@ def test_a_document_keeps_the_fact_of_a_note_but_not_its_advice(tmp_path):
         document = (tmp_path / "main.tex").read_text("utf-8")
         assert "which often has no effect." in document
         assert "method.strength" not in document
-        assert "--over method.strength" in " ".join(str(each).split())
+        assert 'over={"method.strength"' in " ".join(str(each).split())

@@ -16,7 +16,7 @@ from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
 from ..system.shell import path_literal
 from ..util.errors import Failure
-from ..util.notices import say
+from ..util.notices import for_caller, say
 from ..util.progress import Counter, count_runs
 from .grids import Grids
 from .ranking.results import Comparison, Entry, Trial, common_seconds
@@ -103,7 +103,8 @@ class ComparisonRunner:
         plan, grids, options = self.plan, self._grids, self._options
         if grids.is_kept:
             tuned = path_literal(str(plan.directory))
-            return f"pass tuned={tuned} (--tuned) instead of the arguments of the search"
+            setting = for_caller(f"tuned={tuned}", "--tuned with this directory")
+            return f"pass {setting} instead of the arguments of the search"
         keeps_extend = options.extend is None and grids.tune == "grid"
         return how_to_repeat(
             plan.tuning_seeds,

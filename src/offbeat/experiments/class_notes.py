@@ -13,15 +13,12 @@ from ..core.method import Method
 from ..problems import Data, Problem, Samples
 from ..util.plain_classes import declaration_advice, extra_attributes, plain_parts
 
-UNDECLARED = "has no @dataclass of its own"
-"""What follows the name of the class in each of these notes."""
-
 
 def with_class_notes(notes: Sequence[str], *values: Any) -> list[str]:
     """Return the notes, with one for each class in the values that needs and lacks one."""
     result = list(notes)
     for part in (part for value in values for part in plain_parts(value)):
-        start = f"{type(part).__name__} {UNDECLARED}"
+        start = f"{type(part).__name__} has no @dataclass of its own"
         if not any(note.startswith(start) for note in result):
             result += [f"{start}, so {effect}" for effect in _unseen_attributes(part)]
     return result

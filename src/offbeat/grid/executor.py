@@ -7,7 +7,6 @@ which share one simulation. Each such group goes to a process pool or to Ray as 
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -16,9 +15,7 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, Self
 
-from ..experiments.experiment import Experiment
 from ..experiments.identity.inputs import paths_of
-from ..experiments.simulator.speed_advice import advise_on_speed
 from ..problems.fetch import FAILED_DOWNLOADS
 from ..replicas import group_experiments
 from ..system.forks import exit_if_importing_main
@@ -89,7 +86,6 @@ class Executor:
         self._jobs = 0
         """The number of processes, which is chosen for the first tasks that run."""
         self._memory = JobMemory()
-        self._began, self._most_batches = time.monotonic(), 0
 
     def __enter__(self) -> Self:
         self._downloads_token = FAILED_DOWNLOADS.set(FAILED_DOWNLOADS.get({}))
@@ -114,12 +110,6 @@ class Executor:
         if not self.execution.early_stopping:
             return self.run(tasks)
         return self._with_progress(self._early_stopping.run(tasks, self._run))
-
-    def advise_on_speed(self, experiment: Experiment) -> None:
-        """Say if more jobs would speed up a long grid of such experiments."""
-        could_use_more = self.execution.backend == "local" and self._jobs < self._most_batches
-        if self.computed and could_use_more and self.execution.jobs != -1:
-            advise_on_speed(experiment, self._began, self._jobs)
 
     def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
@@ -170,7 +160,6 @@ class Executor:
             for group in self._groups(tasks)
             if not missing.isdisjoint(group)
         ]
-        self._most_batches = max(self._most_batches, len(batches))
         self._jobs = self._jobs or count_jobs(self.execution.jobs, experiments)
         is_exclusive = any(task.exclusive for task in missing)
         if self.execution.jobs == -1 and self.execution.backend == "local" and not is_exclusive:

@@ -74,7 +74,7 @@ class JobMemory:
             self._has_said = True
             say(
                 f"using {fitting} of {jobs} possible jobs, because more may not fit in memory; "
-                "to choose the number yourself, pass jobs=N (--jobs N)"
+                "to choose the number yourself, set jobs"
             )
         return fitting
 

@@ -27,14 +27,14 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
         kind, other = ("RDMA", "tcp") if cluster.network == "rdma" else ("TCP", "rdma")
         yield (
             f"Links use {kind} and reach less than their nominal bandwidth; otherwise set "
-            f"--cluster.network to {other} or measured."
+            f"cluster.network to {other} or measured."
         )
     if not has_jitter(cluster):
         yield "Step times have no jitter. `offbeat calibrate` measures yours."
     if len(cluster.sites) > 2:
         yield (
             "Each pair of sites has its own backbone. If the sites are machines with one link "
-            "each, use --machines and --gpus-per-machine instead."
+            "each, give the number of machines and of GPUs per machine instead."
         )
     if cluster.workers > MAX_QUANTIZING_WORKERS and any(row.is_tuned for row in rows):
         yield f"The search tries compression only on up to {MAX_QUANTIZING_WORKERS} machines."
@@ -42,7 +42,7 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
         yield (
             "Balanced batches assume a loss that is a mean over samples, a time proportional to "
             f"the batch size, and {balanced[0].timed_batch_size} samples per GPU; set yours with "
-            "--cluster.timed_batch_size."
+            "cluster.timed_batch_size."
         )
     if any(row.is_tuned for row in rows):
         yield (
@@ -89,7 +89,7 @@ def _method_notes(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]
     if isinstance(method, DESLOC):
         yield f"the optimizer is assumed to have the states {', '.join(assumed_states(method))}"
     if compresses(method) and not (cluster.compress_seconds or cluster.decompress_seconds):
-        yield "compression is timed for a GPU; set --cluster.compress_seconds for yours"
+        yield "compression is timed for a GPU; set cluster.compress_seconds for yours"
     if (
         isinstance(method, OuterCompression)
         and method.reduce_scatter is False

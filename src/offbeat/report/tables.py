@@ -18,7 +18,7 @@ from ..compare.rows.target import METRIC_MODES
 from ..compare.storage.directory import write_csv as write_csv
 from ..experiments.curves import EPOCHS_NOTE
 from ..experiments.naming import LR_SETTING
-from ..util.notices import join_names
+from ..util.notices import for_caller, join_names
 from .columns import Column, fit_tables
 
 _COST_COLUMNS = ("sent", "staleness_mean", "staleness_max", "idle", "consensus")
@@ -102,7 +102,10 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     """Return notes on learning rate tuning and failed methods."""
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
-        notes.append(f"{GRID_EDGE_NOTE}; raise --extend, or widen --rates in another directory")
+        advice = for_caller("raise extend, or widen rates", "raise --extend, or widen --rates")
+        notes.append(f"{GRID_EDGE_NOTE}; {advice} in another directory")
     if any(name in entry._record.edges for entry in entries for name in entry.tuned):
-        notes.append(f"{VALUE_EDGE_NOTE}; widen --over in another directory")
+        notes.append(
+            f"{VALUE_EDGE_NOTE}; widen {for_caller('over', '--over')} in another directory"
+        )
     return notes + failure_notes(entries)

@@ -55,6 +55,11 @@ def without_advice(notes: Iterable[str]) -> list[str]:
     return [fact for fact in facts if fact]
 
 
+def for_caller(python: str, command: str) -> str:
+    """Return the wording of advice for the caller. A saved note must name the setting instead."""
+    return command if IN_COMMAND.get() else python
+
+
 def say(text: str) -> None:
     """Print a status line to standard error, ignoring a closed terminal."""
     line = hide_credentials(text)

@@ -10,7 +10,7 @@ from torch import nn
 
 from offbeat import Budget, Cluster, Experiment, LiveSimulation
 from offbeat.cluster import Access, Fault
-from offbeat.experiments.simulator import footprint, speed_advice
+from offbeat.experiments.simulator import footprint
 from offbeat.experiments.simulator.checkpoints import Checkpointing
 from offbeat.experiments.simulator.equal_workers import has_equal_workers
 from offbeat.experiments.simulator.simulation import Simulation
@@ -139,25 +139,6 @@ def test_a_factory_stays_shareable_in_another_process():
     received = cloudpickle.loads(cloudpickle.dumps(partial(shareable(groups), lr=0.1)))
     assert has_equal_workers(replace(EXPERIMENT, optimizer=received))
     assert not has_equal_workers(replace(EXPERIMENT, optimizer=groups))
-
-
-@pytest.mark.parametrize(
-    ("settings", "is_advised"),
-    [
-        ({"optimizer": groups}, True),
-        ({"optimizer": groups, "cluster": Cluster(workers=3)}, False),
-        ({"optimizer": groups, "method": RingAllReduceSGD()}, False),
-        ({"optimizer": partial(groups, kind=OwnSGD), "cluster": Cluster(workers=16)}, False),
-        ({"optimizer": shareable(groups)}, False),
-    ],
-)
-def test_shareable_is_advised_if_it_saves_much_memory(settings, is_advised, monkeypatch):
-    simulation, said = Simulation(replace(EXPERIMENT, **settings)), []
-    # Under AdamW, each further worker holds three model sizes.
-    monkeypatch.setattr(speed_advice, "ADVISED_BYTES", 8 * simulation.setup.initial.nbytes)
-    monkeypatch.setattr(speed_advice, "say_once", said.append)
-    simulation.run()
-    assert ["offbeat.optim.shareable" in text for text in said] == [True] * is_advised
 
 
 @pytest.mark.parametrize(

@@ -98,11 +98,3 @@ def test_available_memory_respects_nested_cgroups_and_the_address_space_limit(
     assert (capacity.memory_capacity(), capacity.memory_available()) == (100 * page, 90 * page)
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (350 * page, -1))
     assert capacity.memory_available() == 50 * page
-
-
-def test_building_many_workers_prints_a_notice(monkeypatch):
-    said = []
-    monkeypatch.setattr(footprint, "_NOTICE_FROM", 4)
-    monkeypatch.setattr(footprint, "say", said.append)
-    Simulation(small_experiment(AsyncSGD(), workers=4))
-    assert said == ["building 4 workers may take minutes, and at least 0.0 GB"]

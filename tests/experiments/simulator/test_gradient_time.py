@@ -48,7 +48,8 @@ def test_the_real_time_is_printed_once_and_changes_nothing(capsys):
     problem, state = make(), comparable_random_state()
     first, second = simulate(problem), simulate(problem)
     printed = capsys.readouterr().err
-    assert printed.count("--cluster.compute.seconds 0.25,") == 1
+    assert printed.count("Lognormal(seconds=0.25)") == 1
+    assert "--" not in printed
     assert "directory" not in printed
     assert comparable_random_state() == state
     assert repr((first.metrics, first.notes)) == repr((second.metrics, second.notes))
@@ -109,7 +110,7 @@ def test_commands_state_the_time(command, chosen, tmp_path, capsys, monkeypatch)
     options = f"{command} {chosen} --problem {__name__}.make --workers 1 --budget.samples 4"
     assert main([*options.split(), "--out", str(tmp_path / "out")]) == 0
     out, err = capsys.readouterr()
-    assert err.count("took 250 ms") == (not chosen)
+    assert err.count("pass --cluster.compute.seconds 0.25") == (not chosen)
     assert ("a new directory" in err) == (not chosen)
     assert "10 ms per gradient" in out or command.startswith("sweep")  # Its table has no times.
 

@@ -316,9 +316,15 @@ class ResultsTable:
     def comparison_notes(self) -> list[str]:
         """Notes that no single run has: on the data, the tuning, and an unused target."""
         notes = list(self.data_notes)
+        untrained: list[str] = []
         for name, entry in self._complete_entries():
-            if entry.trials:
-                notes += shortfall_note(name, list(map(barely_trained, entry.runs)))
+            count = sum(1 for run in entry.runs if barely_trained(run))
+            if entry.trials and count:
+                seeds = f" ({count} of {len(entry.runs)} seeds)" if count < len(entry.runs) else ""
+                untrained.append(name + seeds)
+        if untrained:
+            rows = join_names(untrained)
+            notes.append(f"{rows}: the model barely trained at the best learning rate")
         for name, entry in zip(self._names, self.entries, strict=True):
             raised = sum(failure_of(trial.error).is_exception for trial in entry.trials)
             if raised and entry.runs:

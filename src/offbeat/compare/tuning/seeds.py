@@ -10,6 +10,7 @@ from ...grid.cell_names import MAX_CELLS
 from ...grid.manifest import Settings
 from ...grid.search import MIN_TUNING_SEEDS
 from ...util.arguments import quoted
+from ...util.notices import for_caller
 from ...util.numeric import as_integers, as_number
 from .search import tuning_seeds
 
@@ -82,7 +83,9 @@ def how_to_repeat(
     steps: list[str] = []
     if tune != "none" and not are_given and used.trials != fresh.trials:
         listed = ",".join(map(str, used.trials))
-        steps.append(f"pass tuning_seeds={used.trials} (--tuning_seeds {listed})")
+        steps.append(
+            "pass " + for_caller(f"tuning_seeds={used.trials}", f"--tuning_seeds {listed}")
+        )
     if tune == "optuna" and used.sampler != fresh.sampler:
         steps.append(f"list {used.sampler} first in seeds")
     if kept_extend is not None:

@@ -21,7 +21,6 @@ from ...tensors.vectors import LARGE
 from ...topology import neighbors
 from ...util.devices import is_out_of_memory
 from ...util.errors import RunError
-from ...util.notices import say
 from ..experiment import Experiment
 from ..training.experiment_setup import ExperimentSetup
 from .equal_workers import has_equal_workers, lacks_only_declaration
@@ -34,8 +33,6 @@ _COPIES_OUTSIDE_NODES = 3
 """The model copies that evaluation and the gradient backend hold, including their results."""
 MAX_STATES_PER_PARAMETER = 8
 """An assumed upper bound on the optimizer's state, in values per parameter."""
-_NOTICE_FROM = 100_000
-"""The number of workers from which the user is told that building them is slow."""
 _ADVICE = "reduce cluster.workers or the model's size"
 
 
@@ -62,8 +59,6 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
             f"needs at least {needed / 1e9:,.2f} GB of memory, but {available / 1e9:,.2f} GB is "
             f"available; {advice}"
         )
-    if (workers := len(setup.workers)) >= _NOTICE_FROM and not on_demand:
-        say(f"building {workers:,} workers may take minutes, and at least {needed / 1e9:.1f} GB")
 
 
 def model_bytes(setup: ExperimentSetup, replicas: int) -> int:

@@ -14,7 +14,7 @@ from ...problems import CSV, CausalLM, ImageFolder, Problem, call_model
 from ...problems.datasets import private_copy
 from ...tensors.fast_paths import gradients
 from ...util.devices import using_threads
-from ...util.notices import say
+from ...util.notices import for_caller, say
 from ..experiment import Experiment
 from ..identity.inputs import is_own_problem
 from ..python_state.instances import leaving_no_state
@@ -45,12 +45,14 @@ def note_gradient_time(experiments: list[Experiment], *, has_directory: bool = F
     # The finished runs must not be lost, for example if only a Ray cluster has their device.
     with suppress(Exception, KeyboardInterrupt):
         seconds = float(f"{_measure(own[0]):.2g}")
+        setting = for_caller(
+            f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))",
+            f"--cluster.compute.seconds {seconds:g}",
+        )
         say(
             f"simulated times assume the default of {format_seconds(DEFAULT_SECONDS)} per "
             f"gradient, and a minibatch gradient of your model took {format_seconds(seconds)} "
-            f"on this machine (batch size {own[0].batch_size}); "
-            f"to use that, pass --cluster.compute.seconds {seconds:g}, or in Python "
-            f"Cluster(compute=offbeat.cluster.Lognormal(seconds={seconds:g}))"
+            f"on this machine (batch size {own[0].batch_size}); to use that, pass {setting}"
             + (", and choose a new directory" if has_directory else "")
         )
 

@@ -63,7 +63,7 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
     notes = [table.seeds_note, "" if is_timed else EPOCHS_NOTE, *ranking.notes]
     notes.append(table.latest_note(names))
     if table.has_target and ranking.is_chosen:
-        notes.append(f"{CHOSEN_TARGET_NOTE} Use --target to choose another.")
+        notes.append(f"{CHOSEN_TARGET_NOTE} Set target to choose another.")
     if "speedup" in names and len(set(map(id, baselines))) > 1:
         notes.append(table.speedup_note)
     return {
