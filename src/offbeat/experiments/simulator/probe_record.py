@@ -32,13 +32,14 @@ class _SavedProbe(Probe):
     settings: int
 
 
+def shares_probe(setting: str, text: str) -> bool:
+    """Return whether a value is a mere number. One of the problem's may select other data."""
+    return bool(_NUMBER.fullmatch(text)) and not setting.startswith("problem.")
+
+
 def swept_variant(experiment: Experiment, values: Mapping[str, str]) -> Variant:
-    """Name a cell by its values other than numbers. Those of the problem may select other data."""
-    numbers = {
-        key: text
-        for key, text in values.items()
-        if _NUMBER.fullmatch(text) and not key.startswith("problem.")
-    }
+    """Name a cell by its values other than numbers."""
+    numbers = {key: text for key, text in values.items() if shares_probe(key, text)}
     name = ", ".join(f"{key}={text}" for key, text in values.items() if key not in numbers)
     return Variant(experiment, name, numbers)
 
