@@ -4,6 +4,7 @@ import re
 
 import pandas as pd
 import pytest
+import torch
 
 from offbeat.cli import main
 from offbeat.experiments.runs import load_run
@@ -66,6 +67,18 @@ def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
     next(out.glob("cells/*/cell.json")).write_text("{")
     assert run_study(write(), out).computed == 1
     assert run_study(write(STUDY.replace("0.001", "0.002")), out).computed == 3
+
+
+def test_a_study_trains_again_after_a_library_changes(write, tmp_path, monkeypatch):
+    def run(text=STUDY):
+        return run_study(write(text), tmp_path / "out").computed
+
+    first = run()
+    with monkeypatch.context() as patch:
+        patch.setattr(torch.nn.ReLU, "forward", lambda self, x: x.tanh())
+        assert run(STUDY.replace("0.5", "0.4")) == first  # No run has the probed rate now.
+        assert run(STUDY.replace("0.5", "0.4")) == 0
+    assert run() == 0
 
 
 @pytest.mark.slow
