@@ -281,6 +281,19 @@ def test_a_worker_names_the_definitions_of_python_m_as_the_caller_does(script, m
     assert reference_to("__mp_main__", "Net") == reference_to("__main__", "Net")
 
 
+def gpus(_):
+    return sys.modules["__main__"].AT_IMPORT, os.environ["CUDA_VISIBLE_DEVICES"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forked", [sys.platform == "linux", False], ids=["default", "spawn"])
+def test_a_job_has_its_gpu_before_it_imports_the_script(script, is_forked, monkeypatch):
+    monkeypatch.setattr(forks, "shares_imports", lambda: is_forked)
+    script(f"import os\nAT_IMPORT = os.getenv('CUDA_VISIBLE_DEVICES')\n{GUARD}    pass")
+    with parallel.parallel_map(2, environments=[{"CUDA_VISIBLE_DEVICES": "3"}]) as share:
+        assert list(share(gpus, [0])) == [("3", "3")]
+
+
 def state(_):
     flags = torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.deterministic
     precision = torch.get_default_dtype(), torch.get_float32_matmul_precision()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -57,9 +57,9 @@ _SETTINGS: list[_Setting] = [
 ]
 
 
-def process_state() -> object:
+def process_state(extra_environment: Mapping[str, str]) -> object:
     """Return an object that gives the process that unpickles it the current settings."""
-    return Reduced(_apply, dict(os.environ), os.getcwd(), torch_settings())
+    return Reduced(_apply, {**os.environ, **extra_environment}, os.getcwd(), torch_settings())
 
 
 def torch_settings() -> list[Any]:
