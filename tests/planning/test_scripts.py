@@ -240,11 +240,14 @@ def test_invalid_input_prints_a_single_error(options, message, launches, capsys)
 
 SCRIPT = """
 import sys, torch, torch.distributed as dist
+sys.dont_write_bytecode = True
+sys.path.append("library")
+from settings import RATE
 dist.init_process_group("gloo")
 target = float(open("data/target").read()) + float(open(sys.argv[1]).read())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
 torch.nn.init.zeros_(model.module.weight)
-optimizer = torch.optim.SGD(model.parameters(), 0.25)
+optimizer = torch.optim.SGD(model.parameters(), RATE)
 for step in range(20):
     optimizer.zero_grad()
     (model(torch.ones(1)) - target).square().sum().backward()
@@ -257,7 +260,9 @@ print("weight", model.module.weight.item())
 
 
 @pytest.mark.slow
-def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(tmp_path, monkeypatch):
+def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(
+    tmp_path, monkeypatch, capsys
+):
     (project := tmp_path / "project" / "data").mkdir(parents=True)
     monkeypatch.chdir(project.parent)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
@@ -265,6 +270,9 @@ def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(tmp_path,
     (project / "model").write_text("mine")
     (tmp_path / "offset").write_text("2")
     (project.parent / "train.py").write_text(SCRIPT)
+    settings = Path("library/settings.py")
+    settings.parent.mkdir()
+    settings.write_text("RATE = 0.25")
     script = "--script 'train.py ../offset' --metric 'weight=weight (.+)'"
     assert compare(f"AllReduceSGD --workers 2 {script} --cluster.bandwidth 1Gbit/s") == 0
     run = offbeat.load_run("out/AllReduceSGD")
@@ -275,8 +283,18 @@ def test_a_script_reads_relative_paths_and_writes_to_its_own_directory(tmp_path,
     assert not job.with_name("warnings.jsonl").exists()
     assert {path.name for path in job.rglob("*")} == {"checkpoint", "data", "model"}
     assert (project / "model").read_text() == "mine"
-    assert {path.name for path in project.parent.iterdir()} == {"data", "train.py", "out"}
+    assert {path.name for path in project.parent.iterdir()} == {
+        "data",
+        "library",
+        "train.py",
+        "out",
+    }
     assert "training loss" in (project.parent / "out" / "report.html").read_text().lower()
+    settings.write_text("RATE = 0.5")
+    assert compare(f"AllReduceSGD --workers 2 {script}") == 2
+    assert "library/settings.py differs from the file that the jobs" in capsys.readouterr().err
+    settings.write_text("RATE = 0.25  # Restored.")
+    assert compare(f"AllReduceSGD --workers 2 {script}") == 0
 
 
 FAILING_LAUNCHER = """#!/bin/sh

@@ -15,14 +15,12 @@ import pkgutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from types import ModuleType
 from typing import Any
 
 from ...problems import Problem
 from ...system.main_script import children_import_main
 from ...system.pickling import clone
 from ...util.notices import Printed, say
-from ...util.user_code import is_user_file, source_checksum
 from ..experiment import Experiment
 from .digest import Digester, written_members
 from .fingerprint import are_close, fingerprint
@@ -132,10 +130,3 @@ class WorkerCode:
         note = f"the workers may train other code, since {reason}"
         self._say_once(f"warning: {note}")
         return Printed(note)
-
-
-def imported_files() -> dict[str, int]:
-    """Return the checksum of each of the user's files that this process has imported."""
-    modules = (each for each in list(sys.modules.values()) if type(each) is ModuleType)
-    files = (vars(module).get("__file__") for module in modules)
-    return {file: source_checksum(file) for file in files if file and is_user_file(file)}

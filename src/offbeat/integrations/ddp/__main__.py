@@ -19,7 +19,13 @@ from types import ModuleType
 from typing import Any
 
 from ...util.notices import say
-from .environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, KEEPS_DDP, MARKER_VARIABLE
+from .environment import (
+    HAS_LAUNCHER,
+    INTERRUPTED_MESSAGE,
+    KEEPS_DDP,
+    MARKER_VARIABLE,
+    record_imports,
+)
 
 
 def _run(arguments: list[str]) -> None:
@@ -75,6 +81,7 @@ def main(arguments: list[str]) -> int:
             _finish(succeeded=True)  # It checks whether this exit follows a signal.
         else:
             _finish(succeeded=True)
+        record_imports()
         has_used_ddp = bool(marker.read(1))
         if has_used_ddp or {"-h", "--help"} & {*arguments}:
             return 0

@@ -24,18 +24,22 @@ import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
+from ...integrations.ddp.environment import IMPORTS_VARIABLE
 from ...migrations.grids import SCRIPT_COMPARISON
 from ...util.credentials import hide_in_command
 from ...util.earlier import keep_earlier
 from ...util.files import write_text
 from ...util.labels import file_name
 from ...util.notices import WARNINGS_VARIABLE
+from ...util.user_code import source_checksum
 from ..results import BALANCED_SUFFIX
 from .workspace import absolute_parent_path, working_copy
 
 MANIFEST = "script.json"
 """The file that records a comparison's settings, so that resuming with other ones is an error."""
 _WARNINGS = "warnings.jsonl"
+_IMPORTS = "imports.json"
+"""The checksums of the user's files that a job imported, by their paths."""
 _WARM_START = "it starts near another job's final loss; if it loads checkpoints, put them in {out}"
 
 
@@ -64,6 +68,19 @@ def _warnings(path: Path) -> dict[str, str]:
     """Return a job's warnings, keyed without their numbers to merge repetitions."""
     texts = map(json.loads, path.read_bytes().splitlines() if path.exists() else ())
     return {re.sub(r"[\d.,]+", "", text): text for text in texts}
+
+
+def _save_imports(lines: Path, cwd: Path) -> None:
+    """Replace the ranks' records with `_IMPORTS`, whose paths inside `cwd` are relative."""
+    checksums: dict[str, int] = {}
+    for line in lines.read_bytes().splitlines() if lines.exists() else ():
+        for file, checksum in json.loads(line).items():
+            path = Path(file).resolve()
+            path = path.relative_to(cwd) if path.is_relative_to(cwd) else path
+            if path.is_file():  # Otherwise the job has generated it.
+                checksums.setdefault(path.as_posix(), checksum)
+    write_text(lines.with_name(_IMPORTS), json.dumps(checksums, indent=2))
+    lines.unlink(missing_ok=True)
 
 
 def _first_loss(run: Run) -> float:
@@ -117,6 +134,7 @@ class Jobs:
         self._require_same_settings(
             settings | {"--metric": [*self.metrics], "the script's code": zlib.crc32(code)}
         )
+        self._require_same_imports()
 
     def _require_same_settings(self, settings: dict[str, Any]) -> None:
         """Save the settings, or check that they match those of any jobs that have finished."""
@@ -136,6 +154,23 @@ class Jobs:
                 "resume, or choose another --out"
             )
 
+    def _require_same_imports(self) -> None:
+        """Check that no file that a finished job imported has been edited."""
+        for finished in self.directory.glob("jobs/*/finished"):
+            path = finished.with_name(_IMPORTS)
+            try:
+                saved = json.loads(path.read_bytes()).items() if path.exists() else ()
+            except (OSError, ValueError, AttributeError) as error:
+                raise ValueError(f"{path} cannot be read ({error}); choose another --out") from None
+            for file, checksum in saved:
+                # A file outside the project may be in a cache, or on another machine.
+                is_elsewhere = os.path.isabs(file) and not os.path.exists(file)
+                if not is_elsewhere and source_checksum(file) != checksum:
+                    raise ValueError(
+                        f"{file} differs from the file that the jobs in {self.directory} "
+                        "imported; restore it to resume, or choose another --out"
+                    )
+
     def run(self, method: str, rate: float | None, seed: int) -> Run:
         """Run a job unless it has already finished, and return its `Run` with a smoothed loss.
 
@@ -148,6 +183,7 @@ class Jobs:
         name += ",shared" if method in self.sharing else ""
         folder = self.directory / "jobs" / name
         if not (folder / "finished").exists():
+            self._require_same_imports()
             # The script must not resume from what it wrote in an interrupted attempt.
             keep_earlier(self.directory, [folder])
             (folder / "out").mkdir(parents=True)
@@ -186,6 +222,7 @@ class Jobs:
         options += ["--share-batches"] if method in self.sharing else []
         options += ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={self.workers}"]
         log = folder / "output.txt"
+        imports = folder / "imports.jsonl"
         with ExitStack() as stack:
             cwd = None
             if "{out}" not in self.command:
@@ -194,6 +231,7 @@ class Jobs:
             command = [sys.executable, "-m", "offbeat", "launch", *options, *words]
             output = stack.enter_context(log.open("w"))
             env = os.environ | {WARNINGS_VARIABLE: str(folder / _WARNINGS)}
+            env[IMPORTS_VARIABLE] = str(imports)
             process = subprocess.Popen(command, cwd=cwd, env=env, stdout=output, stderr=output)
             stack.enter_context(process)
             stack.callback(process.terminate)  # Unlike a kill, this also ends the ranks.
@@ -206,3 +244,4 @@ class Jobs:
                 reason = reason.replace(f"{cwd}{os.sep}", "")
             reason = reason.strip().removeprefix("offbeat: error: ")
             raise ScriptFailed(f"under {method}, the script failed: {reason} (see {log})")
+        _save_imports(imports, (cwd or Path.cwd()).resolve())
