@@ -8,6 +8,7 @@ from functools import partial
 from types import ModuleType
 
 import pytest
+from matplotlib.text import Text
 
 import offbeat
 from offbeat import Budget, Cluster
@@ -89,6 +90,18 @@ def test_tuned_names_an_edit(define, capsys, old, new, named):
         compare(**define(old, new), tuned=source)
         found = re.findall("for other code: (.*) was changed; remove", capsys.readouterr().err)
         assert found == ([named] if named else [])
+
+
+def test_values_that_were_tuned_for_other_code_stay_marked(define):
+    compare(**define(), rates=[0.1], tuning_seeds=[7], directory="first")
+    assert "other code" not in str(compare(**define(), tuned="first"))
+    edited = define("MOMENTUM = 0.0", "MOMENTUM = 0.9")
+    result = compare(**edited, tuned="first", directory="edited")
+    for each in (result, offbeat.compare_runs("edited"), compare(**edited, tuned="edited")):
+        assert "tuned for other code" in str(each)
+        assert "MOMENTUM" in str(each.remarks)
+    texts = offbeat.plot("edited").findobj(Text)
+    assert any("tuned for other code" in text.get_text() for text in texts)
 
 
 @pytest.mark.parametrize("varying", [None, {"cluster.workers": [2, 3]}])

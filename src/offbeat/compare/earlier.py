@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..experiments.config_diff import is_within, settings
+from ..experiments.curves import OTHER_CODE
 from ..experiments.description import config_name
-from ..experiments.identity.input_record import InputRecord, edits_since
+from ..experiments.identity.input_record import edits_since
 from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
-from ..experiments.runs import load_run
+from ..experiments.runs import Run, load_run
 from ..experiments.serialization import to_config
 from ..grid.cell_names import final_folder, final_seeds
 from ..grid.manifest import config_changes
@@ -39,14 +40,14 @@ _MENTIONED = (
 
 
 class _EarlierRow(NamedTuple):
-    """A row with a selection. `experiment` is the config of its final runs, which have `inputs`."""
+    """A row with a selection. `experiment` is the config of its final runs, such as `run`."""
 
     name: str
     label: str
     varied: Values
     tuned: Values
     experiment: Mapping[str, Any]
-    inputs: InputRecord | None = None
+    run: Run | None = None
 
 
 def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[str, Candidate]:
@@ -62,12 +63,10 @@ def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[s
         say(
             f"tuned passes on only the values that it selected: {'; '.join(dict.fromkeys(changes))}"
         )
-    if edits := [text for name, row in selected.items() for text in _edits(row, matches[name])]:
-        say(
-            f"tuned keeps the values that it selected for other code: "
-            f"{'; '.join(dict.fromkeys(edits))}; remove tuned to tune again"
-        )
-    return selected
+    marked = {name: _with_mark(row, matches[name]) for name, row in selected.items()}
+    for note in dict.fromkeys(note for row in marked.values() for note in row.notes):
+        say(note)
+    return marked
 
 
 def _read(tuned: object) -> list[_EarlierRow]:
@@ -82,7 +81,7 @@ def _read(tuned: object) -> list[_EarlierRow]:
                     row["name"],
                     *row["selection"],
                     experiment=shared | row["experiment"],
-                    inputs=_saved_inputs(directory, row["name"]),
+                    run=_saved_run(directory, row["name"]),
                 )
                 for row in manifest["rows"]
             ]
@@ -98,17 +97,17 @@ def _read(tuned: object) -> list[_EarlierRow]:
             varied={name: entry.varying[name] for name in entry.varied},
             tuned=entry.tuned,
             experiment=entry.runs[0].description.config,
-            inputs=entry.runs[0].inputs,
+            run=entry.runs[0],
         )
         for entry in tuned.entries
         if entry.runs and entry._is_tuned
     ]
 
 
-def _saved_inputs(directory: Path, name: str) -> InputRecord | None:
+def _saved_run(directory: Path, name: str) -> Run | None:
     for seed in final_seeds(directory, name):
         with suppress(ValueError):  # The run is damaged.
-            return load_run(final_folder(directory, name, seed)).inputs
+            return load_run(final_folder(directory, name, seed))
     return None
 
 
@@ -162,13 +161,20 @@ def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
     ]
 
 
-def _edits(row: Candidate, match: _EarlierRow) -> list[str]:
-    """Describe how the code of a row with a selection differs from that of its match."""
+def _with_mark(row: Candidate, match: _EarlierRow) -> Candidate:
+    """Give a row a note if its code differs from that for which its values were selected."""
+    if match.run is None:
+        return row
     method = row.method
     for setting, value in row.selection[1] if row.selection else ():
         if is_within(setting, "method"):
             method = replace_nested(method, setting.partition(".")[2], value)
-    return edits_since(match.inputs, replace(row.experiment, method=method))
+    edits = edits_since(match.run.inputs, replace(row.experiment, method=method))
+    if edits:
+        note = f"{OTHER_CODE}: {', '.join(dict.fromkeys(edits))}; remove tuned to tune again"
+        return row._replace(notes=[note])
+    # The match may itself have taken its values from before an edit.
+    return row._replace(notes=[note for note in match.run.notes if note.startswith(OTHER_CODE)])
 
 
 def _config_of(row: Candidate) -> Mapping[str, Any]:
