@@ -25,20 +25,20 @@ class Reachable(Digester):
     Attributes:
         imported: what a child process gets by importing the user's files, as "module:name". These
             are classes, functions, and the variables that code reads as `module.name`.
-        restorers: for each generator, a function that restores the state that it has now.
+        generators: those of Python, NumPy and PyTorch.
     """
 
     def __init__(self, root: object) -> None:
         super().__init__()
         self.imported: dict[str, object] = {}
-        self.restorers: list[Callable[[], object]] = []
+        self.generators: list[Any] = []
         self.digest(root)
 
     def digest(self, value: Any, *, files: bool = True) -> int:
         if isinstance(value, torch.Tensor | np.ndarray | str):
             return 0
-        if restore := _restorer(value):
-            self.restorers.append(restore)
+        if _restorer(value):
+            self.generators.append(value)
             return 0
         is_imported = isinstance(value, type | FunctionType) and is_sent_by_name(value)
         if is_imported and _is_users(sys.modules[value.__module__]):
@@ -56,10 +56,14 @@ class Reachable(Digester):
 
 
 @contextmanager
-def keeping_generators(root: object) -> Generator[None]:
-    """Restore the Python, NumPy and PyTorch generators that `root` reaches after the block."""
-    restorers = Reachable(root).restorers
+def keeping_generators(root: object, seed: int | None = None) -> Generator[None]:
+    """Restore the generators that `root` reaches after the block, in which they have `seed`."""
+    generators = Reachable(root).generators
+    restorers = list(filter(None, map(_restorer, generators)))
     try:
+        if seed is not None:
+            for generator in generators:
+                _seed(generator, seed)
         yield
     finally:
         for restore in restorers:
@@ -76,6 +80,15 @@ def _restorer(value: object) -> Callable[[], object] | None:
     if isinstance(value, np.random.BitGenerator):  # Each `np.random.Generator` reaches one.
         return partial(setattr, value, "state", value.state)
     return None
+
+
+def _seed(generator: Any, seed: int) -> None:
+    if isinstance(generator, np.random.BitGenerator):
+        generator.state = type(generator)(seed).state
+    elif isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    else:
+        generator.seed(seed)
 
 
 def _is_users(module: ModuleType) -> bool:

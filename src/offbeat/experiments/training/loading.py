@@ -26,6 +26,7 @@ from ...system.main_script import importing_main
 from ...system.pickling import Call, needs_script
 from ...system.shared_arrays import SharedArrays, temporary_folder
 from ...system.workers import WorkerContext
+from ..identity.sent_variables import SentVariables, set_variables, variables_to_send
 from .gradient_backends import seed_generators
 
 
@@ -62,8 +63,9 @@ class BatchLoader:
                 context, self._needs_script = WorkerContext(), needs_script(samples)
                 self._folder = temporary_folder()
                 arrays = SharedArrays(os.path.join(self._folder.name, "arrays"))
-                start_reader = partial(_start_reader, folder=self._folder.name)
                 with importing_main(self._needs_script):
+                    sent = variables_to_send([samples])
+                    start_reader = partial(_start_reader, folder=self._folder.name, variables=sent)
                     start = Call(start_reader, samples, arrays)  # It can pickle lambdas.
             self._pool = ProcessPoolExecutor(self.processes, context, start)
         with _forking_allowed(), importing_main(self._needs_script), suppress(BrokenExecutor):
@@ -120,8 +122,11 @@ _samples: Samples
 """The training split, in a reader process."""
 
 
-def _start_reader(samples: Samples, folder: str | None = None) -> None:
+def _start_reader(
+    samples: Samples, folder: str | None = None, variables: SentVariables = {}
+) -> None:
     global _samples
+    set_variables(variables)
     _samples = samples
     torch.set_num_threads(1)
     signal.set_wakeup_fd(-1)

@@ -30,6 +30,7 @@ from ....transport.wire.tls import TLS
 from ....util.errors import RunError
 from ....util.notices import remind_while_waiting, say
 from ...experiment import Experiment
+from ...identity.sent_variables import variables_to_send
 from ...run_files import versions
 from ...serialization import to_config
 from ..worker import control
@@ -81,6 +82,7 @@ class Agent:
         require_sendable(experiment)
         self.experiment = experiment
         self.settings = settings
+        self._variables = variables_to_send([experiment])
         self.hosts: tuple[int, ...] = ()
         """The host indices of the processes assigned to this machine."""
         self._incarnations: dict[int, int] = {}
@@ -198,6 +200,7 @@ class Agent:
                 scratch=self.scratch,
                 replaces=message.replaces,
                 incarnation=message.incarnation,
+                variables=self._variables,
             )
             for host in message.hosts
         )
