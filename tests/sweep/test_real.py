@@ -187,11 +187,11 @@ def test_a_list_of_compute_times_on_the_command_line(capsys):
 
 @pytest.mark.slow
 def test_a_differing_global_gets_a_note_and_an_edit_stops_the_sweep(tmp_path, monkeypatch, capsys):
-    source = "SCALE = 1\ndef bowl(x):\n    return SCALE * (x ** {}).sum()\n"
+    source = "LOG = []\ndef bowl(x):\n    return (LOG is not None) * (x ** {}).sum()\n"
     (file := tmp_path / "edited_bowl.py").write_text(source.format(2))
     monkeypatch.syspath_prepend(tmp_path)
     module = importlib.import_module(file.stem)
-    module.SCALE = 2
+    module.LOG += range(1000)  # It is too large to be sent.
 
     def edit(cell):  # The first edit changes no definition that the workers use.
         file.write_text(source.format(2) + "OTHER = 1" if cell == "seed=0" else source.format(4))

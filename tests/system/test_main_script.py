@@ -3,10 +3,12 @@
 import dataclasses
 import importlib
 import io
+import itertools
 import os
+import re
 import sys
 import threading
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
@@ -14,13 +16,11 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.experiments.identity.imported_code import (
-    code_of,
-    differing_definition,
-    expected_fingerprint,
-    has_fingerprint,
-)
+from offbeat.experiments.experiment import Experiment
+from offbeat.experiments.identity.imported_code import code_of, differing_definition
+from offbeat.experiments.identity.sent_variables import variables_to_send
 from offbeat.experiments.training import loading
+from offbeat.experiments.worker_check import expected_steps, has_same_steps
 from offbeat.methods import SGD, AllReduceSGD
 from offbeat.system import forks, parallel
 from offbeat.system.main_script import children_import_main
@@ -28,6 +28,7 @@ from offbeat.system.pickling import Pickler, needs_script
 from offbeat.util.userfile import reference_to
 
 SMALL = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=32)}
+COUNTER = itertools.count()
 GUARD = 'if __name__ == "__main__":\n'
 DEFINITIONS = """
 import os
@@ -175,13 +176,121 @@ def test_spawned_readers_do_not_run_a_script_without_a_guard(script, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_patch_that_the_workers_lack_is_noticed(script, monkeypatch, capsys):
-    problem = script(DEFINITIONS).make()
-    monkeypatch.setattr(torch.nn.ReLU, "forward", lambda self, inputs: inputs.sin())
+def test_spawned_readers_get_the_variables_from_under_the_guard(script, monkeypatch):
+    monkeypatch.setattr(loading, "shares_imports", lambda: False)
+    main = script(f"{DEFINITIONS.replace('1.0', 'BIAS')}BIAS = 1.0\n{GUARD}    BIAS = 5.0")
+    loader = loading.BatchLoader(main.make().data(), "cpu")
+    loader.processes = 1
+    loader.prefetch(torch.arange(1), 0)
+    inputs, _ = loader.read(torch.arange(1), 0)
+    loader.close()
+    assert inputs[0, 1] == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("guard", "patch"),
+    [
+        ("", (torch.nn.ReLU, "forward", lambda self, inputs: inputs.sin())),
+        (f"{GUARD}    pass", (torch.optim.SGD, "step", lambda self, closure=None: None)),
+    ],
+    ids=["layer", "optimizer"],
+)
+def test_a_patch_that_the_workers_lack_is_noticed(script, guard, patch, monkeypatch, capsys):
+    problem = script(DEFINITIONS + guard).make()
+    monkeypatch.setattr(*patch)
     assert sweep(problem, 2, plain=True) == sweep(problem, 1, plain=True)
-    assert capsys.readouterr().err.count("using one job, because the model or data differ") == 1
-    run = offbeat.run(AllReduceSGD(), problem, **SMALL)
-    assert "may train other code, since the model or data differ" in str(run.notes)
+    assert capsys.readouterr().err.count("one job, because the model, data or optimizer") == 1
+    with pytest.raises(offbeat.RunError, match="would train other code, since the model, data"):
+        offbeat.run(AllReduceSGD(), problem, **SMALL)
+
+
+@pytest.mark.slow
+def test_a_real_run_refuses_an_edit_that_the_first_steps_do_not_show(script):
+    text = f"{DEFINITIONS}{GUARD}    pass"
+    main = script(text)
+    main.__loader__ = SourceFileLoader("__main__", main.__file__)
+    Path(main.__file__).write_text(text.replace("index // 8", "min(index, 14) // 8"))
+    with pytest.raises(offbeat.RunError, match=r"__main__:Points was edited"):
+        offbeat.run(AllReduceSGD(), main.make(), **SMALL)
+
+
+ASSIGNS = f"""
+import argparse, dataclasses
+
+@dataclasses.dataclass(frozen=True)
+class Config:
+    decay: float = 0.0
+
+MOMENTUM, ACTIVATION, config, options = 0.0, nn.ReLU, Config(), {{"data": torch.zeros(999)}}
+calls, is_loaded, table = 0, False, None
+
+def load():
+    global is_loaded, table
+    if not is_loaded:
+        is_loaded, table = True, torch.ones(999)
+    return table
+
+class Scaled(nn.Sequential):
+    scale = 1.0
+
+    def __init__(self):
+        super().__init__(nn.Linear(2, args.width), ACTIVATION(), nn.Linear(args.width, 2))
+
+    @torch.enable_grad()
+    def forward(self, inputs):
+        global calls
+        calls += 1
+        return super().forward(inputs + options["data"][0]) * self.scale * options["gain"]
+
+def optimizer(parameters, lr=0.1):
+    return torch.optim.SGD(parameters, lr, MOMENTUM, weight_decay=config.decay)
+
+{GUARD}    args = argparse.Namespace(width=3)
+    MOMENTUM, ACTIVATION, config = 0.9, nn.Tanh, Config(0.1)
+    Scaled.scale, options["gain"] = 2.0, 3.0
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forked", [sys.platform == "linux", False], ids=["default", "spawn"])
+def test_workers_get_the_variables_from_under_the_guard(script, is_forked, monkeypatch, capsys):
+    monkeypatch.setattr(forks, "shares_imports", lambda: is_forked)
+    main = script(DEFINITIONS + ASSIGNS)
+    problem = main.make(main.Scaled)
+    own = {"optimizer": main.optimizer}
+    assert sweep(problem, 2, **own) == sweep(problem, 1, **own)
+    expected = offbeat.simulate(AllReduceSGD(), problem, **own, **SMALL)
+    run = offbeat.run(AllReduceSGD(), problem, **own, **SMALL)
+    torch.testing.assert_close(run.vector, expected.vector)
+    assert not re.search("one job|other code", capsys.readouterr().err)
+
+
+def test_a_flag_is_not_sent_without_the_data_that_it_stands_for(script):
+    main = script(DEFINITIONS + ASSIGNS)
+    main.load()
+    assert set(variables_to_send([main.load, main.optimizer])) == {
+        ("__main__", "MOMENTUM"),
+        ("__main__", "config"),
+    }
+
+
+def test_the_check_leaves_a_global_counter_as_it_was(script):
+    main = script(DEFINITIONS + ASSIGNS)
+    assert len(steps_of(main.make(main.Scaled))) == 4
+    assert main.calls == 0
+
+
+def steps_of(problem):
+    experiment = Experiment(method=SGD(), problem=problem, **SMALL)
+    expected = expected_steps(experiment)
+    assert has_same_steps(experiment, expected)
+    return expected
+
+
+def test_code_that_does_not_repeat_its_steps_is_not_checked(script):
+    main = script(DEFINITIONS)
+    assert not steps_of(main.make(lambda: torch.nn.Linear(2, 2 + next(COUNTER))))
 
 
 class Remembering(torch.utils.data.Dataset):
@@ -202,9 +311,7 @@ def test_the_check_leaves_the_problem_as_it_was(script):
     problem = script(DEFINITIONS).make()
     problem = dataclasses.replace(problem, train=data, test=data)
     data.cache.clear()
-    expected = expected_fingerprint(problem)
-    assert expected
-    assert has_fingerprint(problem, expected)
+    assert steps_of(problem)
     assert data.cache == {}
 
 
@@ -229,9 +336,7 @@ def test_the_check_leaves_global_generators_as_they_were(script):
     first = script(DEFINITIONS + DRAWING).draw()
     main = script(DEFINITIONS + DRAWING)
     problem = main.make(main.drawing)
-    expected = expected_fingerprint(problem)
-    assert expected
-    assert has_fingerprint(problem, expected)
+    assert steps_of(problem)
     assert main.draw() == first
 
 
@@ -262,16 +367,19 @@ def test_the_check_covers_the_variables_that_a_script_reads_from_a_module(script
 
 
 @pytest.mark.slow
-def test_a_variable_that_the_workers_lack_is_noticed(script, config, capsys):
+def test_workers_get_the_variables_of_a_module(script, config, capsys):
     main = script(DEFINITIONS + READS_CONFIG)
     before = sweep(main.make(), 2, optimizer=main.optimizer)
     assert "one job" not in capsys.readouterr().err
     config.DECAY = 0.5
     after = sweep(main.make(), 2, optimizer=main.optimizer)
     assert before != after == sweep(main.make(), 1, optimizer=main.optimizer)
-    assert capsys.readouterr().err.count("one job, because settings.training:DECAY differs") == 1
+    assert "one job" not in capsys.readouterr().err
+    config.FOLDER = "x" * 5000  # It is too large to be sent.
+    assert sweep(main.make(), 2, optimizer=main.optimizer) == after
+    assert capsys.readouterr().err.count("one job, because settings.training:FOLDER differs") == 1
     run = offbeat.run(AllReduceSGD(), main.make(), optimizer=main.optimizer, **SMALL)
-    assert "since settings.training:DECAY differs" in str(run.notes)
+    assert "since settings.training:FOLDER differs" in str(run.notes)
 
 
 def test_a_worker_names_the_definitions_of_python_m_as_the_caller_does(script, monkeypatch):

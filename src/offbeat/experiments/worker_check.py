@@ -29,7 +29,7 @@ from ..util.errors import RunError
 from ..util.notices import Printed, say
 from ..util.torch_private import unwrap_compiled
 from .experiment import Experiment
-from .identity.imported_code import Checksums, code_of, may_be_edited
+from .identity.imported_code import Checksums, code_of, is_imported_as_written
 from .identity.reachable import keeping_generators
 from .identity.sent_variables import SentVariables, keeping_globals, variables_to_send
 from .python_state.instances import leaving_no_state
@@ -153,10 +153,10 @@ class WorkerCode:
         self._first = {**found, **self._first}
         names = [name for name in found if found[name] != self.expected[name]]
         for name in names:
-            if found[name][1] != self.expected[name][1] and may_be_edited(name):
+            if found[name][1] != self.expected[name][1] and is_imported_as_written(name):
                 raise RunError(
-                    f"the workers would train other code, since {name} was edited after this "
-                    "process imported it; undo the edit, or restart Python"
+                    f"the workers would train other code, since {name} was edited or patched "
+                    "after its import; restart Python after an edit, and make patches at import"
                 )
         if not has_same_steps:
             raise RunError(f"the workers would train other code, since {OTHER_STEPS}")

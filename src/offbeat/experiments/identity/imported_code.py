@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import functools
 import inspect
-import os
 import pkgutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from importlib.machinery import SourceFileLoader
 from types import FunctionType
 from typing import Any
-
-import psutil
 
 from ..experiment import Experiment
 from .definitions import is_users_function
@@ -70,10 +68,6 @@ def imported_checksums(names: Iterable[str]) -> dict[str, Checksums]:
     return checksums
 
 
-def may_be_edited(name: str) -> bool:
-    """Return whether a definition's file was written after this process started.
-
-    Otherwise, an import hook such as pytest's has changed the bytecode.
-    """
-    file = sys.modules[name.partition(":")[0]].__file__ or ""
-    return os.path.exists(file) and os.path.getmtime(file) > psutil.Process().create_time()
+def is_imported_as_written(name: str) -> bool:
+    """Return False if an import hook, such as pytest's, may have changed a definition's code."""
+    return type(sys.modules[name.partition(":")[0]].__loader__) is SourceFileLoader

@@ -123,10 +123,10 @@ _samples: Samples
 
 
 def _start_reader(
-    samples: Samples, folder: str | None = None, variables: SentVariables = {}
+    samples: Samples, folder: str | None = None, variables: SentVariables | None = None
 ) -> None:
     global _samples
-    set_variables(variables)
+    set_variables(variables or {})
     _samples = samples
     torch.set_num_threads(1)
     signal.set_wakeup_fd(-1)
