@@ -12,7 +12,8 @@ Settings do not describe the user's code or data, so checksums do. Each decides 
   (`origins`).
 - Did runs train on the same tensors? `data_checksums` reads a sample of them for every run, and all
   of them for saved grids and for the names of swept data.
-- Did another process import the same code? `imported_code` compares its definitions.
+- Did another process import the same code? `imported_code` compares its definitions, after
+  `sent_variables` has given it the caller's variables.
 
 `digest` computes the checksum of a Python object for all of these.
 """

@@ -52,7 +52,9 @@ def variables_to_send(roots: list[object]) -> SentVariables:
 def set_variables(sent: SentVariables) -> None:
     """In a child process, assign the result of `variables_to_send`."""
     for (holder_name, name), pickled in sent.items():
-        with suppress(Exception):  # So may importing an edited file.
+        if holder_name.partition(":")[0] not in sys.modules:
+            continue  # Its functions came by value, and importing it may have side effects.
+        with suppress(Exception):  # An edited file may lack a definition.
             holder = pkgutil.resolve_name(holder_name)
             _assign(holder, name, pickle.loads(pickled))
             if holder_name == "__main__":
