@@ -7,7 +7,6 @@ runs too early for that, so the few settings that it needs also have variables o
 from __future__ import annotations
 
 import base64
-import json
 import os
 import pickle
 import sys
@@ -16,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...util.user_code import imported_files
+from ...util.user_code import record_imports
 
 if TYPE_CHECKING:
     from ...core.method import Method
@@ -27,8 +26,6 @@ SETTINGS_VARIABLE = "OFFBEAT_LAUNCH"
 """The pickled `Settings`, in Base64."""
 MARKER_VARIABLE = "OFFBEAT_LAUNCH_MARKER"
 """Names a file that any process of the script writes to when it creates a DDP wrapper."""
-IMPORTS_VARIABLE = "OFFBEAT_LAUNCH_IMPORTS"
-"""Names the file in which `compare --script` collects the `imported_files`, as JSON lines."""
 WORKER_SIZE_VARIABLE = "OFFBEAT_LAUNCH_RANKS"
 """The value of `--ranks-per-worker`, or empty."""
 KEEPS_DDP = "OFFBEAT_LAUNCH_KEEPS_DDP"
@@ -50,14 +47,6 @@ def mark_wrapper() -> None:
     if (marker := os.environ.get(MARKER_VARIABLE)) and os.path.exists(marker):
         Path(marker).write_bytes(b"DDP")
     record_imports()  # The user may edit the files while the script trains.
-
-
-def record_imports() -> None:
-    """Add the user's files that this process has imported to the `IMPORTS_VARIABLE` file."""
-    path = os.environ.get(IMPORTS_VARIABLE)
-    if path:
-        with open(path, "ab", buffering=0) as file:  # One write, since all ranks append.
-            file.write(f"{json.dumps(imported_files())}\n".encode())
 
 
 @dataclass(frozen=True, kw_only=True)
