@@ -19,13 +19,8 @@ from types import ModuleType
 from typing import Any
 
 from ...util.notices import say
-from .environment import (
-    HAS_LAUNCHER,
-    INTERRUPTED_MESSAGE,
-    KEEPS_DDP,
-    MARKER_VARIABLE,
-    record_imports,
-)
+from ...util.user_code import record_imports
+from .environment import HAS_LAUNCHER, INTERRUPTED_MESSAGE, KEEPS_DDP, MARKER_VARIABLE
 
 
 def _run(arguments: list[str]) -> None:

@@ -24,14 +24,13 @@ import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED_NOTE
-from ...integrations.ddp.environment import IMPORTS_VARIABLE
 from ...migrations.grids import SCRIPT_COMPARISON
 from ...util.credentials import hide_in_command
 from ...util.earlier import keep_earlier
 from ...util.files import write_text
 from ...util.labels import file_name
 from ...util.notices import WARNINGS_VARIABLE
-from ...util.user_code import source_checksum
+from ...util.user_code import IMPORTS_VARIABLE, source_checksum
 from ..results import BALANCED_SUFFIX
 from .workspace import absolute_parent_path, working_copy
 
