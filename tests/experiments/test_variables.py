@@ -13,6 +13,7 @@ from tests.support.lines import SMALL, line, regression
 PRELUDE = """
 from argparse import Namespace
 from dataclasses import dataclass
+from typing import NamedTuple
 import torch
 from torch import nn
 
@@ -36,6 +37,8 @@ SETTINGS = {
     "nested dict": "c = dict(model=dict(factor={}))\nscale = lambda: c['model']['factor']",
     "unpacked": "c = dict(factor={})\nf = lambda factor: factor\nscale = lambda: f(**c)",
     "dataclass": "@dataclass\nclass C: factor: float\nc = C({})\nscale = lambda: c.factor",
+    "named tuple": "class C(NamedTuple): factor: float\nc = C({})\nscale = lambda: c.factor",
+    "decorated": "SCALE = {}\n@torch.no_grad()\ndef scale(): return SCALE",
     "class": "class Config: factor = {}\nscale = lambda: Config.factor",
     "module": "act = nn.LeakyReLU({})\nscale = lambda: act(-torch.ones(()))",
     "choice": "pick = [min, max][{} > 1]\nscale = lambda: pick(1, 2)",

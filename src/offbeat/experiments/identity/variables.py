@@ -5,9 +5,11 @@ They are globals, closures, default arguments and class attributes. A larger val
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 from argparse import Namespace
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from enum import Enum
 from numbers import Number
 from pathlib import PurePath
@@ -92,18 +94,18 @@ def stores_in(values: list[object]) -> set[str]:
 
 def _code_in(value: Any) -> Iterator[object]:
     """Yield the `definitions_in` a value, and the callables and datasets that it holds."""
+    if isinstance(value, _COLLECTIONS) and len(value) > MAX_ITEMS:
+        return
     yield from definitions_in(value)
     if isinstance(value, FunctionType):
         held = [each for _, _, each in (*variables_of(value), *_defaults_of(value))]
     elif isinstance(value, _COLLECTIONS):
         held = value.values() if isinstance(value, dict) else value
     else:
-        held = () if isinstance(value, type) else getattr(value, "__dict__", {}).values()
+        held = () if isinstance(value, type) else _attributes_of(value).values()
     for each in held:
-        if isinstance(each, _COLLECTIONS):
-            if 0 < len(each) <= MAX_ITEMS:
-                yield each
-        elif callable(each) or isinstance(each, Dataset | DatasetSplit) or _is_users_object(each):
+        may_hold_code = isinstance(each, _COLLECTIONS | Dataset | DatasetSplit)
+        if may_hold_code or callable(each) or _is_users_object(each):
             yield each
 
 
@@ -177,9 +179,17 @@ def members_of(value: Any) -> dict[str, Any] | None:
     if isinstance(value, torch.nn.Module):
         return {name: item for name, item in vars(value).items() if name != "training"}
     if isinstance(value, Namespace | SimpleNamespace) or _is_users_object(value):
-        names = [*getattr(value, "__dict__", ()), *getattr(type(value), "__slots__", ())]
-        return {name: getattr(value, name, None) for name in names} or None
+        return _attributes_of(value) or None
     return None
+
+
+def _attributes_of(value: Any) -> dict[str, Any]:
+    """Return an object's attributes without calling its `__getattr__`, which may raise anything."""
+    with suppress(AttributeError):
+        return object.__getattribute__(value, "__dict__")
+    fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
+    names = [field.name for field in fields] or getattr(type(value), "_fields", ())
+    return {name: getattr(value, name, None) for name in names}
 
 
 def _is_users_object(value: object) -> bool:
