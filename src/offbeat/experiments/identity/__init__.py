@@ -8,10 +8,9 @@ Settings do not describe the user's code or data, so checksums do. Each decides 
   work from another machine, which compares a `tolerant` description instead. `named_rows` ties
   each row to its own checksums, and `simulator.probe` sees what no checksum can.
 - Are runs seeds of one experiment? `edits` compares the user's `definitions`, by their bytecode or
-  across Pythons by their `syntax`, and the row of the sweep or comparison that each run came from
-  (`origins`).
-- Did runs train on the same tensors? `data_checksums` reads a sample of them for every run, and all
-  of them for saved grids and for the names of swept data.
+  across Pythons by their `syntax`, their `variables` (see `variable_record`), and the row of the
+  sweep or comparison that each run came from (`origins`).
+- Did runs train on the same tensors? `data_checksums` reads all of their rows.
 - Did another process import the same code? `imported_code` compares its definitions, after
   `sent_variables` has given it the caller's variables.
 
