@@ -12,7 +12,7 @@ import torch
 
 import offbeat
 from offbeat import cluster, compression, methods, problems, schedule, topology
-from offbeat.experiments.class_notes import UNDECLARED, with_class_notes
+from offbeat.experiments.class_notes import with_class_notes
 from offbeat.experiments.config import experiment_of
 from offbeat.experiments.overrides import replaced
 from offbeat.experiments.training.vmap import programs_of
@@ -22,6 +22,7 @@ from offbeat.replicas.grouping import can_share
 from offbeat.topology.neighborhood import neighbors
 from offbeat.util.plain_classes import rebuild
 
+UNDECLARED = "has no @dataclass of its own"
 SETTINGS = {
     "problem": LeastSquares(),
     "cluster": offbeat.Cluster(workers=4),

@@ -92,7 +92,7 @@ class Result:
 
     def notes(self, stop: Stop | None, rows: list[Metrics]) -> list[str]:
         """Return the notes of a run that ends now, with the reason `stop` and these metrics."""
-        simulation, tracked = self._simulation, self._evaluations.tracker.samples
+        simulation = self._simulation
         experiment, setup = simulation.experiment, simulation.setup
         departed = sorted(simulation.fault_schedule.departed)
         has_workers = any(rank in setup.workers for rank in simulation.scheduler.nodes)
@@ -109,7 +109,7 @@ class Result:
         if has_continued and stop != "interrupted":
             notes += self._late_fault_notes()
         notes += self._overlap.notes
-        notes += schedule_notes(experiment, simulation.evaluation, rows, tracked)
+        notes += schedule_notes(experiment, simulation.evaluation, rows)
         notes += schedule_length_notes(setup.schedule, rows[-1].samples if rows else 0)
         links = "unequal" if has_unequal_links(experiment.cluster) else "equal"
         notes += setting_notes(setup, rows, stop, links)

@@ -47,18 +47,6 @@ class Tracker:
                 "fraction such as 0.1"
             )
 
-    @property
-    def samples(self) -> int:
-        """The most forward passes that the built-in entries add to an evaluation."""
-        setup, samples = self._setup, 0
-        if "workers" in self._entries:
-            samples += min(MAX_WORKERS, len(setup.workers)) * setup.evaluation.held_out_samples
-        if "validation" in self._entries:
-            samples += setup.evaluation.estimation_samples + len(setup.data.validation)
-        if "gradient_norm" in self._entries:
-            samples += len(setup.data.train)
-        return samples
-
     def extend(
         self, row: Metrics, model: Tensor, nodes: Sequence[Holder], *, built_in_only: bool = False
     ) -> Metrics:
