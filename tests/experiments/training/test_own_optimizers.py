@@ -398,3 +398,16 @@ def test_the_errors_for_a_torch_scheduler_name_the_guide():
         offbeat.simulate(AllReduceSGD(), **settings_of(SGD, schedule=scheduler))
     with pytest.raises(ValueError, match=f"factory returned a scheduler; {guide}"):
         node_of(AllReduceSGD(), with_scheduler).make_optimizer()
+
+
+class Untyped(SGD):
+    def __init__(self, params, lr):
+        super().__init__(params, lr=lr)
+
+
+def test_a_run_loads_its_optimizer_class_without_annotations(tmp_path):
+    small = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
+    optimizer = partial(Untyped, lr=0.05)
+    offbeat.simulate(AllReduceSGD(), optimizer=optimizer, directory=tmp_path, **small)
+    loaded = offbeat.load_run(tmp_path).experiment.optimizer
+    assert (loaded.func, loaded.keywords) == (Untyped, {"lr": 0.05})
