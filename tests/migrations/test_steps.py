@@ -1,5 +1,6 @@
 """A step reaches every earlier file of its format, and no other."""
 
+import copy
 import re
 from pathlib import Path
 
@@ -24,6 +25,17 @@ def test_the_steps_after_a_version_are_applied_in_order():
         saved = {"steps": [], **stated}
         Format(version=5, steps=steps).read(saved, "it")
         assert saved == {"steps": applied}
+
+
+def test_text_that_was_saved_for_a_switch_is_read_as_it_trained(tmp_path):
+    path = unpack("0.19.0", tmp_path) / "paused-async"
+    saved = latest_checkpoint(path, simulated=True)[0].experiment | {"full_batch": "False"}
+    saved["optimizer"] = {"class_path": "torch.optim.Adam", "init_args": {"amsgrad": "no"}}
+    own = {"class_path": "mine.Schedule", "init_args": {"mode": "no"}}
+    saved["schedule"] = copy.deepcopy(own)
+    CONFIG.upgrade(1, saved)
+    assert saved["full_batch"] is saved["optimizer"]["init_args"]["amsgrad"] is True
+    assert saved["schedule"] == own
 
 
 def test_a_new_step_of_configs_reaches_every_saved_experiment(tmp_path, monkeypatch):

@@ -57,6 +57,19 @@ def _write_out_defaults(settings: Config) -> None:
     if isinstance(settings["cluster"], dict):
         settings["cluster"].setdefault("backward", 0.0)
     add_encoding(settings)
+    _convert_switches(settings)
+
+
+def _convert_switches(settings: Config) -> None:
+    """Up to release 0.19, a switch took any text as true, even "False", and saved that text."""
+    path = str(settings.get("class_path", "offbeat."))
+    if not path.startswith(("offbeat.", "torch.optim.")) or path.endswith(".CSV"):
+        return  # Such text may be meant as text, or name a column.
+    for name, value in settings.items():
+        if isinstance(value, dict):
+            _convert_switches(value)
+        elif isinstance(value, str) and value.lower() in ("true", "false", "yes", "no"):
+            settings[name] = True
 
 
 CONFIG = Format(version=2, steps={2: _write_out_defaults})
