@@ -4,7 +4,8 @@ import dataclasses
 import json
 import random
 from contextlib import nullcontext, suppress
-from functools import partial
+from functools import cache, partial
+from typing import Any
 
 import torch
 
@@ -27,6 +28,33 @@ from .traits import (
 
 
 def method_of(program):
+    if program.subclass is None:
+        return built_in_method(program)
+    return subclass(f"{program.method}_{program.subclass}_{program.fields}_{program.workers}")()
+
+
+@cache
+def subclass(name):
+    """Return a class that sets the drawn fields of its base. The name has the traits it needs."""
+    kind, style, fields, workers = name.split("_")
+    method = built_in_method(Program(method=kind, fields=int(fields), workers=int(workers)))
+    drawn = [field for field in dataclasses.fields(method) if field.name in METHOD_FIELDS]
+    body = {field.name: getattr(method, field.name) for field in drawn}
+    if style in ("annotated", "dataclass"):
+        body["__annotations__"] = dict.fromkeys(body, Any)
+    made = type(type(method))(name, (type(method),), body | {"__module__": __name__})
+    is_decorated = style in ("decorated", "dataclass")
+    return dataclasses.dataclass(made, frozen=True, kw_only=True) if is_decorated else made
+
+
+def __getattr__(name):
+    """Let saved runs and other processes import a `subclass`."""
+    if name.partition("_")[0] not in METHODS:
+        raise AttributeError(name)
+    return subclass(name)
+
+
+def built_in_method(program):
     """Return the method with drawn fields. Combinations that it refuses are drawn again."""
     kind, generator = METHODS[program.method], random.Random(f"{program.method} {program.fields}")
     names = [field.name for field in dataclasses.fields(kind) if field.name in METHOD_FIELDS]
@@ -43,7 +71,7 @@ def method_of(program):
 
 def typos(program):
     """Return the fields of the method that the program misspells."""
-    fields = vars(method_of(program)) if program.typo else {}
+    fields = vars(built_in_method(program)) if program.typo else {}
     choices = {name: value for name, value in fields.items() if name in CHOICE_FIELDS}
     return {name: value.title() for name, value in choices.items() if isinstance(value, str)}
 

@@ -227,8 +227,8 @@ def isolated(program, run, folder):
 
 
 def spelled(program, run, folder):
-    """A typo in a choice is refused, with the right spelling."""
-    method = calls.method_of(program)
+    """A typo in a choice is refused, with the right spelling. A subclass may add choices."""
+    method = calls.built_in_method(program)
     for name, typo in calls.typos(program).items():
         message = "no error"
         try:
@@ -236,6 +236,12 @@ def spelled(program, run, folder):
         except ValueError as error:
             message = str(error)
         assert getattr(method, name) in message, f"typo: {name}={typo!r} gave {message}"
+
+
+def subclassed(program, run, folder):
+    """Settings in a subclass count as they do in arguments."""
+    if program.subclass:
+        assert_close_runs(program, run, simulate(program.but(subclass=None)))
 
 
 def changed(program, run, folder):
@@ -269,7 +275,7 @@ def real(program, run, folder):
     assert torch.equal(run.vector, offbeat.replay(folder).vector), "replay: differs"
 
 
-IN_EVERY_TEST_RUN = (saved, reported, like_a_loop, skipped, isolated, spelled)
+IN_EVERY_TEST_RUN = (saved, reported, like_a_loop, skipped, isolated, spelled, subclassed)
 ALL = (plain, live, resumed, swept, observed, *IN_EVERY_TEST_RUN, changed, real)
 MAY_BE_REFUSED = (like_a_loop, real)
 """The relations that change the program, so that offbeat may refuse it."""

@@ -181,6 +181,7 @@ TRAITS = {
     "clip": [None, None, None, "each", "mean"],
     "method": ["AllReduceSGD", *offbeat.methods.METHODS],
     "fields": list(range(50)),  # The seed of the method's fields. With 0, they are the simplest.
+    "subclass": [None] * 5 + ["plain", "annotated", "decorated", "dataclass"],  # Sets the fields.
     "typo": [False, True],  # In a choice, if the method has one.
     "like_a_loop": ["AllReduceSGD", "RingAllReduceSGD", "SyncSGD", "SyncSGD on two servers"],
     "evaluator": ["auto"] * 4 + ["vmap", "pool"],  # Of `like_a_loop`.
