@@ -15,6 +15,7 @@ from ...methods.capabilities import is_built_in
 from ...runtime.engine.clock import SECOND, nanoseconds
 from ..identity.input_record import record_code
 from ..runs import Metrics, Run
+from ..serialization import to_config
 from ..stops import Stop
 from ..training.divergence import nan_loss_notes, rising_loss_notes
 from ..training.schedulers import schedule_length_notes
@@ -68,6 +69,9 @@ class Result:
         buffers: dict[str, Tensor],
     ) -> Run:
         simulation, setup = self._simulation, self._simulation.setup
+        resolved: dict[str, object] = {"evaluator": simulation.gradients.evaluator}
+        if simulation.cluster is not simulation.experiment.cluster:
+            resolved["cluster"] = to_config(simulation.cluster)
         return Run(
             experiment=simulation.experiment,
             mode="simulated",
@@ -83,7 +87,7 @@ class Result:
             error=error,
             traceback=self.traceback,
             notes=self.notes(stop, rows) + nan_loss_notes(trace, error),
-            resolved={"evaluator": simulation.gradients.evaluator},
+            resolved=resolved,
             _proof_failure=setup.proof_failure,
             fused_conv=setup.fused_conv,
             _latest=setup.latest,
