@@ -318,7 +318,7 @@ class ResultsTable:
         notes = list(self.data_notes)
         untrained: list[str] = []
         for name, entry in self._complete_entries():
-            count = sum(1 for run in entry.runs if barely_trained(run))
+            count = sum(map(barely_trained, entry.runs))
             if entry.trials and count:
                 seeds = f" ({count} of {len(entry.runs)} seeds)" if count < len(entry.runs) else ""
                 untrained.append(name + seeds)
