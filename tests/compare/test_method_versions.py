@@ -15,7 +15,7 @@ from offbeat import Budget, Cluster
 from offbeat.compare.ranking.tuning_error import _finer_rates
 from offbeat.compare.rows.entries import Entry, Trial
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
-from offbeat.problems import LeastSquares
+from offbeat.problems import LeastSquares, Objective
 
 SHARED = {
     "problem": LeastSquares(dimension=2, batch_size=4),
@@ -90,6 +90,16 @@ def test_tuned_names_an_edit(define, capsys, old, new, named):
         compare(**define(old, new), tuned=source)
         found = re.findall("for other code: (.*) was changed; remove", capsys.readouterr().err)
         assert found == ([named] if named else [])
+
+
+def test_tuned_marks_a_variable_of_the_problem_unless_it_is_the_seed():
+    def run(scale, seed, **more):
+        problem = Objective(function=lambda x: scale * (x - seed).square().sum(), start=[9.0])
+        return compare([AllReduceSGD()], problem=problem, seeds=[seed], **more)
+
+    first = run(1.0, 1, rates=[0.1], tuning_seeds=[7])
+    assert "other code" not in str(run(1.0, 2, tuned=first))
+    assert "other code: scale in" in str(run(0.5, 2, tuned=first).remarks)
 
 
 def test_values_that_were_tuned_for_other_code_stay_marked(define):

@@ -14,7 +14,10 @@ from typing import Any, NamedTuple
 from ..experiments.config_diff import is_within, settings
 from ..experiments.curves import OTHER_CODE
 from ..experiments.description import config_name
-from ..experiments.identity.input_record import edits_since
+from ..experiments.experiment import Experiment
+from ..experiments.identity.input_record import edits_since, part_change
+from ..experiments.identity.other_machines import processor
+from ..experiments.identity.variable_record import variable_change, variable_checksums
 from ..experiments.naming import LR_SETTING
 from ..experiments.parsing.assignments import create_from_settings
 from ..experiments.runs import Run, load_run
@@ -50,7 +53,9 @@ class _EarlierRow(NamedTuple):
     run: Run | None = None
 
 
-def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[str, Candidate]:
+def with_selected_values(
+    rows: Mapping[str, Candidate], tuned: object, seeds: Sequence[int]
+) -> dict[str, Candidate]:
     """Return each row with the selection of its match in a comparison or its directory.
 
     Raises:
@@ -63,7 +68,7 @@ def with_selected_values(rows: Mapping[str, Candidate], tuned: object) -> dict[s
         say(
             f"tuned passes on only the values that it selected: {'; '.join(dict.fromkeys(changes))}"
         )
-    marked = {name: _with_mark(row, matches[name]) for name, row in selected.items()}
+    marked = {name: _with_mark(row, matches[name], seeds) for name, row in selected.items()}
     for note in dict.fromkeys(note for row in marked.values() for note in row.notes):
         say(note)
     return marked
@@ -161,7 +166,7 @@ def _changes(row: Candidate, match: _EarlierRow) -> list[str]:
     ]
 
 
-def _with_mark(row: Candidate, match: _EarlierRow) -> Candidate:
+def _with_mark(row: Candidate, match: _EarlierRow, seeds: Sequence[int]) -> Candidate:
     """Give a row a note if its code differs from that for which its values were selected."""
     if match.run is None:
         return row
@@ -169,12 +174,21 @@ def _with_mark(row: Candidate, match: _EarlierRow) -> Candidate:
     for setting, value in row.selection[1] if row.selection else ():
         if is_within(setting, "method"):
             method = replace_nested(method, setting.partition(".")[2], value)
-    edits = edits_since(match.run.inputs, replace(row.experiment, method=method))
+    edits = _edits(match.run, replace(row.experiment, method=method), seeds)
     if edits:
         note = f"{OTHER_CODE}: {', '.join(dict.fromkeys(edits))}; remove tuned to tune again"
         return row._replace(notes=[note])
     # The match may itself have taken its values from before an edit.
     return row._replace(notes=[note for note in match.run.notes if note.startswith(OTHER_CODE)])
+
+
+def _edits(run: Run, experiment: Experiment, seeds: Sequence[int]) -> list[str]:
+    """Name the code that was edited since a run, or else the variables that hold no seed."""
+    parts = (part_change(run.inputs, experiment, part) for part in ("problem", "schedule"))
+    edits = [*edits_since(run.inputs, experiment), *filter(None, parts)]
+    now = {"variables": variable_checksums(experiment), "processor": processor()}
+    changes = [variable_change(run.inputs or {}, now, [run.description.seed, k]) for k in seeds]
+    return edits or (list(filter(None, changes[:1])) if all(changes) else [])
 
 
 def _config_of(row: Candidate) -> Mapping[str, Any]:
