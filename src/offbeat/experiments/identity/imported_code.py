@@ -61,7 +61,7 @@ def differing_definition(code: Code) -> str | None:
 def imported_checksums(names: Iterable[str]) -> dict[str, Checksums]:
     """In a child process, return the checksums of each definition, or -1 if it is missing."""
     digester = _ProcessDigester()
-    checksums = dict.fromkeys(names, (-1, -1))
+    checksums: dict[str, Checksums] = dict.fromkeys(names, (-1, -1))
     for name in checksums:
         with suppress(Exception):  # Importing the edited file may raise anything.
             checksums[name] = digester.checksums(pkgutil.resolve_name(name))

@@ -31,7 +31,7 @@ _UNSENT = object()
 class _Entries(NamedTuple):
     """The small entries of a dict, namespace or dataclass. The child keeps its other entries."""
 
-    cls: type
+    cls: Any
     values: dict[str, Any]
 
 
@@ -90,7 +90,7 @@ def _assigned_with_data(variable: Variable) -> list[str]:
     The others may say that the data is loaded, which does not hold in the child.
     """
     function = variable.owner
-    if isinstance(function, type):
+    if not isinstance(function, FunctionType):
         return []
     names = [name for kind, name in operations_of(function.__code__) if kind == "STORE_GLOBAL"]
     has_data = any(_small_part(function.__globals__.get(name)) is _UNSENT for name in names)
@@ -132,7 +132,8 @@ def _globals_of_script(script: ModuleType) -> Iterator[dict[str, Any]]:
     classes = [each for each in vars(script).values() if isinstance(each, type)]
     for scope in (script, *classes):
         for member in vars(scope).values():
-            if isinstance(member, FunctionType | staticmethod | classmethod):
-                namespace = getattr(inspect.unwrap(member), "__globals__", {})
+            function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
+            if isinstance(function, FunctionType):
+                namespace = getattr(inspect.unwrap(function), "__globals__", {})
                 if namespace.get("__name__") == script.__name__:
                     yield namespace
