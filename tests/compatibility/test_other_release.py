@@ -47,7 +47,9 @@ def problem():
 def compare(methods=None, directory="out", **options):
     options = {"rates": [0.01, 0.1], "extend": 0, "seeds": [0], "tuning_seeds": [7], **options}
     methods = methods or [AllReduceSGD()]
-    return offbeat.compare_methods(methods, problem(), directory=directory, **SMALL, **options)
+    return offbeat.compare_methods(
+        methods, problem(), directory=directory, seeds=[0], **SMALL, **options
+    )
 
 
 def result(kind, directory="out"):

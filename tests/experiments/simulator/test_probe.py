@@ -65,7 +65,9 @@ def experiment(**problem):
 
 
 def compare(methods, base=None):
-    return offbeat.compare_methods(methods, base or experiment(), tune="none", directory="out")
+    return offbeat.compare_methods(
+        methods, base or experiment(), tune="none", directory="out", seeds=[0]
+    )
 
 
 def files():
