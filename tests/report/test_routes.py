@@ -51,7 +51,7 @@ VALUES = {
 
 
 def sweep(method, over, problem=PROBLEM, **options):
-    return offbeat.run_sweep(method, problem, over, **SETTINGS | {"seeds": [0]} | options)
+    return offbeat.run_sweep(method, problem, over, **SETTINGS | options)
 
 
 def compare(methods, **options):
