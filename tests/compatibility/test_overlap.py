@@ -91,9 +91,10 @@ def test_the_study_that_was_published_without_overlap_says_so():
     assert load_study("preemption", "laptop").settings["cluster.backward"] == 0
 
 
-def test_runs_are_comparable_if_they_used_the_same_overlap():
+def test_runs_are_comparable_if_they_used_the_same_overlap(tmp_path):
     small = Cluster(workers=2)
     runs = [simulate(replace(small, backward=0)), simulate(small, seed=1)]
     assert len(offbeat.compare_runs(runs).entries) == 1
-    with pytest.raises(ValueError, match=r"cluster\.backward is 0 in .* and 0\.666667 in"):
-        offbeat.compare_runs([simulate(WITHOUT), simulate(seed=1)])
+    for run in (simulate(seed=1), sweep(tmp_path, {"optimizer.lr": [0.1]}).runs[0]):
+        with pytest.raises(ValueError, match=r"cluster\.backward is 0 in .* and 0\.666667 in"):
+            offbeat.compare_runs([simulate(WITHOUT), run])
