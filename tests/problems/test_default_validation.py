@@ -63,9 +63,7 @@ def simulate(problem, **settings):
 
 def compare(problem, *others, **settings):
     options = {"rates": [0.1, 1.0], "extend": 0, "seeds": [0], "progress": False}
-    return offbeat.compare_methods(
-        [SGD(), *others], problem, seeds=[0], **SETTINGS | options | settings
-    )
+    return offbeat.compare_methods([SGD(), *others], problem, **SETTINGS | options | settings)
 
 
 def samples(run):
