@@ -56,11 +56,16 @@ def expected_steps(experiment: Experiment) -> tuple[float, ...]:
     return steps if steps == _steps_of_copy(experiment) else ()
 
 
-def has_same_steps(experiment: Experiment, expected: Sequence[float]) -> bool:
-    """In a child process, return whether an experiment has the caller's `expected_steps`."""
-    found = _steps_of_copy(experiment)[: len(expected)] if expected else ()
+def has_same_steps(
+    experiment: Experiment, expected: Sequence[float], *, may_raise: bool = False
+) -> bool:
+    """In a child process, return whether an experiment has the caller's `expected_steps`.
+
+    With `may_raise`, an exception is no difference, so that training reports it with its cause.
+    """
+    found = _steps_of_copy(experiment) if expected else ()
     is_close = functools.partial(math.isclose, rel_tol=ROUNDING)
-    return len(found) == len(expected) and all(map(is_close, found, expected))
+    return (may_raise or len(found) >= len(expected)) and all(map(is_close, found, expected))
 
 
 def _steps_of_copy(experiment: Experiment) -> tuple[float, ...]:

@@ -89,8 +89,8 @@ def _assigned_with_data(variable: Variable) -> list[str]:
 
     The others may say that the data is loaded, which does not hold in the child.
     """
-    function = variable.owner
-    if not isinstance(function, FunctionType):
+    function: Any = variable.owner
+    if not inspect.isfunction(function):
         return []
     names = [name for kind, name in operations_of(function.__code__) if kind == "STORE_GLOBAL"]
     has_data = any(_small_part(function.__globals__.get(name)) is _UNSENT for name in names)
