@@ -246,7 +246,7 @@ def test_integer_regression_targets_are_not_treated_as_classes():
     counts = (5 * INPUTS[:, 0].abs()).long()
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
-        return F.gaussian_nll_loss(outputs[:, 0], targets.float(), outputs[:, 1].exp())
+        return F.gaussian_nll_loss(outputs[:, 0], targets.float(), 1 + outputs[:, 1].exp())
 
     run = trained(problem(functools.partial(nn.Linear, 8, 2), targets=counts, loss=loss))
     assert run.metrics[-1].loss < run.metrics[0].loss
