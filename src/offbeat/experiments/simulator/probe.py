@@ -55,8 +55,9 @@ def probe(experiment: Experiment) -> Probe | None:
     """Return how an experiment begins, or None if it raises an exception, which a run reports."""
     budget = replace(experiment.budget, accuracy=None, train_loss=None)
     try:
+        experiment.problem.data()  # Only the first call may draw from the user's generators.
         with (
-            keeping_generators(experiment),
+            keeping_generators(experiment, seed=0),
             warnings.catch_warnings(action="ignore"),
             torch.compiler.set_stance("force_eager"),
         ):
