@@ -117,7 +117,8 @@ class _Beginning(Simulation):
             dtypes.update(leaf.dtype for leaf in leaves(outputs) if isinstance(leaf, torch.Tensor))
 
         splits: list[float] = []
-        with self._apply_run_settings():
+        # Seed the user's generators again: some checks of the setup draw only the first time.
+        with keeping_generators(self.experiment, seed=0), self._apply_run_settings():
             try:
                 self._train()
                 # Only the outputs of its layers show whether a model uses autocast.
