@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
-from statistics import fmean, stdev
 
 import torch
 from torch import nn
 
 from ..experiments.runs import Run
 from ..experiments.saved import experiment_for_model, has_given_problem
+from ..experiments.simulator.other_releases import differing_loss
 from ..experiments.training.evaluation import training_sample
 from ..problems.evaluation import main_metrics, split_metrics
 from ..problems.problem import Problem
@@ -24,10 +23,6 @@ TOLERANCE = 1e-3
 """The relative change of a loss that counts as rounding."""
 COARSE_TOLERANCE = 3e-2
 """The same for 16-bit models, and for accelerators, which may round their operands as much."""
-DRAWS = 8
-"""The evaluations that measure how much a random loss varies."""
-DEVIATIONS = 8
-"""The standard deviations by which a random loss may differ from their mean."""
 CHANGED = "the code or data has changed since the run"
 """The start of the warning. A saved analysis has it in its notes."""
 
@@ -88,7 +83,7 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
         # A saved run may have recorded one loss for a whole `Split`.
         for at_once in (False, True) if isinstance(samples, Split) else (False,):
             try:
-                found = _differing_loss(partial(evaluate, at_once=at_once), recorded, allowed)
+                found = differing_loss(partial(evaluate, at_once=at_once), recorded, allowed)
             except (IndexError, RuntimeError, ValueError) as error:
                 reason = str(error).partition("\n")[0]
                 misses.append(f"cannot check whether the run's {name} loss has changed: {reason}")
@@ -105,19 +100,3 @@ def describe_change(run: Run, model: nn.Module, device: str) -> str | None:
         else:
             return misses[0]
     return None
-
-
-def _differing_loss(
-    evaluate: Callable[[int], float], recorded: float, allowed: float
-) -> float | None:
-    """Return the mean of `evaluate(seed)`, or None if rounding or chance explains `recorded`."""
-    losses: list[float] = []
-    for seed in range(DRAWS):
-        loss = evaluate(seed)
-        if abs(loss - recorded) <= allowed:
-            return None
-        if not math.isfinite(loss) or losses == [loss]:  # The loss is not random.
-            return loss
-        losses.append(loss)
-    mean = fmean(losses)
-    return mean if abs(mean - recorded) > allowed + DEVIATIONS * stdev(losses) else None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from statistics import fmean, stdev
 
 import torch
 
@@ -21,6 +23,11 @@ from ..runs import Run
 from ..training.determinism import seeded
 from .isolation import outside_callers_modes
 from .probe import HALF_ROUNDING, ROUNDING
+
+DRAWS = 8
+"""The evaluations that measure how much a random loss varies."""
+DEVIATIONS = 8
+"""The standard deviations by which a random loss may differ from their mean."""
 
 
 def failed_under_other_release(folder: Path) -> bool:
@@ -56,8 +63,11 @@ def changed_metric(folder: Path, experiment: Experiment) -> str | None:
         run = Run(**read_run(folder, with_trace=False))
     except ValueError:  # A damaged run trains again anyway.
         return None
+    size = run.description.batch_size  # A comparison may have tuned it.
+    run.experiment = experiment
+    evaluate = functools.cache(functools.partial(_final_metrics, run, size))
     try:
-        metrics = _final_metrics(run, experiment)
+        metrics = evaluate(0)
     except Exception as error:  # The user's code may raise anything.
         raise ValueError(
             f"cannot check the model in {folder} ({type(error).__name__}: {error}); restore the "
@@ -65,22 +75,24 @@ def changed_metric(folder: Path, experiment: Experiment) -> str | None:
         ) from error
     is_precise = run.vector.itemsize >= 4 and torch.device(experiment.device).type == "cpu"
     tolerance = ROUNDING if is_precise else HALF_ROUNDING
-    first = run.metrics[0].as_dict()
+    initial = run.metrics[0].as_dict()
     for name, saved in run.metrics[-1].as_dict().items():
-        now = metrics.get(name, saved)
-        # A metric that has fallen to almost zero consists of rounding.
-        floor = 1e-3 * tolerance * abs(first[name]) if math.isfinite(first[name]) else 0.0
-        if math.isfinite(saved) and not math.isclose(now, saved, rel_tol=tolerance, abs_tol=floor):
+        if name not in metrics or not math.isfinite(saved):
+            continue
+        # A metric near zero is mostly rounding, so the initial one gives a smallest scale.
+        allowed = tolerance * max(abs(saved), 1e-3 * abs(initial[name]))
+        now = differing_loss(lambda draw, name=name: evaluate(draw)[name], saved, allowed)
+        # Of a random evaluation, only the loss counts: an accuracy can repeat by chance.
+        if now is not None and (name == "loss" or evaluate(1)["loss"] == metrics["loss"]):
             return f"the model in {folder} now has {name} {now:.5g} instead of {saved:.5g}"
     return None
 
 
 @outside_callers_modes()
-def _final_metrics(run: Run, experiment: Experiment) -> dict[str, float]:
+def _final_metrics(run: Run, batch_size: int | None, draw: int) -> dict[str, float]:
+    experiment = run.experiment
     problem = experiment.problem
     device = torch.device(experiment.device)
-    size = run.description.batch_size  # A comparison may have tuned it.
-    run.experiment = experiment
     with (
         keeping_generators(experiment),
         using_threads(experiment.threads),
@@ -89,7 +101,22 @@ def _final_metrics(run: Run, experiment: Experiment) -> dict[str, float]:
         models = run._models(device)
         model = models.trained(run.state_dict, run._frozen, python_state=run._python_state)
         samples = getattr(problem.data(), experiment.evaluate_on).to(device)
-        with seeded(experiment.seed, device):
-            return evaluate_model(
-                problem, model, samples, None if size == problem.batch_size else size
-            )
+        size = None if batch_size == problem.batch_size else batch_size
+        with seeded(experiment.seed + draw, device):
+            return evaluate_model(problem, model, samples, size)
+
+
+def differing_loss(
+    evaluate: Callable[[int], float], recorded: float, allowed: float
+) -> float | None:
+    """Return the mean of `evaluate(seed)`, or None if rounding or chance explains `recorded`."""
+    losses: list[float] = []
+    for seed in range(DRAWS):
+        loss = evaluate(seed)
+        if abs(loss - recorded) <= allowed:
+            return None
+        if not math.isfinite(loss) or losses == [loss]:  # The loss is not random.
+            return loss
+        losses.append(loss)
+    mean = fmean(losses)
+    return mean if abs(mean - recorded) > allowed + DEVIATIONS * stdev(losses) else None
