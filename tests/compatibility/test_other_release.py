@@ -45,7 +45,7 @@ def problem():
 
 
 def compare(methods=None, directory="out", **options):
-    options = {"rates": [0.01, 0.1], "extend": 0, "seeds": [0], "tuning_seeds": [7], **options}
+    options = {"rates": [0.01, 0.1], "extend": 0, "tuning_seeds": [7], **options}
     methods = methods or [AllReduceSGD()]
     return offbeat.compare_methods(
         methods, problem(), directory=directory, seeds=[0], **SMALL, **options
@@ -107,6 +107,30 @@ def test_work_trains_again_once_if_its_model_gives_other_metrics(kind, capsys):
         assert offbeat.compare_runs("out/earlier/1").entries[0].mean()["loss"] == old
     before = written()
     result(kind)
+    assert written() == before
+
+
+class Noisy(torch.utils.data.Dataset):
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        return torch.randn(4), torch.tensor(index % 4)
+
+
+def test_a_random_evaluation_is_no_change():
+    noisy = Supervised(
+        model_factory=model,
+        train=Noisy(),
+        test=Noisy(),
+        loss_function=F.cross_entropy,
+        batch_size=8,
+    )
+    sweep = functools.partial(offbeat.run_sweep, AllReduceSGD(), noisy, directory="out", **SMALL)
+    sweep(over={"seed": [0]})
+    mark_as_earlier()
+    before = written()
+    sweep(over={"seed": [0]})
     assert written() == before
 
 
