@@ -137,6 +137,9 @@ def test_versions_join_with_baselines_that_trained_once(define, varying):
 def test_versions_from_their_own_comparisons_do_not_depend_on_an_order(define):
     options = {"rates": [0.1], "tuning_seeds": [7], "seeds": [0, 1]}
     versions = [compare(**define("SCALE = 1.0", f"SCALE = {s}"), **options) for s in (1.0, 0.5)]
+    assert "SCALE was changed" in str(offbeat.compare_runs(versions))
+    for run in versions[0].entries[0].runs:
+        del run.inputs["variables"]  # As for an edit that no checksum sees.
     text = " ".join(str(offbeat.compare_runs(versions)).split())
     assert "one seed gave different results" in text
     assert "order decided" not in text

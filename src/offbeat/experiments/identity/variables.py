@@ -113,7 +113,7 @@ def variables_among(values: list[object]) -> Iterator[Variable]:
     """Yield the variables of the user's functions and classes among these values."""
     functions = [f for f in values if is_users_function(f) and not is_generated(f.__code__)]
     names = {name for function in functions for name in _names_in(function.__code__)}
-    found = [
+    found: list[tuple[Any, ...]] = [
         (function, *each)
         for function in functions
         for each in (*variables_of(function), *_defaults_of(function))
