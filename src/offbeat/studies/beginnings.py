@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ..experiments.simulator.kept_variables import keeping_variables
 from ..experiments.simulator.probe import changed_beginning, probe
 from ..experiments.simulator.probe_record import shares_probe
 from ..util.files import write_text
@@ -52,10 +53,11 @@ class Beginnings:
         settings = cell.settings | saved["numbers"]
         experiment = runner.build(runner.with_defaults(settings, self._defaults))
         probes = saved["probes"]
-        now = probe(experiment)
-        if now in probes:
-            return probes.index(now)
-        if now and (not probes or changed_beginning(probes[-1:], now, experiment)):
-            probes.append(now)
-            write_text(self._path, json.dumps(self._saved))
+        with keeping_variables(experiment):
+            now = probe(experiment)
+            if now in probes:
+                return probes.index(now)
+            if now and (not probes or changed_beginning(probes[-1:], now, experiment)):
+                probes.append(now)
+                write_text(self._path, json.dumps(self._saved))
         return max(0, len(probes) - 1)

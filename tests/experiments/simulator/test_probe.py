@@ -176,6 +176,35 @@ def test_a_probe_leaves_no_trace_and_ignores_the_seed():
     assert not calls
 
 
+STEPS = 0
+
+
+def test_a_resumable_run_finds_the_variables_of_its_code_untouched():
+    def final_state(**saving):
+        global STEPS
+        STEPS = 0
+        enclosed = 0
+        rates = []
+
+        class Annealed(torch.optim.SGD):
+            total = 0
+
+            def step(self, closure=None):
+                global STEPS
+                nonlocal enclosed
+                STEPS += 1
+                enclosed += 1
+                Annealed.total += 1
+                rates.append(1 / (STEPS + enclosed + Annealed.total))
+                self.param_groups[0]["lr"] = rates[-1]
+                super().step()
+
+        run = simulate_experiment(replace(experiment(), optimizer=Annealed), **saving)
+        return run.metrics[-1].loss, rates
+
+    assert final_state(directory="out", resume=True) == final_state()
+
+
 def test_code_that_does_not_repeat_itself_is_not_refused():
     noisy = experiment(train=Noisy(None))
     saved = probe(noisy)

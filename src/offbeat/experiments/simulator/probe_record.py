@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ..experiment import Experiment
 from ..identity.input_record import InputRecord, record_inputs, settings_checksum
 from ..overrides import replaced
+from .kept_variables import keeping_variables
 from .probe import Probe, changed_beginning, probe
 
 _NUMBER = re.compile(r"-?\d+(\.\d+)?(e[-+]?\d+)?")
@@ -63,18 +64,19 @@ def check_probes(
     for name, members in by_name.items():
         saved = [old for old in probes if old["name"] == name]
         for experiment, _, numbers in _probed_before(saved, members) or members[:1]:
-            now = probe(experiment)
-            if now is None:
-                continue
             settings = _checksum(experiment)
-            # Another release may describe the same settings in other words.
-            olds = [
-                old
-                for old in saved
-                if old["numbers"] == numbers
-                and (old["settings"] == settings or old["machine"] != now["machine"])
-            ]
-            change = changed_beginning(olds, now, experiment)
+            with keeping_variables(experiment):
+                now = probe(experiment)
+                if now is None:
+                    continue
+                # Another release may describe the same settings in other words.
+                olds = [
+                    old
+                    for old in saved
+                    if old["numbers"] == numbers
+                    and (old["settings"] == settings or old["machine"] != now["machine"])
+                ]
+                change = changed_beginning(olds, now, experiment)
             if change:
                 subject = f" of {name}" if name else ""
                 return record, f"a file, library or variable changed the {change}{subject}"
