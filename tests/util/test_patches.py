@@ -142,6 +142,7 @@ def test_only_messages_checksums_annotations_and_the_proof_inspect_frames_or_cod
         "experiments/identity/imported_code.py",
         "experiments/identity/sent_variables.py",
         "experiments/identity/tolerant.py",
+        "experiments/simulator/kept_variables.py",
         "core/messages.py",
         "experiments/training/proof/reach.py",  # Reads the user's code, and fails if in doubt.
     }
