@@ -170,7 +170,7 @@ TRAITS = {
     "test_size": [23, 61],  # The second is evaluated in larger batches.
     "batch": [4, 5, 7],
     "data_seed": [0, 1],
-    "validation": [0, 0.1],
+    "validation": [0, 0.1, None],
     "augment": [False, False, False, True],
     "penalty": [False, False, False, True],
     "loss": ["ce", "ce", "weights", "ignore", "mostly_ignore", "smooth", "mse", "bce", "sum"],
