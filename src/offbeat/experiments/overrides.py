@@ -55,7 +55,8 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
             f"as in `lambda outputs, targets, {name}: {kind}({name}={name})(outputs, targets)`"
         )
     elif callable(part):
-        part = functools.partial(part)
+        if not isinstance(part, functools.partial):
+            part = functools.partial(part)
         current: dict[str, Any] = dict(part.keywords)
         _require_arguments(part, direct)
     else:

@@ -108,7 +108,9 @@ def _is_eligible(experiment: Experiment) -> bool:
 
 def _shared_settings(experiment: Experiment) -> Hashable:
     settings = {field.name: getattr(experiment, field.name) for field in fields(experiment)}
-    optimizer = partial(experiment.optimizer)  # Gives a class and a `partial` the same form.
+    optimizer = experiment.optimizer
+    if not isinstance(optimizer, partial):  # Give a class the form of a `partial`.
+        optimizer = partial(optimizer)
     fixed = {name: value for name, value in optimizer.keywords.items() if name not in MAY_DIFFER}
     return hashable(settings | {"optimizer": (optimizer.func, optimizer.args, fixed)})
 
