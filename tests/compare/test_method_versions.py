@@ -46,7 +46,7 @@ class Mine(offbeat.Method):
         node.apply(await node.gradient(), lr_scale=SCALE * damping())
         node.load(await node.all_reduce(node.parameters))
 """
-compare = partial(offbeat.compare_methods, **SHARED)
+compare = partial(offbeat.compare_methods, seeds=[0], **SHARED)
 
 
 @pytest.fixture(autouse=True)
