@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
+from ...experiments.overrides import replaced
 from ...experiments.simulator.other_releases import changed_model, has_model_of_other_release
 from ...experiments.simulator.probe import ROUNDING
 from ...grid.cell_names import final_folder, final_seeds
@@ -19,8 +20,8 @@ def changed_result(plan: Plan, directory: Path) -> str | None:
     """Describe a result of another release that this one does not give, for `lock_manifest`."""
     seeds = {name: final_seeds(directory, name) for name in plan.entries}
     runs = [
-        (final_folder(directory, name, seed), plan.final(name, math.nan, seed).experiment)
-        for name in plan.entries
+        (final_folder(directory, name, seed), replaced(experiment, {"seed": seed}))
+        for name, experiment in zip(seeds, plan.experiments(seeds, math.nan), strict=True)
         for seed in sorted(seeds[name])
         if has_model_of_other_release(final_folder(directory, name, seed))
     ]
